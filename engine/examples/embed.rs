@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Engine, Index, Partition, RequestError};
+use tidelog::{Engine, Error, Index, LogOptions, Partition};
 
-/// The state machine: it is given every entry of the log, in order.
+/// The state machine: it is given every record of the log, in order.
 #[derive(Default)]
 struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        // Each entry is a line "key=value". A malformed entry changes nothing and is no reason to stop the node.
+        // Each record is a line "key=value". A malformed record changes nothing and is no reason to stop the node.
         let line = String::from_utf8_lossy(entry.payload);
         let Some((key, value)) = line.split_once('=') else { return Ok(()) };
         if let Some(previous) = self.0.insert(key.into(), value.into()) {
@@ -40,12 +40,12 @@ impl StateMachine for Store {
 }
 
 /// Sets a key. Returns the value that it had before; empty if it had none.
-fn put(log: &Partition, key: &str, value: &str) -> Result<String, RequestError> {
+fn put(log: &Partition, key: &str, value: &str) -> Result<String, Error> {
     let done = log.append(format!("{key}={value}")).wait()?;
     // There is no result if the node stopped leading before it applied the entry. The entry
     // is in the log all the same.
     let previous = done.result.as_deref().unwrap_or_default();
-    println!("entry {}: {key} is {value}", done.index);
+    println!("record {}: {key} is {value}", done.offsets.start);
     Ok(String::from_utf8_lossy(previous).into_owned())
 }
 
@@ -53,7 +53,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let config = Config::single(args.next().ok_or("usage: embed DIR [KEY=VALUE...]")?);
     let engine = Engine::open_with(config, Box::new(|_| Some(Box::new(Store::default()))))?;
-    let log = engine.partition(b"store");
+    // Older records are removed once a snapshot covers them.
+    let options = LogOptions::until_trimmed().retention_bytes(1 << 20);
+    let log = engine.cluster().create_log("store", options).wait()?.partition(0);
     for pair in args {
         let (key, value) = pair.split_once('=').ok_or("each argument is KEY=VALUE")?;
         match put(&log, key, value)?.as_str() {

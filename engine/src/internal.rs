@@ -6,6 +6,7 @@
 pub use crate::mailbox::inbox::Commands;
 pub use crate::model::identity::wal_dir;
 pub use crate::model::options::Options;
+pub use crate::model::seed::Seed;
 pub use crate::node::Node;
 pub use crate::node::data_dir::MAP_VERSION;
 pub use crate::shard::{Shard, Turn};
@@ -28,6 +29,7 @@ pub mod directory {
 
 /// The engine on the caller's transport, and handles of a node that the caller drives itself.
 pub mod engine {
+    pub use crate::api::backend::Connect;
     pub use crate::api::engine::{CommandSender, Handles, commands, connect_shards};
     pub use crate::runtime::MakeTransport;
 }

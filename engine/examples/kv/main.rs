@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use store::{FILLING, Kv, measured, set, show};
 use tidelog::config::Config;
-use tidelog::{Appended, Engine};
+use tidelog::{Appended, Engine, PartitionId};
 
 /// Size of a value.
 const VALUE_BYTES: usize = 100;
@@ -36,7 +36,7 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let kv = Kv::default();
     let own = kv.clone();
     let engine = Engine::open_with(config.clone(), Box::new(move |_| Some(Box::new(own.clone()))))?;
-    let log = engine.partition(b"kv");
+    let log = engine.replica(PartitionId(0));
 
     let began = Instant::now();
     let mut pending: VecDeque<tidelog::Pending<Appended>> = VecDeque::new();

@@ -3,7 +3,7 @@
 //! Each wait is a future that any executor can run or spawn. A thread without an executor calls `wait`, or
 //! `wait_timeout` with a bound. A wait that is dropped, or whose time is up, leaves nothing behind.
 
-use crate::api::partition::Partition;
+use crate::api::backend::Embedded;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::own_thread::assert_may_wait;
@@ -15,67 +15,30 @@ use std::future::Future;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tidelog_api::Pending;
 use tidelog_io::wait_on_this_thread;
 use tidelog_types::NodeId;
 
-/// The wait for a partition's leader, from [`Partition::wait_for_leader`].
-#[derive(Debug)]
-#[must_use = "it waits when it is awaited, or by its wait()"]
-pub struct LeaderKnown {
-    partition: Partition,
-    inbox: Inbox,
-    waker: Arc<AtomicWaker>,
-}
-
-impl LeaderKnown {
-    pub(crate) fn new(partition: Partition, inbox: Inbox) -> LeaderKnown {
-        LeaderKnown { partition, inbox, waker: Arc::default() }
-    }
-
-    /// Blocks this thread until the leader is known.
-    ///
-    /// # Errors
-    /// [`RequestError::Unavailable`] if the node has ended.
-    ///
-    /// # Panics
-    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
-    pub fn wait(self) -> Result<NodeId, RequestError> {
-        self.wait_timeout(Duration::MAX)
-    }
-
-    /// Blocks this thread until the leader is known, for `time_max` at most.
-    ///
-    /// # Errors
-    /// [`RequestError::Unavailable`] if no leader is known by then, or the node has ended.
-    ///
-    /// # Panics
-    /// As [`Self::wait`].
-    pub fn wait_timeout(mut self, time_max: Duration) -> Result<NodeId, RequestError> {
-        assert_may_wait("LeaderKnown::wait");
-        wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
-            let why = format!(
-                "this node has not learned the leader of partition {} within {time_max:?}: a majority of the partition's nodes must run and be connected",
-                self.partition.id()
-            );
-            Err(RequestError::unavailable(UnavailableReason::Late, why))
-        })
-    }
-}
-
-impl Future for LeaderKnown {
-    type Output = Result<NodeId, RequestError>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let life_cycle = self.inbox.life_cycle();
+/// Waits until this node knows the leader of a partition.
+pub(crate) fn leader_known(replica: Arc<Embedded>) -> Pending<NodeId> {
+    let waker = Arc::<AtomicWaker>::default();
+    let known = std::future::poll_fn(move |cx| {
+        let life_cycle = replica.inbox.life_cycle();
         // Register before checking, so that a change in between is not missed.
-        life_cycle.wake_at_change(&self.waker, cx);
-        let leader = self.partition.leadership().and_then(|known| known.leader);
+        life_cycle.wake_at_change(&waker, cx);
+        let leader = replica.marks.leadership().and_then(|known| known.leader);
         match (leader, life_cycle.outcome()) {
-            (_, Some(_)) => Poll::Ready(Err(self.inbox.ended())),
+            (_, Some(_)) => Poll::Ready(Err(replica.inbox.ended().into())),
             (Some(leader), None) => Poll::Ready(Ok(leader)),
             (None, None) => Poll::Pending,
         }
-    }
+    });
+    Pending::from_future(known).when_late(|time_max| {
+        let why = format!(
+            "this node has not learned the leader of the partition within {time_max:?}: a majority of the partition's nodes must run and be connected"
+        );
+        RequestError::unavailable(UnavailableReason::Late, why).into()
+    })
 }
 
 /// The wait for the node to serve its log, from [`crate::Engine::wait_serving`]. It does not keep the engine
@@ -104,7 +67,7 @@ impl<F: FnMut(&str)> Serves<F> {
     ///
     /// # Panics
     /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
-    pub fn wait(self) -> Result<(), RequestError> {
+    pub fn wait(self) -> Result<(), tidelog_api::Error> {
         self.wait_timeout(Duration::MAX)
     }
 
@@ -115,18 +78,18 @@ impl<F: FnMut(&str)> Serves<F> {
     ///
     /// # Panics
     /// As [`Self::wait`].
-    pub fn wait_timeout(mut self, time_max: Duration) -> Result<(), RequestError> {
+    pub fn wait_timeout(mut self, time_max: Duration) -> Result<(), tidelog_api::Error> {
         assert_may_wait("Serves::wait");
         wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
             let why = self.why.as_deref().unwrap_or("it is starting");
             let why = format!("this node has not served its log within {time_max:?}: {why}");
-            Err(RequestError::unavailable(UnavailableReason::Late, why))
+            Err(RequestError::unavailable(UnavailableReason::Late, why).into())
         })
     }
 }
 
 impl<F: FnMut(&str)> Future for Serves<F> {
-    type Output = Result<(), RequestError>;
+    type Output = Result<(), tidelog_api::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Serves { inbox, waker, told, why } = &mut *self;
@@ -134,7 +97,7 @@ impl<F: FnMut(&str)> Future for Serves<F> {
         // Register before checking, so that a change in between is not missed.
         life_cycle.wake_at_change(waker, cx);
         match (life_cycle.serving(), life_cycle.outcome()) {
-            (_, Some(_)) => Poll::Ready(Err(inbox.ended())),
+            (_, Some(_)) => Poll::Ready(Err(inbox.ended().into())),
             (Some(Ok(())), None) => Poll::Ready(Ok(())),
             (Some(Err(now)), None) => {
                 if why.as_ref() != Some(&now) {
@@ -215,6 +178,9 @@ mod tests {
             scope.spawn(|| life_cycle.run(|| Ok(()))).join().unwrap();
         });
         let ended = serves().wait().unwrap_err();
-        assert!(matches!(ended, RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }));
+        assert!(matches!(
+            ended.refusal(),
+            Some(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. })
+        ));
     }
 }

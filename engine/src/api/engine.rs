@@ -1,37 +1,35 @@
 //! [`Engine`]: a node on threads of its own, one for each shard.
 //!
 //! **Life cycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the
-//! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Partition`], [`RequestQueue`],
-//! [`Pin`](crate::Pin) and [`Events`] do not keep it open; after its end they answer *unavailable*.
+//! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Cluster`], [`Partition`],
+//! [`LocalReplica`] and [`Events`] do not keep it open; after its end they answer *unavailable*.
 //!
-//! Closing answers everything in flight, seals the WAL and releases the directory. When [`Engine::close`] or
+//! Closing answers everything in flight, closes the WAL and releases the directory. When [`Engine::close`] or
 //! [`Engine::join`] returns, the directory can be opened again. Both may be called on any number of threads
 //! and as often as needed, and return the same outcome. A panic in a state machine, or in a waker that the
 //! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
 
+use crate::api::backend::{Connect, Embedded, Forwarder, Shared};
 use crate::api::change::{Ended, Serves};
-use crate::api::partition::Partition;
-use crate::api::request_queue::RequestQueue;
+use crate::api::local_replica::LocalReplica;
 use crate::config::Config;
 use crate::mailbox::events::Events;
 use crate::mailbox::inbox::{Commands, Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
-use crate::mailbox::marks::SharedMarks;
 use crate::mailbox::metrics::Metrics;
 use crate::mailbox::own_thread;
-use crate::mailbox::pending::{Pending, mismatched};
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
-use crate::node::Node;
 use crate::request::{NodeStatus, Reply, Request};
 use crate::runtime::{self, MakeTransport, Ready};
 use crate::shard::MachineFactory;
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use tidelog_api::backend::{Clock, Via, send};
+use tidelog_api::{Cluster, Partition, Pending, RequestQueue};
 use tidelog_io::Waker;
-use tidelog_types::PartitionId;
+use tidelog_types::{Monotonic, PartitionId};
 
 /// An open node, shared by all clones. Dropping the last clone closes the node and waits, as [`Engine::close`] does. On
 /// the node's own thread, the drop only requests the stop.
@@ -44,14 +42,6 @@ pub struct Engine {
 #[derive(Debug)]
 struct Owner {
     shared: Arc<Shared>,
-}
-
-/// The part of a node that handles use. It does not keep the node open.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) inboxes: Inboxes,
-    pub(crate) marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
-    partitions: u64,
     ready: Ready,
 }
 
@@ -67,7 +57,7 @@ impl Engine {
     /// # let dir = tempfile::tempdir()?;
     /// use tidelog::{Engine, config::Config};
     /// let engine = Engine::open(Config::single(dir.path()))?;
-    /// engine.partition(b"orders").append("two apples").wait()?;
+    /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
     /// engine.close()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -86,9 +76,9 @@ impl Engine {
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
     /// use tidelog::{Engine, StateMachine, config::Config};
-    /// let counter = |_partition| Some(Box::new(Counter(0)) as Box<dyn StateMachine>);
+    /// let counter = |_: &tidelog::PartitionName| Some(Box::new(Counter(0)) as Box<dyn StateMachine>);
     /// let engine = Engine::open_with(Config::single(dir.path()), Box::new(counter))?;
-    /// let at = engine.partition(b"orders").append("two apples").wait()?;
+    /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
     /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -111,32 +101,40 @@ impl Engine {
         transport: MakeTransport,
         machines: MachineFactory,
     ) -> Result<Engine, Error> {
-        let partitions = config.cluster.partitions;
-        let (inboxes, marks, ready) = runtime::start(config, transport, machines)?;
-        let shared = Arc::new(Shared { inboxes, marks, partitions, ready });
-        Ok(Engine { owner: Arc::new(Owner { shared }) })
+        let (inboxes, ready) = runtime::start(config, transport, machines)?;
+        Ok(Engine { owner: Arc::new(Owner { shared: Shared::new(inboxes, Clock::default()), ready }) })
+    }
+
+    /// Makes the handles forward requests that this node cannot serve. The network crate calls this, once.
+    #[doc(hidden)]
+    pub fn forward_through(&self, connect: Connect, began_alone: bool) {
+        drop(self.owner.shared.forwarder.set(Forwarder::new(connect, began_alone)));
     }
 
     /// The result of opening the node.
     pub fn ready(&self) -> &Ready {
-        &self.owner.shared.ready
+        &self.owner.ready
     }
 
-    /// The partition that a key belongs to.
-    pub fn partition(&self, key: &[u8]) -> Partition {
-        self.partition_by_id(tidelog_cluster::partition_of(key, self.owner.shared.partitions))
-            .expect("a key's partition is one of the cluster's")
+    /// The logs of this node's cluster. The node serves a read from its own replica if it has one, and a write if that
+    /// replica leads. It forwards every other request, and does not repeat a write whose outcome is unknown.
+    pub fn cluster(&self) -> Cluster {
+        self.owner.shared.cluster()
     }
 
-    /// Returns the partition with this number, or `None` if there is no such partition.
-    pub fn partition_by_id(&self, id: PartitionId) -> Option<Partition> {
-        Partition::of(&self.owner.shared, id)
+    /// Short for [`Cluster::partition_by_id`].
+    pub fn partition_by_id(&self, id: PartitionId) -> Partition {
+        self.cluster().partition_by_id(id)
     }
 
-    /// A queue for many appends of one thread or task, at most `in_flight_max` (and
-    /// 65 536) at a time, answered in bulk.
+    /// This node's own replica of the partition with this [id](Partition::id).
+    pub fn replica(&self, id: PartitionId) -> LocalReplica {
+        LocalReplica::new(&self.owner.shared, id)
+    }
+
+    /// Short for [`Cluster::request_queue`].
     pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
-        RequestQueue::new(self.owner.shared.inboxes.clone(), in_flight_max)
+        self.cluster().request_queue(in_flight_max)
     }
 
     /// Subscribes to the future events of this node: changes of leadership, a disk that stalls or fails, low space, the
@@ -152,7 +150,7 @@ impl Engine {
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// engine.partition(b"orders").append("two apples").wait()?;
+    /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
     /// let metrics = engine.metrics();
     /// assert!(metrics.records > 0 && metrics.syncs > 0);
     /// println!("{} records in {} batches", metrics.records, metrics.batches);
@@ -175,17 +173,12 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn status(&self) -> Pending<NodeStatus> {
-        Pending::new(
-            self.owner
-                .shared
-                .inboxes
-                .first()
-                .request(Request::Status { first: PartitionId(0), partitions_max: u32::MAX }),
-            |response| match response? {
-                Reply::Status(status) => Ok(*status),
-                _ => Err(mismatched()),
-            },
-        )
+        let request = Request::Status { first: PartitionId(0), partitions_max: u32::MAX };
+        let local = Embedded::new(&self.owner.shared, PartitionId::CORE, false);
+        send(&*local, request, &Via::default(), |reply| match reply {
+            Reply::Status(status) => Ok(*status),
+            _ => Err(tidelog_api::Error::mismatched()),
+        })
         .without_effect()
     }
 
@@ -205,7 +198,7 @@ impl Engine {
     }
 
     /// Stops the node and waits for its end. New work is refused, requests in flight are answered, and the WAL is
-    /// sealed. The directory is then free.
+    /// closed. The directory is then free.
     ///
     /// # Errors
     /// The reason of an earlier end, if the node had failed. [`Error::OwnThread`] inside a state machine or a
@@ -278,7 +271,7 @@ impl Drop for Owner {
 }
 
 /// Creates the command queue of a node that the caller drives itself, as the simulator does, without a thread of its
-/// own. Returns the sending end and the receiving end for [`Node::open`].
+/// own. Returns the sending end and the receiving end for [`Node::open`](crate::node::Node::open).
 #[doc(hidden)]
 pub fn commands(capacity: usize, waker: Waker) -> (CommandSender, Commands) {
     let (inbox, commands) = inbox(capacity, waker, Arc::default());
@@ -293,23 +286,15 @@ pub struct CommandSender {
 }
 
 impl CommandSender {
-    /// Returns the handles of the node that was opened with the other end. `partitions` is the cluster's count.
-    pub fn handles(self, node: &Node, partitions: u64) -> Handles {
-        self.handles_with(Vec::new(), node, partitions)
+    /// Returns the handles of the node that was opened with the other end.
+    pub fn handles(self) -> Handles {
+        self.handles_with(Vec::new())
     }
 
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
-    pub fn handles_with(self, others: Vec<(CommandSender, &Node)>, node: &Node, partitions: u64) -> Handles {
-        let ready = Ready { address: node.address(), recovery: String::new() };
-        let mut marks = node.shard().shared_marks();
-        let mut inboxes = Vec::new();
-        for (handing, sibling) in others {
-            let own = sibling.shard().shared_marks();
-            marks = Arc::new(own.iter().chain(&*marks).map(|(id, m)| (*id, Arc::clone(m))).collect());
-            inboxes.push(handing.inbox);
-        }
-        let shared = Shared { inboxes: Inboxes::new(self.inbox, inboxes), marks, partitions, ready };
-        Handles { shared: Arc::new(shared) }
+    pub fn handles_with(self, others: Vec<CommandSender>) -> Handles {
+        let inboxes = Inboxes::new(self.inbox, others.into_iter().map(|other| other.inbox).collect());
+        Handles { shared: Shared::new(inboxes, Clock::driven(Monotonic(0), 1)) }
     }
 }
 
@@ -330,9 +315,31 @@ pub struct Handles {
 }
 
 impl Handles {
+    /// As [`Engine::cluster`]. Nothing is forwarded.
+    pub fn cluster(&self) -> Cluster {
+        self.shared.cluster()
+    }
+
     /// As [`Engine::partition_by_id`].
-    pub fn partition_by_id(&self, id: PartitionId) -> Option<Partition> {
-        Partition::of(&self.shared, id)
+    pub fn partition_by_id(&self, id: PartitionId) -> Partition {
+        self.cluster().partition_by_id(id)
+    }
+
+    /// As [`Engine::replica`].
+    pub fn replica(&self, id: PartitionId) -> LocalReplica {
+        LocalReplica::new(&self.shared, id)
+    }
+
+    /// Sets the time that the handles see, and runs their timers. Returns the time of the next one.
+    pub fn set_time(&self, now: Monotonic) -> Option<Monotonic> {
+        self.shared.clock.advance(now)
+    }
+
+    /// Sets the seed of the handles' random numbers. Handles that write to one cluster need different seeds.
+    #[must_use]
+    pub fn seeded(self, seed: u64) -> Handles {
+        let clock = Clock::driven(self.shared.clock.now(), seed);
+        Handles { shared: Shared::new(self.shared.inboxes.clone(), clock) }
     }
 
     /// As [`Engine::events`].
@@ -347,7 +354,7 @@ impl Handles {
 
     /// As [`Engine::request_queue`].
     pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
-        RequestQueue::new(self.shared.inboxes.clone(), in_flight_max)
+        self.cluster().request_queue(in_flight_max)
     }
 }
 

@@ -1,9 +1,8 @@
-//! The handles of an embedding program: the engine, its partitions, and the futures that they return.
+//! The handles of an embedding program: the engine, its replicas, and the back-end of the handles in `tidelog-api`.
 //!
 //! A handle runs on the program's thread. It reaches a shard only through the [`mailbox`](crate::mailbox).
 
+pub(crate) mod backend;
 pub(crate) mod change;
 pub(crate) mod engine;
-pub(crate) mod partition;
-pub(crate) mod request_queue;
-pub(crate) mod tail;
+pub(crate) mod local_replica;

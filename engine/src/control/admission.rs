@@ -18,9 +18,6 @@ use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{Command, Map};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
-/// The reason why a cluster without replication refuses changes of members.
-pub(crate) const SINGLE_VOTERS: &str = "the cluster was bootstrapped with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
-
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
 /// another directory.
 const FOUND_FOR: Duration = Duration::from_secs(5);
@@ -239,19 +236,21 @@ impl Admission {
 }
 
 /// Checks the members that an operator wants for a partition, before its `leader` proposes them. `force` allows fewer
-/// voters than `replication`.
+/// voters than the partition's log asks for.
 ///
 /// # Errors
 /// If there would be too few voters, or if a node was removed, is unknown or is not connected.
 pub(crate) fn check_members(
     (partition, leader): (PartitionId, &impl ReplicaView),
     (voters, learners, force): (&[NodeId], &[NodeId], bool),
-    replication: usize,
     map: Option<&Map>,
     nodes: Nodes<'_>,
 ) -> Result<(), RequestError> {
     let refused = |why: String| Err(RequestError::invalid(InvalidReason::NotPermitted, why));
     let now = leader.configuration();
+    let usual = if partition == PartitionId::CORE { map.map(Map::replication) } else { None };
+    let wanted = map.and_then(|map| map.held(partition)).map(|held| held.replicas as usize);
+    let replication = wanted.or(usual).unwrap_or(now.voters().len());
     if voters.len() < replication.min(now.voters().len()) && !force {
         return refused(format!(
             "partition {partition} would have fewer voters than its {replication} replicas. If that is meant, add --force"
@@ -332,7 +331,7 @@ mod tests {
         let (mut cluster, leader) = (Cluster::new(5, &[]), FakeReplica::leader(&[1, 2, 3]));
         [3, 5].into_iter().for_each(|node| cluster.connected.disconnected(NodeId(node)));
         let accepts = |voters: &[u64], force| {
-            check_members((P, &leader), (&ids(voters), &[], force), 3, None, cluster.nodes()).is_ok()
+            check_members((P, &leader), (&ids(voters), &[], force), None, cluster.nodes()).is_ok()
         };
         assert!(accepts(&[1, 3, 4], false) && accepts(&[1, 2], true));
         assert!(!accepts(&[1, 2], false) && !accepts(&[1, 2, 5], true) && !accepts(&[1, 2, 9], true));

@@ -46,8 +46,6 @@ pub(crate) struct BalancerView<'a, S> {
     pub(crate) replicas: &'a S,
     pub(crate) map: Option<&'a Map>,
     pub(crate) is_disk_steady: bool,
-    /// The preferred leader of a partition in the initial placement.
-    pub(crate) preferred: &'a dyn Fn(PartitionId) -> Option<NodeId>,
     /// Partitions whose numbers differ by a multiple of this step share a shard on each of the given nodes.
     pub(crate) step: &'a dyn Fn(&[NodeId]) -> u64,
 }
@@ -210,7 +208,7 @@ impl LeaderBalancer {
 
     /// Returns the moves of this node's leaderships that balance the partitions of each set of voters.
     fn moves_to_level(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
-        let (own, prefers) = (self.own, view.preferred);
+        let (own, prefers) = (self.own, |id| view.map?.held(id)?.preferred());
         let mut groups: BTreeMap<(&[NodeId], u64), Group> = BTreeMap::new();
         let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
         for (id, replica) in view.replicas.all().filter(|(id, _)| *id != PartitionId::CORE) {
@@ -346,8 +344,7 @@ mod tests {
     }
 
     fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<Move> {
-        let view =
-            BalancerView { replicas, map: None, is_disk_steady: true, preferred: &|_| None, step: &|_| 1 };
+        let view = BalancerView { replicas, map: None, is_disk_steady: true, step: &|_| 1 };
         let moves = balancer.check(clock(ms), &view);
         moves.iter().for_each(|transfer| balancer.note_begun(*transfer));
         moves

@@ -6,6 +6,7 @@
 //! - The leader of a partition carries out the order that the map has for it, by the same changes of members that an
 //!   operator can ask for ([`Moves`]).
 //! - It reports the members of its partition until the map has them ([`MemberReporter`]).
+//! - It writes the settings and the deletion of its log into the partition, and reports them too ([`Goals`]).
 //! - Shard 0 reports whether the disk of the node is full, so that the node gets no new replicas then
 //!   ([`DiskReporter`]).
 //! - The core's own leader plans the next orders, and maintains the core's members ([`Planner`]). It also expires
@@ -14,12 +15,14 @@
 //! All of this is driven by state, not by messages. Anything that is lost, or was decided by a deposed leader, is found
 //! missing at the next check. Partitions do not need the core to commit, to elect or to serve.
 
+use super::goals::{Goals, GoalsDue};
 use super::lease_keeper::LeaseKeeper;
 use super::moves::Moves;
 use super::planner::Planner;
 use super::reports::{DiskReporter, MemberReporter};
 use super::{
-    Actions, CoreView, MemberChange, NEVER, Nodes, ORDERS_EVERY, REPEAT_AFTER, ReplicaSet, ReplicaView,
+    Actions, CoreView, MemberChange, NEVER, Nodes, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet,
+    ReplicaView,
 };
 use crate::model::view::ShardEvent;
 use crate::request::WaitStatus;
@@ -29,8 +32,6 @@ use tidelog_consensus::ChangeRefused;
 use tidelog_metadata::{Command, Core, Map};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
-/// The delay of a report, so that it can include changes of other partitions, which often come together.
-const REPORT_AFTER: Duration = Duration::from_millis(20);
 /// The interval at which the core's leader checks the nodes and the leases.
 const LEAD_EVERY: Duration = Duration::from_millis(250);
 
@@ -38,8 +39,6 @@ const LEAD_EVERY: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Controller {
     own: NodeId,
-    /// Whether partitions have several replicas. Otherwise none moves, and there is nothing to carry out or to report.
-    is_replicated: bool,
     /// Whether this is the shard that holds the core.
     holds_core: bool,
     /// The times of the next check by the core's leader, the next check of the orders, and the next report.
@@ -53,14 +52,14 @@ pub(crate) struct Controller {
     leases: LeaseKeeper,
     moves: Moves,
     members: MemberReporter,
+    goals: Goals,
     disk: DiskReporter,
 }
 
 impl Controller {
-    pub(crate) fn new(own: NodeId, replication: usize, holds_core: bool) -> Controller {
+    pub(crate) fn new(own: NodeId, holds_core: bool) -> Controller {
         Controller {
             own,
-            is_replicated: replication != 1,
             holds_core,
             lead_at: if holds_core { Monotonic(0) } else { NEVER },
             orders_at: Monotonic(0),
@@ -71,6 +70,7 @@ impl Controller {
             leases: LeaseKeeper::default(),
             moves: Moves::default(),
             members: MemberReporter::default(),
+            goals: Goals::default(),
             disk: DiskReporter::default(),
         }
     }
@@ -81,7 +81,13 @@ impl Controller {
             self.report_at = now.after(REPORT_AFTER);
         }
         self.members.watch(partition);
+        self.goals.watch(partition);
         self.hasten(now);
+    }
+
+    /// Records that the map has changed for a partition that this shard leads.
+    pub(crate) fn note_entry(&mut self, partition: PartitionId) {
+        self.goals.watch(partition);
     }
 
     /// Brings all checks forward, because there may be work for the partitions of this shard.
@@ -97,12 +103,14 @@ impl Controller {
     /// Cancels all checks, because the shard stops.
     pub(crate) fn suspend(&mut self) {
         (self.lead_at, self.orders_at, self.report_at) = (NEVER, NEVER, NEVER);
+        self.goals = Goals::default();
     }
 
     /// The time of the next check.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let report_at = if self.members.is_idle() { NEVER } else { self.report_at };
-        Some(self.orders_at.min(report_at).min(self.lead_at)).filter(|at| *at != NEVER)
+        Some(self.orders_at.min(report_at).min(self.lead_at).min(self.goals.deadline()))
+            .filter(|at| *at != NEVER)
     }
 
     /// The changes of members that wait, as far as this shard sees them.
@@ -143,7 +151,8 @@ impl Controller {
         self.lead_at = now.after(LEAD_EVERY);
         let map = self.published_map.as_deref().filter(|_| core.is_current);
         let (Some(map), Some(members)) = (map, core.replica.led_members()) else { return Actions::default() };
-        let actions = self.planner.check(now, map, &members, &core, self.is_replicated);
+        let actions = self.planner.check(now, map, &members, &core);
+        self.lead_at = self.lead_at.min(self.planner.postponed_until());
         self.moves.note_core(now, actions.changes.first().map(|_| members.at));
         actions
     }
@@ -161,12 +170,33 @@ impl Controller {
 
     /// Returns the node's map if there are orders and reports to check against it. Otherwise postpones these checks.
     pub(crate) fn working_map(&mut self, now: Monotonic, map: Option<&Arc<Map>>) -> Option<Arc<Map>> {
-        if self.is_replicated && map.is_some() {
+        if map.is_some() {
             return map.cloned();
         }
         self.orders_at = NEVER;
-        self.report_at = if self.is_replicated { now.after(REPEAT_AFTER) } else { NEVER };
+        self.report_at = now.after(REPEAT_AFTER);
+        self.goals = Goals::default(); // the first map has news for every partition
         None
+    }
+
+    /// Returns the proposals and the report that bring the logs and the catalog into agreement. `replicas` is `None`
+    /// while the WAL is closed; the leaders of the next opening announce themselves.
+    pub(crate) fn check_goals(
+        &mut self,
+        now: Monotonic,
+        map: &Map,
+        replicas: Option<&impl ReplicaSet>,
+    ) -> GoalsDue {
+        let Some(replicas) = replicas else {
+            self.goals = Goals::default();
+            return GoalsDue::default();
+        };
+        self.goals.check(now, map, replicas)
+    }
+
+    /// Whether [`Self::check_goals`] is to be called.
+    pub(crate) fn goals_are_due(&self, now: Monotonic) -> bool {
+        now >= self.goals.deadline()
     }
 
     /// Whether [`Self::check_orders`] is to be called.
@@ -251,9 +281,10 @@ mod tests {
     fn a_change_is_reported_after_a_delay_and_then_the_controller_rests() {
         let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
         let replicas = replicas([FakeReplica::leader(&[1, 2, 3])]);
-        let mut controller = Controller::new(NodeId(1), 3, false);
+        let mut controller = Controller::new(NodeId(1), false);
         controller.note_change(at(100), P);
         controller.check_orders(clock(100), cluster.map(), &replicas, cluster.nodes());
+        controller.check_goals(at(100), cluster.map(), Some(&replicas));
         assert_eq!(controller.deadline(), Some(at(120)));
         assert_eq!(controller.report_members(at(119), cluster.map(), &replicas), None);
         cluster.apply(controller.report_members(at(120), cluster.map(), &replicas));
@@ -268,7 +299,7 @@ mod tests {
         cluster.report(&replicas);
         cluster.apply([Command::Move { partition: P, from: NodeId(1), to: NodeId(4) }]);
         cluster.apply([Command::Confirm(vec![(P, cluster.map().order(P).unwrap().number)])]);
-        let mut controller = Controller::new(NodeId(1), 3, false);
+        let mut controller = Controller::new(NodeId(1), false);
         let actions = controller.check_orders(clock(0), cluster.map(), &replicas, cluster.nodes());
         let mut transfer = || controller.transfer_before(clock(0), &actions.changes[0], &replicas[&P]);
         assert_eq!((transfer(), transfer()), (Some(NodeId(2)), None));

@@ -5,7 +5,7 @@ use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::{Bootstrapped, Member};
 use std::collections::BTreeMap;
 use tidelog_consensus::Configuration;
-use tidelog_metadata::{Command, Core, Map, Stated, Statement};
+use tidelog_metadata::{Command, Core, Goal, Map, Stated, Statement};
 use tidelog_types::{
     Address, Clock, ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position,
 };
@@ -95,12 +95,14 @@ pub(super) struct FakeReplica {
     /// Peers that can neither vote nor lead yet.
     pub(super) behind: Vec<NodeId>,
     pub(super) bytes: u64,
+    pub(super) attained: Goal,
 }
 
 impl FakeReplica {
     pub(super) fn leader(voters: &[u64]) -> FakeReplica {
         let configuration = Configuration::new(ids(voters));
-        FakeReplica { leader: OWN, configuration, is_stable: true, behind: Vec::new(), bytes: 0 }
+        let attained = Goal::default();
+        FakeReplica { leader: OWN, configuration, is_stable: true, behind: Vec::new(), bytes: 0, attained }
     }
 
     pub(super) fn with_learner(self, node: u64) -> FakeReplica {
@@ -145,6 +147,9 @@ impl ReplicaView for FakeReplica {
     }
     fn bytes_to_copy(&self) -> Option<u64> {
         Some(self.bytes)
+    }
+    fn attained(&self) -> Option<Goal> {
+        Some(self.attained)
     }
 }
 

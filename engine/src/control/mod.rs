@@ -2,7 +2,7 @@
 //!
 //! | Part | Decides |
 //! |---|---|
-//! | [`Controller`] | the work for the consistent core: its plans and leases, the steps of its orders, and the reports to it |
+//! | [`Controller`] | the work for the consistent core: its plans and leases, the steps of its orders, the settings and deletions of logs, and the reports to it |
 //! | `planner` | for the controller: the core's members, the records of nodes, and the next orders |
 //! | `lease_keeper` | for the controller: the work of the core's leader for leases and tasks |
 //! | `moves` | for the controller: the next step of an order, at the leader of its partition |
@@ -23,6 +23,7 @@ mod controller;
 mod directories;
 #[cfg(test)]
 mod fixtures;
+mod goals;
 mod lease_keeper;
 mod level_raise;
 mod moves;
@@ -32,13 +33,13 @@ mod routes;
 mod stalls;
 mod view;
 
-pub(crate) use admission::{Admission, AdmissionAction, SINGLE_VOTERS, check_members};
+pub(crate) use admission::{Admission, AdmissionAction, check_members};
 pub(crate) use balancer::{BalancerView, LeaderBalancer};
 pub(crate) use controller::Controller;
 pub(crate) use directories::PeerDirectories;
 pub(crate) use level_raise::LevelRaise;
 pub(crate) use moves::MemberChange;
-pub(crate) use planner::CoreView;
+pub(crate) use planner::{CoreView, sites};
 pub(crate) use routes::{RouteCache, RouteTarget};
 pub(crate) use view::{Nodes, ReplicaSet, ReplicaView};
 
@@ -50,6 +51,8 @@ use tidelog_types::Monotonic;
 const NEVER: Monotonic = Monotonic(u64::MAX);
 /// The interval between two checks of the orders in progress.
 const ORDERS_EVERY: Duration = Duration::from_millis(50);
+/// The delay of a report, so that it can include changes of other partitions, which often come together.
+const REPORT_AFTER: Duration = Duration::from_millis(20);
 /// Time after which a command that did not reach the core is sent again.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
 

@@ -231,7 +231,7 @@ impl Moves {
             };
             Some(filled!(WaitStatus {
                 kind: "move".to_owned(),
-                partition: Some(partition.get()),
+                partition: Some(*partition),
                 subject: format!("the change of the members of partition {partition}"),
                 waits_for,
                 waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),

@@ -9,14 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::GENERATIONS_LEFT_OUT;
 use tidelog_metadata::{
-    Command, CoreMembers, Map, Members, Presence, Site, Stated, Strays, next_core_members, plan,
+    Command, CoreMembers, Map, Members, Presence, Site, Stated, Strays, directory_tag, next_core_members,
+    plan,
 };
-use tidelog_types::{Monotonic, NodeId, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// A node that was away for this long gets no new replicas.
 const AWAY_AFTER: Duration = Duration::from_secs(10);
 /// A voter of the core that was away for this long is replaced by another node.
 const SILENT_AFTER: Duration = Duration::from_secs(300);
+/// A plan visits every partition, and every new log changes the map. So after a plan the planner rests for this long
+/// for each [`PARTITIONS_PER_REST`] partitions, or for a tenth of that while partitions move.
+const REST: Duration = Duration::from_millis(5);
+const PARTITIONS_PER_REST: usize = 256;
 
 /// The cluster as the core's leader sees it.
 pub(crate) struct CoreView<'a, R> {
@@ -37,6 +42,9 @@ pub(super) struct Planner {
     last_seen: BTreeMap<NodeId, Monotonic>,
     /// The inputs of the last plan (map version and nodes that are up), and the time at which it is made again.
     planned: Option<(u64, Vec<NodeId>, Monotonic)>,
+    /// The end of the rest after the last plan, and whether another plan waits for it.
+    rests_until: Monotonic,
+    is_postponed: bool,
     stalls: Stalls,
     /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
     strays: Strays,
@@ -58,22 +66,26 @@ impl Planner {
         self.stalls.waits(now, map)
     }
 
-    /// Returns the next change of the core's `members`, and the commands that bring the map up to date. Orders are
-    /// planned only if partitions `may_move`.
+    /// The time at which the plan can be made that the last check has postponed.
+    pub(super) fn postponed_until(&self) -> Monotonic {
+        if self.is_postponed { self.rests_until } else { NEVER }
+    }
+
+    /// Returns the next change of the core's `members`, and the commands that bring the map up to date.
     pub(super) fn check(
         &mut self,
         now: Monotonic,
         map: &Map,
         members: &Members,
         core: &CoreView<'_, impl ReplicaView>,
-        may_move: bool,
     ) -> Actions {
+        self.is_postponed = false;
         let presence = self.observe(now, map, members, core);
         let changes = Vec::from_iter(next_members(map, members, core, &presence));
         let mut commands = Vec::from_iter(record_statements(map, members, core.nodes));
         if let Some(command) = finish_membership(map, members, core.initial_members) {
             commands.push(command);
-        } else if may_move {
+        } else {
             let site = |(node, (how, away)): (NodeId, (Presence, Duration))| {
                 // A node gets no replicas before its zone is known.
                 let has_stated = map.register().get(node).is_some();
@@ -125,16 +137,42 @@ impl Planner {
         {
             return None;
         }
+        if now < self.rests_until {
+            self.is_postponed = true;
+            return None;
+        }
         self.stalls.note(now, map, sites);
         // The map takes the first plan for a partition.
         let planned = [self.strays.plan(map), plan(map, sites)].concat();
         let again = if planned.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
         self.planned = Some((map.version(), up, again));
+        let rest = if planned.is_empty() && map.orders().next().is_none() { REST } else { REST / 10 };
+        self.rests_until =
+            now.after(rest * u32::try_from(map.partitions() / PARTITIONS_PER_REST).unwrap_or(0));
         for planned in &planned {
             tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "the partition is to move");
         }
         (!planned.is_empty()).then_some(Command::Plan(planned))
     }
+}
+
+/// Returns the initial members, unless the core's configuration `at` is that of a recovery or later. After the core has
+/// lost its quorum, they may run on directories that an operator has given up.
+fn without_admission(at: Position, initial_members: &[NodeId]) -> &[NodeId] {
+    let recovered = at.generation.0 > GENERATIONS_LEFT_OUT;
+    if recovered { &[] } else { initial_members }
+}
+
+/// Returns the nodes of the cluster for the placement of new partitions. A node is up if it is connected now, with the
+/// data directory that the register names.
+pub(crate) fn sites(core: &impl ReplicaView, map: Option<&Map>, nodes: Nodes<'_>) -> BTreeMap<NodeId, Site> {
+    let initial_members = nodes.initial_members();
+    let come = without_admission(core.configured_at(), &initial_members).iter().copied();
+    let site = |node| {
+        let registered = directory_tag(map.and_then(|map| map.directory(node)));
+        (node, Site { is_up: node == nodes.own || nodes.runs_on(node) == Some(registered) })
+    };
+    core.configuration().members().into_iter().chain(come).map(site).collect()
 }
 
 /// Returns the next change of the core's own members, or `None` if they are right.
@@ -145,9 +183,7 @@ fn next_members(
     presence: &BTreeMap<NodeId, (Presence, Duration)>,
 ) -> Option<MemberChange> {
     let seen: BTreeMap<NodeId, Presence> = presence.iter().map(|(node, (how, _))| (*node, *how)).collect();
-    // After the core has lost its quorum, initial members may run on directories that an operator has given up.
-    let recovered = now.at.generation.0 > GENERATIONS_LEFT_OUT;
-    let come = if recovered { &[][..] } else { core.initial_members };
+    let come = without_admission(now.at, core.initial_members);
     // An admitted data directory begins as a learner. A lost one must first give up its vote.
     let named = core.replica.configuration();
     let is_due = |node: &NodeId| {
@@ -203,7 +239,7 @@ mod tests {
             initial_members: &replica.configuration.members(),
             disk_delay: &|_| Duration::ZERO,
         };
-        planner.check(at(ms), cluster.map(), &replica.led_members().unwrap(), &core, true)
+        planner.check(at(ms), cluster.map(), &replica.led_members().unwrap(), &core)
     }
 
     #[test]
@@ -217,6 +253,18 @@ mod tests {
         assert!(check(&mut planner, 499_999, &cluster, &core).changes.is_empty());
         let change = check(&mut planner, 500_000, &cluster, &core).changes.remove(0).into_proposal();
         assert_eq!((change.voters, change.learners), (ids(&[1, 2, 4]), ids(&[3])));
+    }
+
+    #[test]
+    fn a_large_map_is_not_planned_for_each_of_its_versions() {
+        let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_REST]);
+        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]));
+        let postponed = |ms| {
+            cluster.apply([Command::Freeze(!cluster.map().is_frozen())]);
+            check(&mut planner, ms, &cluster, &core);
+            planner.postponed_until()
+        };
+        assert_eq!([0, 1, 19, 20].map(postponed), [NEVER, at(20), at(20), NEVER]);
     }
 
     #[test]

@@ -18,12 +18,13 @@ pub(crate) enum RouteTarget {
     Replica(NodeId),
 }
 
-/// The cached answers by their first partition, with the time at which each was made.
+/// The cached answers by the first id of their page, with the time at which each was made.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache(BTreeMap<u64, (Monotonic, Arc<Routes>)>);
 
 impl RouteCache {
-    /// Returns the routes of the page that contains `around`, of a cluster with so many `partitions`.
+    /// Returns the routes of the live partitions in the page that contains `around`. Without a map, these are the
+    /// `partitions` with which the cluster began.
     pub(crate) fn page(
         &mut self,
         now: Monotonic,
@@ -32,10 +33,18 @@ impl RouteCache {
         target: impl Fn(PartitionId) -> Option<RouteTarget>,
     ) -> Arc<Routes> {
         let page = Routes::WAYS_MAX as u64;
-        let first = around.get().min(partitions.saturating_sub(1)) / page * page;
-        if let Some((_, routes)) = self.0.get(&first).filter(|(made, _)| now.since(*made) < KEPT_FOR) {
+        let start = if around == PartitionId::CORE { 0 } else { around.get() / page * page };
+        self.0.retain(|_, (made, _)| now.since(*made) < KEPT_FOR);
+        if let Some((_, routes)) = self.0.get(&start) {
             return Arc::clone(routes);
         }
+        let is_in_page = |id: &u64| id - start < page;
+        let live: Vec<u64> = match &node.map {
+            Some(map) => {
+                map.from(PartitionId(start)).map(|(id, _)| id.get()).take_while(is_in_page).collect()
+            }
+            None => (start..partitions).take_while(is_in_page).collect(),
+        };
         let hosts = hosts(own, node, book);
         let place =
             |node: NodeId| u8::try_from(hosts.binary_search_by_key(&node, |host| host.node).ok()?).ok();
@@ -43,11 +52,17 @@ impl RouteCache {
             RouteTarget::Leader(node) => place(node).map(Way::Leader),
             RouteTarget::Replica(node) => place(node).map(Way::Replica),
         };
-        let covered = (first..partitions.min(first + page)).map(PartitionId);
-        let ways = covered.map(|partition| way(partition).unwrap_or(Way::Unknown)).collect();
+        let (first, mut ways) = (live.first().copied().unwrap_or(start), Vec::new());
+        for id in live {
+            ways.resize(usize::try_from(id - first).unwrap_or(0), Way::Unknown);
+            ways.push(way(PartitionId(id)).unwrap_or(Way::Unknown));
+        }
         let map_version = node.map.as_ref().map_or(0, |map| map.version());
         let routes = Arc::new(Routes { map_version, hosts, first: PartitionId(first), ways });
-        self.0.insert(first, (now, Arc::clone(&routes)));
+        // Clients choose the ids, so only pages with partitions are kept.
+        if !routes.ways.is_empty() {
+            self.0.insert(start, (now, Arc::clone(&routes)));
+        }
         routes
     }
 }

@@ -5,7 +5,7 @@ use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::view::NodeView;
 use tidelog_consensus::{Configuration, JoinedNode};
-use tidelog_metadata::{Map, Members, directory_tag};
+use tidelog_metadata::{Goal, Map, Members, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
 /// The facts about one replica on which decisions depend.
@@ -27,6 +27,8 @@ pub(crate) trait ReplicaView {
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool;
     /// The size of the log, or `None` if a new replica needs a snapshot too.
     fn bytes_to_copy(&self) -> Option<u64>;
+    /// The committed settings and deletion, or `None` while damage hides them.
+    fn attained(&self) -> Option<Goal>;
 
     /// The committed members of a partition that this replica leads, or `None` while they change.
     fn led_members(&self) -> Option<Members> {
@@ -70,6 +72,11 @@ impl<'a> Nodes<'a> {
         connected: &'a PeerDirectories,
     ) -> Self {
         Nodes { own, bootstrapped: view.bootstrapped.as_ref(), book, connected }
+    }
+
+    /// The nodes that took part in the bootstrap.
+    pub(crate) fn initial_members(&self) -> Vec<NodeId> {
+        self.bootstrapped.iter().flat_map(|it| &it.members).map(|member| member.node).collect()
     }
 
     /// The data directory with which a node took part in the bootstrap.

@@ -33,6 +33,12 @@ pub enum Event {
         /// The role of this node's replica.
         role: Role,
     },
+    /// This node has dropped its replica of a deleted log, durably. Files of its state machine may be removed now. A node
+    /// that ends at this moment does not repeat the event.
+    Deleted {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// A write or sync failed. Nothing is acknowledged until the WAL is open again.
     ShardFailed {
         /// The failure.
@@ -171,8 +177,8 @@ impl Inner {
     }
 }
 
-/// A subscription, from [`crate::Engine::events`]. A thread uses it as a blocking iterator, and a task calls
-/// [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
+/// A subscription, from [`crate::Engine::events`]. A thread uses it as a blocking iterator, and a task as a
+/// [`Stream`](crate::Stream), or through [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
 /// open.
 ///
 /// # Examples
@@ -210,7 +216,7 @@ impl Events {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Polls for the next event, for an implementation of `Stream`. Yields `None` after the last event.
+    /// Polls for the next event, as [`Stream::poll_next`](crate::Stream::poll_next) does. Yields `None` after the last event.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         if let Poll::Ready(next) = self.take() {
             return Poll::Ready(next);
@@ -259,6 +265,14 @@ impl Events {
             Err(TryRecvError::Empty) => Poll::Pending,
             Err(TryRecvError::Disconnected) => Poll::Ready(None),
         }
+    }
+}
+
+impl futures_core::Stream for Events {
+    type Item = Event;
+
+    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
+        Events::poll_next(self.get_mut(), cx)
     }
 }
 

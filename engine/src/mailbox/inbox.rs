@@ -5,7 +5,7 @@
 //! its request, then looks for the announcement, and if it is there, answers the queue's requests itself.
 //! Each request is found by one of the two, because both orders are sequentially consistent.
 
-use crate::mailbox::answer::{self, Answer, Responder};
+use crate::mailbox::answer::Responder;
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::machine::{MachineOrder, ORDERS_MAX};
@@ -15,6 +15,7 @@ use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 use tidelog_io::Waker;
@@ -34,6 +35,8 @@ pub struct Commands {
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Appends for which room was reserved.
     pub(crate) lane: Arc<Lane>,
+    /// Whether a caller has dropped a read since the shard last looked.
+    has_dropped: Arc<AtomicBool>,
     /// Orders to attach and detach state machines. Dropping the receiver drops the queued orders, which notifies their
     /// callers.
     machines: mpsc::Receiver<MachineOrder>,
@@ -52,11 +55,17 @@ impl Commands {
             door: Arc::new(Door::open()),
             life_cycle: Arc::default(),
             lane: Arc::default(),
+            has_dropped: Arc::default(),
             machines: mpsc::sync_channel(0).1,
             has_threads: false,
             metrics: Arc::default(),
             shared_view: None,
         }
+    }
+
+    /// Whether a caller has dropped a read since the last call.
+    pub(crate) fn take_dropped(&self) -> bool {
+        self.has_dropped.load(Ordering::Relaxed) && self.has_dropped.swap(false, Ordering::Acquire)
     }
 
     pub(crate) fn next_order(&self) -> Option<MachineOrder> {
@@ -101,9 +110,7 @@ fn refuse_reserved(lane: &Lane, life_cycle: &LifeCycle) {
 }
 
 fn refuse(asker: Responder, life_cycle: &LifeCycle) {
-    if let Some(waker) = asker.answer(Err(ended(life_cycle))) {
-        waker.wake();
-    }
+    asker.fail(ended(life_cycle));
 }
 
 /// Returns the error for requests to a node that has ended.
@@ -125,6 +132,7 @@ pub(crate) struct Inbox {
     waker: Waker,
     life_cycle: Arc<LifeCycle>,
     lane: Arc<Lane>,
+    has_dropped: Arc<AtomicBool>,
     machines: mpsc::SyncSender<MachineOrder>,
     metrics: Arc<SharedMetrics>,
 }
@@ -142,26 +150,19 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
         door: Arc::clone(&door),
         life_cycle: Arc::clone(&life_cycle),
         lane: Arc::clone(&lane),
+        has_dropped: Arc::default(),
         machines: orders,
         has_threads: false,
         metrics: Arc::default(),
         shared_view: None,
     };
-    let metrics = Arc::clone(&commands.metrics);
-    (Inbox { queue, left, door, waker, life_cycle, lane, machines, metrics }, commands)
+    let (metrics, has_dropped) = (Arc::clone(&commands.metrics), Arc::clone(&commands.has_dropped));
+    (Inbox { queue, left, door, waker, life_cycle, lane, has_dropped, machines, metrics }, commands)
 }
 
 impl Inbox {
-    /// Queues a request and returns its pending answer. A full queue answers *busy*, a stopped shard *unavailable*.
-    pub(crate) fn request(&self, request: Request) -> Answer {
-        let (asker, answer) = answer::channel();
-        if self.hand_over(request, asker) {
-            self.ring();
-        }
-        answer
-    }
-
-    /// Queues a request without waking the shard. Returns `false` if the request is already answered.
+    /// Queues a request without waking the shard. Returns `false` if the request is already answered: a full
+    /// queue answers *busy*, a stopped shard *unavailable*.
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
         let (asker, error) = match self.queue.try_send(Command { request, asker }) {
             Ok(()) => {
@@ -177,9 +178,7 @@ impl Inbox {
             Err(error) => (error.into_inner().asker, self.ended()),
         };
         // This is the requester's own thread, but the answer may also be awaited elsewhere.
-        if let Some(waker) = asker.answer(Err(error)) {
-            waker.wake();
-        }
+        asker.fail(error);
         false
     }
 
@@ -211,6 +210,17 @@ impl Inbox {
         &self.lane
     }
 
+    /// The waker that [`Self::ring`] wakes.
+    pub(crate) fn waker(&self) -> &Waker {
+        &self.waker
+    }
+
+    /// Tells the shard that a caller has dropped a read, or its place in the line for room.
+    pub(crate) fn note_dropped(&self) {
+        self.has_dropped.store(true, Ordering::Release);
+        self.ring();
+    }
+
     /// Wakes the shard to process the queued requests.
     pub(crate) fn ring(&self) {
         self.waker.wake();
@@ -229,5 +239,35 @@ impl Inbox {
     /// Returns the error for requests to a node that has ended.
     pub(crate) fn ended(&self) -> RequestError {
         ended(&self.life_cycle)
+    }
+}
+
+/// The answer to a request of a unit test.
+#[cfg(test)]
+pub(crate) struct TestAnswer(tidelog_api::backend::Answers);
+
+#[cfg(test)]
+impl Inbox {
+    /// Queues a request and wakes the shard.
+    pub(crate) fn request(&self, request: Request) -> TestAnswer {
+        let answers = tidelog_api::backend::queue(1);
+        self.hand_over(request, answers.asker(0));
+        self.ring();
+        TestAnswer(answers)
+    }
+}
+
+#[cfg(test)]
+impl TestAnswer {
+    pub(crate) fn wait(mut self) -> crate::request::Response {
+        tidelog_io::wait_on_this_thread(None, |cx| self.poll(cx)).expect("there is no time limit")
+    }
+
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<crate::request::Response> {
+        let Some(completed) = self.0.take_or_wake(cx) else { return std::task::Poll::Pending };
+        completed.outcome.map_err(|error| error.refusal().cloned().unwrap_or(RequestError::Unknown)).into()
     }
 }

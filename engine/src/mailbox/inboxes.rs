@@ -24,7 +24,7 @@ impl Inboxes {
     }
 
     /// The number of the shard that holds a partition.
-    pub(crate) fn shard_of(&self, partition: PartitionId) -> usize {
+    fn shard_of(&self, partition: PartitionId) -> usize {
         if self.others.is_empty() {
             return 0;
         }
@@ -33,18 +33,13 @@ impl Inboxes {
     }
 
     /// The inbox of a shard.
-    pub(crate) fn at(&self, shard: usize) -> &Inbox {
+    fn at(&self, shard: usize) -> &Inbox {
         shard.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
     }
 
     /// The inbox of a partition's shard.
     pub(crate) fn of(&self, partition: PartitionId) -> &Inbox {
         self.at(self.shard_of(partition))
-    }
-
-    /// Number of shards.
-    pub(crate) fn len(&self) -> usize {
-        1 + self.others.len()
     }
 
     /// Counters and gauges of all shards together.

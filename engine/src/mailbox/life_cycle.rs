@@ -4,7 +4,7 @@
 //! |---|---|
 //! | opening | the WAL is open (*running*), or the opening fails and the node is gone |
 //! | running | [`LifeCycle::stop`] is called, the node fails for good, or its thread panics |
-//! | stopping | everything in flight is answered and the WAL is sealed |
+//! | stopping | everything in flight is answered and the WAL is closed |
 //! | ended | never: the outcome stays, and everyone who asks gets the same |
 //!
 //! Only the node's thread writes the outcome, after it has released everything: WAL, ring, state machines, and the lock
@@ -15,6 +15,7 @@
 
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::own_thread::{enter_node_thread, on_shard_thread};
+use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::Error;
 use atomic_waker::AtomicWaker;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,6 +39,7 @@ pub(crate) struct LifeCycle {
     /// Tasks that wait for a change of leadership or of `serving`, or for the node's end.
     waiting: Mutex<Vec<Weak<AtomicWaker>>>,
     pub(crate) events: EventHub,
+    pub(crate) replicas: ReplicaTable,
 }
 
 impl LifeCycle {

@@ -22,8 +22,8 @@ pub(crate) const ORDERS_MAX: usize = 1024;
 
 /// A state machine that is not attached to a partition, with the index that it has applied.
 ///
-/// [`Partition::detach`](crate::Partition::detach) returns one, and
-/// [`Partition::attach`](crate::Partition::attach) takes one. A new state machine is turned into one with
+/// [`LocalReplica::detach`](crate::LocalReplica::detach) returns one, and
+/// [`LocalReplica::attach`](crate::LocalReplica::attach) takes one. A new state machine is turned into one with
 /// `into()`, which `attach` does by itself.
 ///
 /// As long as a detached state machine is kept, the node keeps the entries that it needs to go on, within the

@@ -48,7 +48,7 @@ pub(crate) struct SharedMarks {
     high_water: AtomicU64,
     /// The cluster tag shifted left by one. The low bit is set once the tag is known.
     cluster: AtomicU64,
-    /// The pins that handles hold.
+    /// The pins of detached state machines.
     pub(crate) pins: Pins,
     /// Locked by the shard only when it changes.
     leadership: Mutex<Option<Leadership>>,

@@ -130,7 +130,7 @@ type Words = ([AtomicU64; FIELDS], [AtomicU64; BUCKETS]);
 /// # let dir = tempfile::tempdir()?;
 /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
 /// let before = engine.metrics();
-/// engine.partition(b"orders").append("two apples").wait()?;
+/// engine.partition_by_id(tidelog::PartitionId(0)).append("two apples").wait()?;
 /// let writes = engine.metrics().durable_writes.since(&before.durable_writes);
 /// println!("{} writes, 99% within {:?}", writes.count(), writes.quantile(0.99));
 /// # engine.close()?;

@@ -3,7 +3,10 @@
 //! Each module has both ends of one such queue or value. The end that a program holds is exported from the crate's
 //! root. Nothing in here knows a shard or a replica.
 
-pub(crate) mod answer;
+/// Delivery of responses from the shard's thread to the caller.
+pub(crate) mod answer {
+    pub(crate) use tidelog_api::backend::{Answers, Responder, queue};
+}
 /// The atomics of [`door`].
 mod atomic {
     pub(super) use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -17,8 +20,11 @@ pub(crate) mod machine;
 pub(crate) mod marks;
 pub(crate) mod metrics;
 pub(crate) mod origin;
-pub(crate) mod own_thread;
-pub(crate) mod pending;
+/// The node's own threads, on which nothing may wait for the node.
+pub(crate) mod own_thread {
+    pub(crate) use tidelog_api::backend::{assert_may_wait, enter_node_thread, on_shard_thread};
+}
 pub(crate) mod pin;
+pub(crate) mod replica_table;
 pub(crate) mod reserve;
 pub(crate) mod shared_view;

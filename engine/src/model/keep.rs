@@ -3,8 +3,11 @@
 
 use std::fmt;
 use std::time::Duration;
-use tidelog_consensus::Retention;
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, PartitionId};
+
+/// The bytes of log after which a small consistent core takes a snapshot, and the most that it keeps for a replica that
+/// lags. With the limits of other partitions, logs that come and go would leave tens of MiB of commands behind.
+pub(crate) const CORE_LOG_BYTES: u64 = 1 << 20;
 
 /// The settings, the same for all partitions of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,18 +16,26 @@ pub struct Keep {
     pub snapshot_every: u64,
     /// Time after which a snapshot is requested, if anything was applied. `None` disables this trigger.
     pub snapshot_interval: Option<Duration>,
-    /// The limits at which a log is shortened without a snapshot.
-    pub retention: Retention,
     /// The maximum bytes retained for a replica that lags, or might lag.
     pub follower_bytes: u64,
     /// The longest time for which entries are retained for such a replica.
     pub follower_age: Duration,
-    /// The maximum bytes that a pin retains.
+    /// The maximum bytes retained for a detached state machine, or for a peer that fetches a snapshot.
     pub pin_bytes: u64,
-    /// Longest time that a pin holds without moving.
+    /// The longest time for which entries are retained for a detached state machine.
     pub pin_age: Duration,
     /// Time for which the log of a removed replica stays.
     pub removed_age: Duration,
+}
+
+impl Keep {
+    /// The settings for one partition.
+    pub(crate) fn of(self, partition: PartitionId) -> Keep {
+        match partition {
+            PartitionId::CORE => Keep { follower_bytes: self.follower_bytes.min(CORE_LOG_BYTES), ..self },
+            _ => self,
+        }
+    }
 }
 
 /// The reason why the low-water mark of a log is not higher.
@@ -38,10 +49,10 @@ pub(crate) enum HeldBy {
     LogStart,
     /// Entries that are not applied here yet.
     Apply,
-    /// A read that is under way, or a reader's pin.
+    /// A read that is under way.
     Reader,
-    /// A backup's pin.
-    Backup,
+    /// A cursor, below which a snapshot releases nothing.
+    Cursor,
     /// A state machine that was detached, and that the program keeps.
     Detached,
     /// An entry whose effect is unknown. While it is kept, a peer can repair it.
@@ -61,7 +72,7 @@ impl fmt::Display for HeldBy {
             HeldBy::LogStart => f.write_str("log_start"),
             HeldBy::Apply => f.write_str("apply"),
             HeldBy::Reader => f.write_str("reader"),
-            HeldBy::Backup => f.write_str("backup"),
+            HeldBy::Cursor => f.write_str("cursor"),
             HeldBy::Detached => f.write_str("detached state machine"),
             HeldBy::Repair => f.write_str("repair"),
             HeldBy::Follower(node) => write!(f, "follower {node}"),

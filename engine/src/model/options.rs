@@ -4,10 +4,11 @@ use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::router;
+use crate::model::seed::Seed;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_consensus::{FENCES_MAX, Retention};
+use tidelog_consensus::FENCES_MAX;
 use tidelog_types::{Address, NodeId, PartitionId, ShardId};
 
 /// Settings of one node's shard. [`crate::config::Config`] is where they come from.
@@ -39,10 +40,14 @@ pub struct Options {
     pub zone: String,
     /// Whether a new data directory waits until a running cluster admits the node, instead of bootstrapping.
     pub joins: bool,
-    /// Partitions of the cluster.
+    /// Partitions of the log `default` at the bootstrap. This and the next three fields form the [`Seed`].
     pub partitions: u64,
-    /// Replicas of each partition.
+    /// Replicas of each of these partitions.
     pub replication: usize,
+    /// The age at which their records are removed.
+    pub retention_age: Option<Duration>,
+    /// The bytes that each of them keeps.
+    pub retention_bytes: Option<u64>,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
     /// Largest batch.
@@ -59,8 +64,8 @@ pub struct Options {
     pub scrub_rate: u64,
     /// The minimum time between the starts of two scrub passes over the WAL.
     pub scrub_every: Duration,
-    /// Idle time after which the WAL is sealed.
-    pub seal_after: Duration,
+    /// Idle time after which the WAL writes a sync marker.
+    pub marker_after: Duration,
     /// Bytes of recent entries kept in memory.
     pub cache_bytes_max: usize,
     /// Heartbeat interval.
@@ -118,6 +123,23 @@ impl Options {
             peer_bytes_max: share(self.peer_bytes_max),
             ..self.clone()
         }
+    }
+
+    /// The settings with which the log `default` begins.
+    pub fn seed(&self) -> Seed {
+        let ms = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1);
+        Seed {
+            partitions: self.partitions,
+            replication: u32::try_from(self.replication).unwrap_or(u32::MAX),
+            retention_age_ms: self.retention_age.map_or(0, ms),
+            retention_bytes: self.retention_bytes.unwrap_or(0),
+        }
+    }
+
+    /// Replaces the configured seed by the one with which the cluster was bootstrapped.
+    pub(crate) fn adopt(&mut self, seed: Seed) {
+        (self.partitions, self.replication) = (seed.partitions, seed.replication as usize);
+        (self.retention_age, self.retention_bytes) = (seed.age(), seed.bytes());
     }
 
     /// Returns one shard's share of the node's limit `of`, but at least `least`.
@@ -191,6 +213,8 @@ impl From<&Config> for Options {
             joins: config.joins,
             partitions: config.cluster.partitions,
             replication: config.cluster.replication,
+            retention_age: some(retention.age),
+            retention_bytes: (retention.bytes > 0).then_some(retention.bytes),
             segment_bytes: wal.segment_size,
             batch_bytes_max: wal.batch_max,
             batches_in_flight_max: wal.in_flight,
@@ -199,7 +223,7 @@ impl From<&Config> for Options {
             log_bytes_target: wal.budget,
             scrub_rate: config.scrub.rate,
             scrub_every: config.scrub.every,
-            seal_after: wal.seal_after,
+            marker_after: wal.marker_after,
             cache_bytes_max: wal.cache,
             heartbeat: replication.heartbeat,
             election_timeout: replication.election_timeout,
@@ -221,10 +245,6 @@ impl From<&Config> for Options {
             keep: Keep {
                 snapshot_every: config.snapshot.every,
                 snapshot_interval: some(config.snapshot.interval),
-                retention: Retention {
-                    age: some(retention.age),
-                    bytes: (retention.bytes > 0).then_some(retention.bytes),
-                },
                 follower_bytes: retention.follower_bytes,
                 follower_age: retention.follower_age,
                 pin_bytes: retention.pin_bytes,
@@ -243,15 +263,17 @@ mod tests {
 
     #[test]
     fn what_is_kept_is_off_unless_it_is_said() {
-        let keep =
-            |rest: &str| Options::from(&Config::parse(&format!("{BASE}{rest}"), "node.toml").unwrap()).keep;
-        let by_default = keep("");
-        assert_eq!((by_default.retention, by_default.snapshot_interval), (Retention::default(), None));
-        assert_eq!((by_default.snapshot_every, by_default.follower_bytes), (64 << 20, 64 << 20));
-        let said = keep("[snapshot]\ninterval = \"10min\"\n[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
-        let age = Some(Duration::from_secs(7 * 3600));
-        assert_eq!(said.retention, Retention { age, bytes: Some(1 << 30) });
-        assert_eq!(said.snapshot_interval, Some(Duration::from_secs(600)));
+        let options =
+            |rest: &str| Options::from(&Config::parse(&format!("{BASE}{rest}"), "node.toml").unwrap());
+        let (seed, keep) = (options("").seed(), options("").keep);
+        assert_eq!((seed.age(), seed.bytes(), keep.snapshot_interval), (None, None, None));
+        assert_eq!((keep.snapshot_every, keep.follower_bytes), (64 << 20, 64 << 20));
+        let said = options("[snapshot]\ninterval = \"10min\"\n[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
+        assert_eq!(
+            (said.seed().age(), said.seed().bytes()),
+            (Some(Duration::from_secs(7 * 3600)), Some(1 << 30))
+        );
+        assert_eq!(said.keep.snapshot_interval, Some(Duration::from_secs(600)));
         assert!(Config::parse(&format!("{BASE}[retention]\nage = \"200000h\"\n"), "node.toml").is_err());
     }
 }

@@ -14,13 +14,14 @@ pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
     ShardId(u32::try_from(shard).unwrap_or(0))
 }
 
-/// Whether two shards have one of the first `partitions` in common. Each is given with its node's shard count.
-pub fn share_partition(own: (ShardId, u32), other: (ShardId, u32), partitions: u64) -> bool {
-    let (step, other_shards) = (u64::from(own.1.max(1)), other.1);
-    let first = u64::from(own.0.get());
-    // After `other_shards` steps, the shards of the other node repeat.
-    let mut held = (first..partitions).step_by(usize::try_from(step).unwrap_or(1));
-    held.by_ref().take(other_shards.max(1) as usize).any(|p| owner(PartitionId(p), other_shards) == other.0)
+/// Whether two shards can have a partition in common. Each is given with its node's shard count.
+pub fn share_partition(own: (ShardId, u32), other: (ShardId, u32)) -> bool {
+    // A number with both remainders exists if they agree modulo the greatest common divisor.
+    let (mut divisor, mut rest) = (own.1.max(1), other.1.max(1));
+    while rest != 0 {
+        (divisor, rest) = (rest, divisor % rest);
+    }
+    own.0.get() % divisor == other.0.get() % divisor
 }
 
 /// A shard of a node: one end of a channel between two nodes.
@@ -53,14 +54,13 @@ mod tests {
 
     #[test]
     fn shards_with_a_partition_in_common_are_found() {
-        for (own, other, partitions) in [(1, 1, 1), (2, 4, 8), (4, 2, 3), (3, 5, 15), (3, 5, 7), (6, 4, 100)]
-        {
+        for (own, other) in [(1, 1), (2, 4), (4, 2), (3, 5), (6, 4)] {
             for (s, t) in (0..own).flat_map(|s| (0..other).map(move |t| (ShardId(s), ShardId(t)))) {
-                let common = (0..partitions)
+                let common = (0..100)
                     .map(PartitionId)
                     .any(|partition| owner(partition, own) == s && owner(partition, other) == t);
-                let said = share_partition((s, own), (t, other), partitions);
-                assert_eq!(said, common, "{s} of {own}, {t} of {other}, {partitions} partitions");
+                let said = share_partition((s, own), (t, other));
+                assert_eq!(said, common, "{s} of {own}, {t} of {other}");
             }
         }
     }

@@ -35,7 +35,7 @@ impl Need {
     /// Returns the need of one shard with these settings.
     pub fn of(options: &Options) -> Need {
         let least_bytes = tidelog_wal::Options::least_bytes(options.segment_bytes);
-        let kept_bytes = options.keep.retention.bytes.map(|bytes| bytes.saturating_mul(held(options)));
+        let kept_bytes = options.retention_bytes.map(|bytes| bytes.saturating_mul(held(options)));
         Need { least_bytes, kept_bytes, segment_bytes: options.segment_bytes }
     }
 

@@ -1,24 +1,30 @@
 //! The interface of state machines: the part of an embedding program that processes a partition's log.
 //!
-//! A state machine gets the committed entries in order, and answers each with a result that reaches the
-//! program which appended the entry. From time to time it is asked for a snapshot, so that old entries can be
-//! removed. After a restart it gets the newest snapshot back, and then the entries after it.
+//! A state machine gets the committed records in order, and answers each batch with a result that reaches the
+//! program which appended it. From time to time it is asked for a snapshot, so that old entries can be
+//! removed. After a restart it gets the newest snapshot back, and then the records after it.
+//!
+//! An *entry* holds one batch. Snapshots, queries and a detachment fall only between entries, so they never see a part
+//! of a batch.
 //!
 //! An implementation must be a function of the entries: no clocks, no randomness, no unstable iteration
 //! order. Each call must be short, because the appends of all partitions of the shard wait meanwhile.
 
 use std::any::Any;
 use std::io::Read;
-use tidelog_types::{Generation, Index, ReplicatedMs, SessionRef};
+use tidelog_types::{Generation, Index, Offset, ReplicatedMs, SessionRef};
 
-/// One committed entry, as a state machine sees it. No-ops, session openings and log
-/// starts are not shown to it.
+/// One committed record, as a state machine sees it.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Applied<'a> {
-    /// The index of the entry. Indexes rise by one or more from call to call, because other kinds of entries leave
-    /// gaps.
+    /// The offset of the record. Offsets rise by one from call to call.
+    pub offset: Offset,
+    /// The index of the entry that holds the record. The records of a batch have the same index, and entries without
+    /// records leave gaps.
     pub index: Index,
+    /// Whether this is the last record of its batch. A state machine that is durable by itself commits only here.
+    pub ends_batch: bool,
     /// The generation of the leader that created the entry.
     pub generation: Generation,
     /// Replicated time: the same on every replica, never backwards. The only clock that `apply` may use.
@@ -31,7 +37,7 @@ pub struct Applied<'a> {
     pub payload: &'a [u8],
 }
 
-/// The reason why a state machine cannot continue. It ends the node with [`crate::Error::StateMachine`].
+/// The reason why a state machine cannot continue. It ends the node with [`crate::EngineError::StateMachine`].
 ///
 /// Use this error for failures of this node, such as a database that does not open or memory that is found to be
 /// corrupt. An entry that makes no sense to the state machine is no such failure: every replica would end at it, and
@@ -67,7 +73,7 @@ pub type SnapshotView = Box<dyn Read + Send>;
 /// ```
 /// use std::io::{Cursor, Read, Result};
 /// use tidelog::state_machine::{Applied, Fatal, SnapshotView};
-/// use tidelog::{Engine, Index, StateMachine, config::Config};
+/// use tidelog::{Engine, Index, PartitionId, StateMachine, config::Config};
 ///
 /// /// Counts the bytes of all records.
 /// #[derive(Default)]
@@ -91,23 +97,23 @@ pub type SnapshotView = Box<dyn Read + Send>;
 /// }
 ///
 /// # let dir = tempfile::tempdir()?;
-/// let size = |_partition| Some(Box::new(Size::default()) as Box<dyn StateMachine>);
+/// let size = |_: &tidelog::PartitionName| Some(Box::new(Size::default()) as Box<dyn StateMachine>);
 /// let engine = Engine::open_with(Config::single(dir.path()), Box::new(size))?;
-/// let at = engine.partition(b"orders").append("two apples").wait()?;
+/// let at = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
 /// assert_eq!(at.result.as_deref(), Some(&10u64.to_le_bytes()[..]));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
-    /// Applies one entry. Called once for each data entry in index order, starting with the entry after
+    /// Applies one record. Called once for each record in the order of their offsets, starting with the entry after
     /// [`Self::applied`], or after the restored snapshot.
     ///
-    /// `result` is empty. Its content after the call is the result of the entry, and is sent to the caller that
-    /// appended the entry, if it still waits: [`crate::Appended::result`]. A result longer than
+    /// `result` is empty. Its content after the last record of a batch is sent to the caller that
+    /// appended the batch, if it still waits: [`crate::Appended::result`]. A result longer than
     /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes is not sent at all.
     ///
     /// # Errors
     /// [`Fatal`] if the state machine cannot go on. The entry does not count as applied, and the node ends.
-    /// It stays in the log: the next start gives it to the state machine again.
+    /// It stays in the log: the next start gives all its records to the state machine again.
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal>;
 
     /// A stable view of the state as it is now, in the state machine's own format. This call must be short,
@@ -139,7 +145,7 @@ pub trait StateMachine: Any + Send {
         false
     }
 
-    /// Returns the last entry that the state machine has made durable by itself, so that a restart does not apply it
+    /// Returns the last entry whose records the state machine has all made durable by itself, so that a restart does not apply it
     /// again. A state machine that lives in memory keeps the default; it gets the newest snapshot and the entries after
     /// it.
     fn applied(&self) -> Index {

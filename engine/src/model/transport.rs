@@ -5,6 +5,7 @@
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated, Statement};
 use crate::model::bootstrap::Hello;
+use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
 pub use crate::model::router::{PeerShard, owner, share_partition};
 use bytes::Bytes;
@@ -251,6 +252,11 @@ pub enum Event {
         /// The request.
         request: Request,
     },
+    /// A client does not wait for a read any more. The read is answered all the same, at once if it waits.
+    Cancelled {
+        /// The read.
+        client: ClientRef,
+    },
     /// A client's connection is closed. Its requests need not be answered.
     ClientGone {
         /// The connection.
@@ -265,14 +271,14 @@ pub trait Transport {
     ///
     /// # Errors
     /// If it cannot listen there.
-    fn check_address(&mut self, _: &mut dyn Io) -> Result<(), crate::Error> {
+    fn check_address(&mut self, _: &mut dyn Io) -> Result<(), Error> {
         Ok(())
     }
     /// Listens and begins to dial, with this node's `hello`. Returns the listening address, if there is one.
     ///
     /// # Errors
     /// If it cannot listen.
-    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, crate::Error>;
+    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error>;
     /// Restores the stored openings of the peers. Called before [`Self::start`].
     fn remember(&mut self, known: PeerOpenings);
     /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
@@ -316,7 +322,7 @@ pub trait Transport {
 pub struct NoTransport;
 
 impl Transport for NoTransport {
-    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, crate::Error> {
+    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, Error> {
         Ok(None)
     }
     fn remember(&mut self, _: PeerOpenings) {}

@@ -32,7 +32,7 @@ pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION | tidelog_cluster
 pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error> {
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
-    let identity = match Identity::load(&mut fg, &options.data_dir)? {
+    let mut identity = match Identity::load(&mut fg, &options.data_dir)? {
         Some(Loaded { found: Found { identity, flaw: None }, place })
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
@@ -56,6 +56,15 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
         None if options.creates || options.joins => create(&mut fg, options, incarnation)?,
         None => return missing(&mut fg, options),
     };
+    if identity.bootstrapped.is_none() {
+        identity.seed = options.seed();
+    } else if let Some((what, used, configured)) = identity.seed.difference(&options.seed())
+        && !identity.joined
+    {
+        tracing::warn!(
+            "the configuration says {what} = {configured}, but the cluster was bootstrapped with {used}. The key has no effect after the bootstrap: `tidelog log alter default` changes the log"
+        );
+    }
     // The transport has not started, so no other operations are in flight.
     drop(fg.finish());
     Ok(identity)
@@ -269,8 +278,6 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
     for (what, directory, configured) in [
-        ("[cluster] partitions", identity.partitions, options.partitions),
-        ("[cluster] replication", u64::from(identity.replication), options.replication as u64),
         ("version of key hash and placement", u64::from(identity.key_hash), u64::from(MAP_VERSION)),
         ("[node] shards", u64::from(identity.shard_count), shards),
     ] {
@@ -400,8 +407,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         node: options.node,
         incarnation,
         shard_count: options.shards_of_new(),
-        partitions: options.partitions,
-        replication: u32::try_from(options.replication).unwrap_or(u32::MAX),
+        seed: options.seed(),
         key_hash: MAP_VERSION,
         bootstrapped: None,
         wal_epoch: 0,

@@ -147,7 +147,7 @@ impl Node {
         &self.shard
     }
 
-    /// Begins a clean stop of the shard: new work is refused, work in flight drains, and the WAL is sealed.
+    /// Begins a clean stop of the shard: new work is refused, work in flight drains, and the WAL is closed.
     pub fn stop(&mut self) {
         self.shard.stop();
     }

@@ -1,7 +1,7 @@
 //! The state machine of a replica, and the answers to appends.
 //!
 //! On a partition with a state machine an append is answered when its entry has been applied here, with the
-//! result. Without one it is answered when its entry is committed. An entry that is committed and will not be
+//! result of its last record. Without one it is answered when its entry is committed. An entry that is committed and will not be
 //! applied while its appender waits is answered without a result. That happens if it was applied before a retry came,
 //! if it or an earlier entry is damaged here, or if this node stops leading first.
 //!
@@ -23,7 +23,9 @@ use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::Prefetch;
-use tidelog_types::{Generation, Index, Monotonic, PartitionId, Position, RecordHeader, RecordKind, record};
+use tidelog_types::{
+    Generation, Index, Monotonic, Offset, PartitionId, Position, RecordHeader, RecordKind, record,
+};
 use tidelog_wal::Run;
 
 /// The state machine of one replica, if it has one, and the appends that wait for their answers.
@@ -77,6 +79,12 @@ impl Applier {
             let marks = replica.marks();
             machine.applied.min(marks.high_water.min(marks.durable))
         })
+    }
+
+    /// The offset after the last applied record, or a lower bound if none was applied since a snapshot or a start.
+    pub(super) fn applied_end(&self, replica: &Replica) -> Offset {
+        let given = self.machine().map_or(Offset::ZERO, |machine| machine.end);
+        given.max(replica.log().end_at_least(self.applied(replica)))
     }
 
     // --- waiting appends ------------------------------------------------------------------------------------
@@ -320,10 +328,11 @@ impl Applier {
         Some(machine.view().inspect(|_| machine.bytes = 0))
     }
 
-    /// Sets the state machine aside if it is behind a peer's snapshot, which covers the entries up to `covered`.
+    /// Sets the state machine aside if it is behind a peer's snapshot or base up to `covered`.
     pub(super) fn replace_if_behind(&mut self, covered: Index) {
         if self.machine().is_some_and(|machine| machine.applied < covered) {
-            self.replaced = self.machine.replace(Box::new(Machine::away(covered)));
+            let behind = self.machine.replace(Box::new(Machine::away(covered)));
+            self.replaced = self.replaced.take().or(behind);
         }
     }
 
@@ -353,6 +362,8 @@ pub(crate) struct Machine {
     /// `None` while it is being restored from a snapshot elsewhere ([`crate::snapshot::Restores`]).
     machine: Option<Box<dyn StateMachine>>,
     applied: Index,
+    /// The offset after the last record that this process has given to it.
+    end: Offset,
     /// Record bytes applied since the last snapshot began.
     bytes: u64,
     pace: Pace,
@@ -384,6 +395,7 @@ impl Machine {
         Machine {
             machine: None,
             applied: covered,
+            end: Offset::ZERO,
             bytes: 0,
             pace: Pace::default(),
             told_of_long: false,
@@ -473,26 +485,28 @@ impl Machine {
         true
     }
 
-    /// Applies the next entry. Returns whether the entry produced a result, which is then in `result`.
+    /// Applies the records of the next entry. Returns whether there were any. The result of the last one is then in
+    /// `result`.
     fn take(&mut self, header: &RecordHeader, payload: &[u8], result: &mut Vec<u8>) -> Result<bool, Fatal> {
         if self.stall.is_some() && !self.resumes_at(header, payload) {
             return Ok(false);
         }
         assert!(header.index == self.applied.next(), "applied without a gap (invariant 5)");
-        result.clear();
         let answers = header.kind == RecordKind::Data;
         if answers {
-            let entry = Applied {
-                index: header.index,
-                generation: header.generation,
-                timestamp: header.timestamp,
-                session: header.session(),
-                payload,
-            };
             let machine = self.machine.as_mut().expect("entries are given to a state machine that is here");
-            machine.apply(entry, result)?;
+            let (offsets, session) = (header.offsets(), header.session());
+            for (offset, payload) in offsets.into_iter().zip(header.batch.records(payload)) {
+                let RecordHeader { index, generation, timestamp, .. } = *header;
+                let ends_batch = offset.next() == offsets.end;
+                result.clear();
+                machine.apply(
+                    Applied { offset, index, ends_batch, generation, timestamp, session, payload },
+                    result,
+                )?;
+            }
         }
-        self.applied = header.index;
+        (self.applied, self.end) = (header.index, header.offsets().end);
         self.bytes += header.record_bytes() as u64;
         Ok(answers)
     }
@@ -561,7 +575,7 @@ mod tests {
     fn waiting(machine: Machine) -> (Applier, Answers) {
         let mut applier = Applier::new(Some(machine), Index::ZERO);
         for index in 1..=4 {
-            let waiter = Waiter { origin: Origin::Node, asked: Asked::Append };
+            let waiter = Waiter { origin: Origin::Node, asked: Asked::Append(Default::default()) };
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);
         }
         applier.committed(Index(3));

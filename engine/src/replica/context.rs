@@ -7,7 +7,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
-use crate::services::{BatchDelay, Liveness, PendingRead, ReadScheduler, WalLoad};
+use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
 use bytes::Bytes;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
@@ -23,7 +23,7 @@ pub(crate) struct Scratch {
     /// The headers of the records in the current message. `changes` has the content of those that change the members.
     pub(super) metas: Vec<EntryMeta>,
     pub(super) changes: Vec<(Index, Reconfiguration)>,
-    /// The result that a state machine writes, emptied for each entry.
+    /// The result that a state machine writes, emptied for each record.
     pub(super) result: Vec<u8>,
 }
 
@@ -44,6 +44,7 @@ pub(crate) struct Context<'a> {
     pub(crate) liveness: &'a mut Liveness,
     pub(crate) load: &'a WalLoad,
     pub(crate) applying: &'a mut Applying,
+    pub(crate) ration: &'a mut Ration,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: &'a Granted,
     pub(crate) outbox: &'a mut Outbox,
@@ -91,7 +92,7 @@ impl Host for Context<'_> {
         }
         let reply = match waiter.asked {
             Asked::Session(session) => Reply::SessionOpened { session, position },
-            Asked::Append => Reply::Appended { position, result },
+            Asked::Append(offsets) => Reply::Appended { offsets, position, result },
             Asked::Members => Reply::Reconfigured { position },
         };
         self.respond(waiter.origin, Ok(reply));

@@ -103,7 +103,9 @@ mod tests {
 
     fn apply(machine: &mut CoreMachine, index: u64, command: &Command) -> Result<(), Fatal> {
         let (index, generation, payload) = (Index(index), Generation(1), &command.encode());
-        let entry = Applied { index, generation, timestamp: ReplicatedMs(0), session: None, payload };
+        let (offset, timestamp) = (Default::default(), ReplicatedMs(0));
+        let entry =
+            Applied { offset, index, ends_batch: true, generation, timestamp, session: None, payload };
         machine.apply(entry, &mut Vec::new())
     }
 

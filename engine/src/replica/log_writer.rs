@@ -16,7 +16,7 @@ use tidelog_wal::Wal;
 /// The source of the bytes for a step's `Append`.
 pub(super) enum Source<'a> {
     None,
-    Proposal { meta: EntryMeta, payload: &'a Bytes, payload_crc: u32 },
+    Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
     Message { records: &'a Bytes, metas: &'a [EntryMeta] },
 }
 
@@ -111,14 +111,21 @@ impl LogWriter {
                 },
                 payload: Bytes::copy_from_slice(payload),
             },
-            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload, payload_crc }) => {
+            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload }) => {
                 assert!(*first == meta.position.index && first == last, "a proposal is one entry");
                 let header = RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
-                    payload_crc: *payload_crc,
                     ..RecordHeader::of_meta(meta, id, cx.cluster)
                 };
-                Write::Entry { header, payload: Bytes::clone(payload) }
+                if self.unwritten.is_empty() && cx.wal.append_entry(ticket, header, payload).is_ok() {
+                    return;
+                }
+                return self.wait_for_room(
+                    cx,
+                    id,
+                    ticket,
+                    Write::Entry { header, payload: Bytes::clone(payload) },
+                );
             }
             (LogOpKind::Append { first, last }, Source::Message { records, metas }) => {
                 return self.write_records(cx, id, ticket, *first, *last, records, metas);
@@ -310,8 +317,8 @@ mod tests {
     #[test]
     fn a_change_of_generation_needs_room_beyond_its_record() {
         let metas = [1, 2, 3].map(|index| header(index).meta());
-        let record = metas[0].record_bytes as usize;
+        let record = metas[1].record_bytes as usize;
         assert_eq!(fitting(&metas[1..], 2 * record), (2, 2 * record));
-        assert_eq!(fitting(&metas, record), (0, 0), "entry 1 begins a generation");
+        assert_eq!(fitting(&metas, metas[0].record_bytes as usize), (0, 0), "entry 1 begins a generation");
     }
 }

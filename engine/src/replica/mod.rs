@@ -19,6 +19,8 @@
 //! | File | Subject |
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
+//! | `writes`, `early` | appends and operations; those that wait for the first settings |
+//! | `reads`, `extent` | reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
 //! | `waiters`, `transfer` | requests that wait for an entry; requests that wait for a leadership transfer |
@@ -38,16 +40,20 @@ mod applier;
 mod apply_share;
 mod context;
 pub(crate) mod core_machine;
+mod early;
+mod extent;
 mod fencing;
 mod log_writer;
 mod outbox;
 mod peers;
 mod read_queue;
+mod reads;
 mod repairer;
 mod replicator;
 mod requests;
 mod retainer;
 pub(crate) mod schedule;
+mod slots;
 mod snapshots;
 pub(crate) mod stall;
 mod start;
@@ -56,6 +62,7 @@ mod testing;
 mod transfer;
 mod waiters;
 pub(crate) mod waits;
+mod writes;
 
 pub(crate) use applier::Machine;
 pub(crate) use apply_share::Applying;
@@ -72,10 +79,11 @@ use crate::mailbox::origin::Origin;
 use crate::model::identity::Excluded;
 use crate::model::keep::{HeldBy, Keep};
 use crate::model::transport::PeerBody;
-use crate::request::{DamageStatus, RequestError, TransferReason, UnavailableReason};
+use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::ReadFor;
 use applier::Applier;
 use core_machine::CoreMachine;
+use early::EarlyRequests;
 use log_writer::{LogWriter, Source};
 use read_queue::ReadQueue;
 use repairer::Repairer;
@@ -83,6 +91,7 @@ use replicator::Replicator;
 use retainer::{Retainer, View};
 use stall::Stall;
 use std::any::Any;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{
@@ -92,7 +101,9 @@ use tidelog_io::Processor;
 use tidelog_metadata::Core;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::{Prefetch, Rare};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, SessionId, Ticket};
+use tidelog_types::{
+    Clock, Generation, Index, Monotonic, NodeId, Offsets, PartitionId, Position, SessionId, Ticket,
+};
 use tidelog_wal::{ReadError, Run};
 use transfer::Transfer;
 
@@ -100,7 +111,7 @@ use transfer::Transfer;
 /// that is being moved cannot be read until its batch is written.
 const READ_AGAIN: Duration = Duration::from_millis(2);
 
-const _: () = assert!(size_of::<PartitionReplica>() <= 1216, "a part that few replicas use is to be `Rare`");
+const _: () = assert!(size_of::<PartitionReplica>() <= 1280, "a part that few replicas use is to be `Rare`");
 
 #[derive(Debug)]
 struct Waiter {
@@ -111,7 +122,7 @@ struct Waiter {
 /// The kind of request for which an awaited entry was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asked {
-    Append,
+    Append(Offsets),
     Session(SessionId),
     Members,
 }
@@ -124,6 +135,7 @@ pub(crate) struct PartitionReplica {
     replicator: Replicator,
     applier: Applier,
     reads: ReadQueue,
+    early: EarlyRequests,
     repairer: Rare<Repairer>,
     retainer: Retainer,
     /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
@@ -159,8 +171,9 @@ impl PartitionReplica {
             replicator: Replicator::default(),
             applier: Applier::new(machine, applied),
             reads: ReadQueue::default(),
+            early: EarlyRequests::default(),
             repairer: Rare::default(),
-            retainer: Retainer::new(keep, clock.now),
+            retainer: Retainer::new(keep.of(id), clock.now),
             read_again_at: None,
             marks,
             shown: None,
@@ -169,6 +182,7 @@ impl PartitionReplica {
             bond: (None, Generation::ZERO),
             heartbeats_heard: 0,
         };
+        new.applier.replace_if_behind(applied);
         new.note_machine();
         new
     }
@@ -177,10 +191,26 @@ impl PartitionReplica {
     /// reads get *unavailable*.
     pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
         self.forget_transfer(cx, TransferReason::Other, why);
-        self.applier.abandon(cx);
-        for origin in self.reads.abandon() {
-            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+        self.abandon_with(cx, &RequestError::unavailable(reason, why));
+    }
+
+    /// Like [`Self::abandon`], with this error for the requests that have had no effect.
+    pub(crate) fn abandon_with(&mut self, cx: &mut Context<'_>, error: &RequestError) {
+        if self.transfer.is_some() {
+            self.forget_transfer(cx, TransferReason::Other, &error.to_string());
         }
+        self.applier.abandon(cx);
+        self.reads.abandon().for_each(|request| request.fail(cx, error.clone()));
+        while let Some(early) = self.early.pop() {
+            cx.respond(early.origin, Err(error.clone()));
+        }
+    }
+
+    /// Begins an election without waiting for a time-out. The first initial voter of a created partition does this.
+    pub(crate) fn campaign_now(&mut self, cx: &mut Context<'_>) {
+        self.replica.environment_mut().disk = cx.disk;
+        self.replica.campaign_now(cx.clock, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
     }
 
     /// Ends the replica and clears the leadership that the handles see.
@@ -205,7 +235,9 @@ impl PartitionReplica {
 
     /// Requests that are answered soon, unless something fails. Reads that wait for others are not among them.
     pub(crate) fn waiting(&self) -> usize {
-        self.applier.waiting() + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
+        self.applier.waiting()
+            + self.early.len()
+            + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
     }
 
     /// The number of messages that wait until what they assert is durable.
@@ -240,6 +272,16 @@ impl PartitionReplica {
         let first_readable = self.first_readable().max(Index(1));
         let low_water = m.low_water;
         Marks { low_water, first_readable, applied, durable: m.durable, high_water: m.high_water }
+    }
+
+    /// The committed records that readers see here.
+    pub(crate) fn bounds(&self) -> Bounds {
+        extent::bounds(&self.replica, self.replica.marks().low_water)
+    }
+
+    /// The stored bytes of the entries from the committed start on, or a little more.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.replica.log().bytes_from_offset(self.replica.state().start())
     }
 
     /// First index that readers may see.
@@ -304,6 +346,7 @@ impl PartitionReplica {
         self.look_after_transfer(cx);
         self.transfer_if_stalled(cx);
         self.end_reads(cx);
+        self.resume_early(cx);
         self.seek_repair(cx);
         self.seek_base(cx);
         // Applies entries that were already committed and durable when the WAL was opened, and retries refused reads.
@@ -318,6 +361,7 @@ impl PartitionReplica {
             self.retainer.deadline(self.view()),
             self.transfer.as_deref().map(Transfer::deadline),
             self.reads.deadline(),
+            self.early.deadline(),
             self.read_again_at,
         ];
         others.into_iter().flatten().fold(self.replica.deadline(), Monotonic::min)
@@ -331,8 +375,15 @@ impl PartitionReplica {
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
         self.follow_bond(cx.liveness);
-        let mut effects = std::mem::take(&mut cx.scratch.effects);
-        for op in effects.append.drain(..) {
+        // The effects leave the context part by part, which is cheaper than a copy of the whole in both directions.
+        let effects = &mut cx.scratch.effects;
+        let (mut steps, mut send_now) = (take(&mut effects.append), take(&mut effects.send_now));
+        let (mut held, mut reads) = (take(&mut effects.send_when_durable), take(&mut effects.reads));
+        let (troubles, aborted) = (take(&mut effects.trouble), effects.transfer_aborted.take());
+        let (wants_heartbeat, role_changed) =
+            (take(&mut effects.shard_heartbeat_wanted), take(&mut effects.role_changed));
+        let (deposed, committed) = (effects.deposed.take(), effects.committed.take());
+        for op in steps.drain(..) {
             match op.kind {
                 LogOpKind::Truncate { .. } => self.replicator.forget_all(),
                 LogOpKind::Base { start, keeps, snapshot, .. } => {
@@ -342,32 +393,32 @@ impl PartitionReplica {
             }
             self.writer.write(cx, self.id, op.ticket, &op.kind, &source);
         }
-        for out in effects.send_now.drain(..) {
+        for out in send_now.drain(..) {
             self.send(cx, out.to, PeerBody::Raft(Message::Free(out.message)), vec![]);
         }
-        for (ticket, out) in effects.send_when_durable.drain(..) {
+        for (ticket, out) in held.drain(..) {
             if self.writer.is_durable(ticket) {
                 self.send_asserting(cx, out);
             } else {
                 self.writer.hold(ticket, out);
             }
         }
-        for trouble in effects.trouble.drain(..) {
+        for trouble in troubles {
             self.tell(cx.outbox, &trouble);
         }
-        if let Some(why) = effects.transfer_aborted.take() {
+        if let Some(why) = aborted {
             self.transfer_aborted(cx, why);
         }
-        if std::mem::take(&mut effects.shard_heartbeat_wanted) {
+        if wants_heartbeat {
             cx.liveness.want(self.id);
         }
-        if let Some(generation) = effects.deposed.take() {
+        if let Some(generation) = deposed {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");
             // This must precede the new high-water mark, which may cover other entries at the awaited indexes.
             self.applier.abandon(cx);
             self.replicator.forget_all();
         }
-        if std::mem::take(&mut effects.role_changed) {
+        if role_changed {
             tracing::info!(
                 partition = %self.id,
                 role = ?self.replica.role(),
@@ -380,17 +431,19 @@ impl PartitionReplica {
             }
             self.look_after_transfer(cx);
         }
-        if let Some(high_water) = effects.committed.take() {
+        if let Some(high_water) = committed {
             cx.wal.note_high_water(self.id, high_water);
             self.marks.raise_high_water(high_water);
             self.applier.committed(high_water);
             self.apply(cx);
         }
         let mut again = Vec::new();
-        for (round, outcome) in effects.reads.drain(..) {
+        for (round, outcome) in reads.drain(..) {
             again.extend(self.end_round(cx, round, outcome));
         }
-        cx.scratch.effects = effects;
+        let effects = &mut cx.scratch.effects;
+        (effects.append, effects.send_now, effects.send_when_durable, effects.reads) =
+            (steps, send_now, held, reads);
         again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
     }
 
@@ -430,9 +483,9 @@ impl PartitionReplica {
                 "this replica lacks entries that its leader has removed: its log begins anew behind them"
             );
         }
-        let expired = self.marks.pins.begin_at(first, snapshot);
-        if expired > 0 {
-            tracing::warn!(partition = %self.id, expired, "pins were released: this replica was so far behind that its log begins later now");
+        if !keeps && !snapshot {
+            self.applier.replace_if_behind(first.prev());
+            self.replica.environment_mut().lacks_state = self.is_behind_base();
         }
     }
 
@@ -449,10 +502,13 @@ impl PartitionReplica {
             }
         }
         // The state machine is restored once an installed snapshot has taken effect.
-        if self.applier.has_replaced() && !self.replica.is_marking() {
+        if self.applier.has_replaced() && !self.replica.is_marking() && !self.is_behind_base() {
             cx.outbox.installed(self.id);
         }
         self.apply(cx);
+        if !self.early.is_empty() {
+            self.resume_early(cx);
+        }
     }
 
     /// Writes the steps that waited for room. Returns whether any still wait.
@@ -499,7 +555,7 @@ impl PartitionReplica {
 
     /// Reports the damage found when the WAL was opened, and lets repair start at once.
     pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
-        if self.replica.log().damaged_entries() > 0 {
+        if self.replica.log().is_damaged() {
             self.note_damage(place);
             self.repairer.start_at(clock.now);
             tracing::error!(
@@ -514,7 +570,7 @@ impl PartitionReplica {
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
-        self.replica.log().damaged_entries() > 0
+        self.replica.log().is_damaged()
     }
 
     /// The first entry that keeps this replica from leading, for the status.
@@ -560,7 +616,7 @@ impl PartitionReplica {
     fn apply_run(&mut self, cx: &mut Context<'_>, run: &Run) {
         let begun = cx.io.moment();
         let times = (cx.clock.now, cx.applying.end_of_run(begun));
-        let mut result = std::mem::take(&mut cx.scratch.result);
+        let mut result = take(&mut cx.scratch.result);
         let (bytes, failure) = self.applier.apply_run(self.id, run, times, &mut result, cx);
         if let Some(error) = failure {
             cx.outbox.fail(error);
@@ -585,7 +641,23 @@ impl PartitionReplica {
 
     /// Whether the state machine is being restored, and so can neither apply entries nor be detached.
     pub(crate) fn is_restoring(&self) -> bool {
-        self.applier.machine().is_some_and(Machine::is_away)
+        self.applier.machine().is_some_and(Machine::is_away) || self.lacks_state()
+    }
+
+    /// Whether the state machine waits for a peer's snapshot, because the log has restarted after a base.
+    ///
+    /// The replica could not rebuild the state meanwhile, so no commit may depend on it. It takes only entries that are
+    /// committed already, and does not stand for election.
+    fn lacks_state(&self) -> bool {
+        self.replica.environment().lacks_state
+    }
+
+    /// Whether a state machine, attached or detached, needs entries that neither the log nor the snapshot has.
+    fn is_behind_base(&self) -> bool {
+        let (base, covered) = (self.replica.log().base().index, self.replica.log().snapshot().index);
+        let is_pinned =
+            || self.applier.machine().is_none() && self.marks.pins.first().is_some_and(|first| first <= base);
+        covered < base && (self.applier.has_replaced() || is_pinned())
     }
 
     /// Attaches a state machine, which begins to catch up. If it needs the snapshot first, it is returned in a
@@ -621,7 +693,7 @@ impl PartitionReplica {
         tracing::info!(partition = %self.id, %applied, "the state machine is detached");
         // Until now the log has retained the entries that a restart of the state machine would need.
         let needed = durable.max(self.replica.log().snapshot().index).next();
-        let pin = self.marks.pins.take_for_machine(needed.max(self.replica.marks().low_water));
+        let pin = self.marks.pins.take(needed.max(self.replica.marks().low_water));
         let machine = machine.into_inner().expect("one that is being restored is not detached");
         self.apply(cx);
         Ok(Detached { machine, applied, of: Some((cx.cluster, self.id)), pin })
@@ -631,7 +703,11 @@ impl PartitionReplica {
     /// its pin holds the log. The log begins above such a pin only when a peer's snapshot has replaced its beginning.
     /// The state machine then needs the entries after that snapshot.
     fn note_machine(&mut self) {
-        let comes_back = || self.marks.pins.carry_machines(self.replica.marks().low_water);
+        if !self.replica.is_marking() {
+            self.replica.environment_mut().lacks_state = self.is_behind_base();
+        }
+        let comes_back =
+            || self.lacks_state() || self.marks.pins.carry_machines(self.replica.marks().low_water);
         let applies = self.applier.machine().is_some() || comes_back();
         self.replica.environment_mut().has_state_machine = applies;
     }
@@ -697,11 +773,14 @@ impl PartitionReplica {
 
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
-        if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() {
+        if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() && !self.lacks_state() {
             return None;
         }
         if self.replica.needs_snapshot() {
             return Some(self.replica.marks().high_water.next());
+        }
+        if self.lacks_state() {
+            return Some(self.replica.log().base().index);
         }
         if let Some(stall) = self.stall() {
             return Some(stall.index());
@@ -714,20 +793,40 @@ impl PartitionReplica {
             .map(|lost| lost.last)
     }
 
-    /// Installs a snapshot from `from` that is complete on the disk, so that the log begins after it. The state machine
-    /// is restored when that is durable. Returns `false` if the snapshot is obsolete.
+    /// Whether a fetched snapshot must wait until the log has its entries, which are under way.
+    pub(crate) fn awaits_entries(&self, covered: Index) -> bool {
+        let marks = self.replica.marks();
+        self.lacks_state() && !self.replica.needs_snapshot() && covered > marks.high_water.min(marks.durable)
+    }
+
+    /// Installs a snapshot from `from` that is complete on the disk. The log then begins after it, unless it has
+    /// restarted after a base. The state machine is restored when that is durable. Returns `false` if the snapshot is
+    /// obsolete.
     pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
-        let lacks = self.lacks_snapshot().is_some();
-        if !lacks || !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects) {
+        let covered = meta.position();
+        if self.lacks_snapshot().is_none() || self.awaits_entries(covered.index) {
             return false;
         }
-        self.applier.replace_if_behind(meta.position().index);
+        if self.lacks_state() && !self.replica.needs_snapshot() {
+            if covered.index < self.replica.log().base().index || !self.replica.takes_snapshot(covered) {
+                return false;
+            }
+            self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
+        } else if !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects) {
+            return false;
+        }
+        // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
+        self.replica.environment_mut().lacks_state = false;
+        self.applier.replace_if_behind(covered.index);
         self.settle(cx, Source::None);
         true
     }
 
     /// The state machine that is to be restored from the snapshot.
     pub(crate) fn take_restore(&mut self) -> Option<Restore> {
+        if self.replica.is_marking() || self.is_behind_base() {
+            return None;
+        }
         let machine = self.applier.take_replaced()?;
         Some(Restore { partition: self.id, covered: self.replica.log().snapshot(), machine })
     }
@@ -740,12 +839,11 @@ impl PartitionReplica {
         let (retainer, view) = self.retainer_and_view();
         retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
         retainer.forget_fetchers(view, now);
-        let retention = retainer.keep().retention;
         if may_write
             && retainer.begin_check(view, now)
-            && let Some(entry) = self.replica.retain(cx.clock, retention, &mut cx.scratch.effects)
+            && let Some(entry) = self.replica.retain(cx.clock, &mut cx.scratch.effects)
         {
-            tracing::info!(partition = %id, first = ?entry.log_start, "a later log start is proposed");
+            tracing::info!(partition = %id, start = ?entry.control, "a later log start is proposed");
             self.settle(cx, Source::None);
         }
         let view = View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer };

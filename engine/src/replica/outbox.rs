@@ -48,6 +48,12 @@ impl Outbox {
         self.damaged.remove(&id);
     }
 
+    /// Discards the lasting notices of a replica that has ended.
+    pub(crate) fn forget(&mut self, id: PartitionId) {
+        self.damaged.remove(&id);
+        self.parked.remove(&id);
+    }
+
     pub(crate) fn has_damage(&self) -> bool {
         !self.damaged.is_empty()
     }

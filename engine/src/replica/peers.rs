@@ -77,9 +77,15 @@ impl PartitionReplica {
         let mut changes = std::mem::take(&mut cx.scratch.changes);
         metas.clear();
         changes.clear();
-        let records = message.records.pop().unwrap_or_default();
-        let (sound, base) = self.metas_of(cx, from, &records, &mut metas, &mut changes);
-        let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
+        let mut records = message.records.pop().unwrap_or_default();
+        let (mut sound, base) = self.metas_of(cx, from, &records, &mut metas, &mut changes);
+        if self.lacks_state() {
+            keep_committed(&mut message.message, &mut records, &mut metas);
+        } else if base.is_some() && self.applier.machine().is_some() {
+            // A base must not overtake a restore or a snapshot mark. The leader repeats it.
+            sound &= !self.is_restoring() && !self.replica.is_marking();
+        }
+        let came = Entries { metas: &metas, changes: &changes, base: base.as_deref() };
         let sender = Member { node: from, added: message.ends.from };
         if self.replica.is_leader() {
             self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
@@ -111,18 +117,27 @@ impl PartitionReplica {
         records: &[u8],
         metas: &mut Vec<EntryMeta>,
         changes: &mut Vec<(Index, Reconfiguration)>,
-    ) -> (bool, Option<Base>) {
+    ) -> (bool, Option<Box<Base>>) {
         let mut base = None;
         for record in record::records(records) {
             match record {
                 Ok((_, header, payload)) if header.partition == self.id && header.cluster == cx.cluster => {
                     if header.kind == RecordKind::Base {
-                        base = Base::decode(payload).ok().filter(|base| base.start() == header.position());
+                        base = Base::decode(payload)
+                            .ok()
+                            .filter(|base| base.start() == header.position())
+                            .map(Box::new);
                         if base.is_none() {
                             tracing::warn!(partition = %self.id, %from, "a base that cannot be read; dropped");
                             return (false, None);
                         }
                         continue;
+                    }
+                    if header.kind == RecordKind::Data
+                        && let Err(error) = header.batch.check(payload)
+                    {
+                        tracing::warn!(partition = %self.id, %from, %error, "append carries a bad batch; dropped");
+                        return (false, None);
                     }
                     metas.push(header.meta());
                     if header.kind == RecordKind::Configuration {
@@ -214,7 +229,11 @@ impl PartitionReplica {
         let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
         if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
             // If there is no room, the sender retries.
-            drop(self.request(cx, Origin::Node, Request::append(self.id, AppendOptions::new(), command)));
+            drop(self.request(
+                cx,
+                Origin::Node,
+                Request::append(self.id, AppendOptions::new(), command.into()),
+            ));
         }
     }
 
@@ -253,6 +272,13 @@ impl PartitionReplica {
             return false;
         }
         let id = self.id;
+        if id == PartitionId::CORE {
+            // The other nodes begin the replicas of a new log only when they know that its creation is committed.
+            self.take_marks(|node, generation, mark| {
+                cx.liveness.queue_mark(node, id, generation, mark);
+                cx.liveness.want(id);
+            });
+        }
         let frozen = cx.wal.sequenced(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
@@ -378,7 +404,7 @@ impl PartitionReplica {
     /// Asks a peer for the current damaged range, unless a request is outstanding.
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
         if self.is_damaged()
-            && (self.replica.is_alone() || self.repairer.hopeless(&self.replica).is_some())
+            && (self.replica.peers().is_empty() || self.repairer.hopeless(&self.replica).is_some())
             && let Some(first) = self.replica.truncate_torn_write(cx.clock, &mut cx.scratch.effects)
         {
             tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
@@ -454,7 +480,7 @@ impl PartitionReplica {
                     asked.generation == generation && asked.first <= first && first <= asked.last
                 });
                 // A late answer is still valid, because only the wanted entries are taken.
-                if !known || (asked.is_none() && self.replica.log().damaged_entries() == 0) {
+                if !known || (asked.is_none() && !self.replica.log().is_damaged()) {
                     return None;
                 }
                 let (fits, bytes) = self.writer.room_for(metas, cx.wal);
@@ -523,10 +549,8 @@ impl PartitionReplica {
         if cx.transport.room(peer, self.id) == 0 {
             return;
         }
-        let taken = self.replica.take_base(cx.clock, peer, bytes_max(cx));
-        let (Some((message, base)), Some(to)) = (taken, self.replica.configuration().member(peer)) else {
-            return;
-        };
+        let Some((message, base)) = self.replica.take_base(cx.clock, peer, bytes_max(cx)) else { return };
+        let Some(to) = self.replica.configuration().member(peer) else { return };
         match &base {
             Some(base) => tracing::info!(
                 partition = %self.id, %peer, first = %base.start().index.next(),
@@ -702,6 +726,18 @@ impl PartitionReplica {
     }
 }
 
+/// Cuts an append after its last committed entry. The leader sends the others again.
+#[cold]
+fn keep_committed(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<EntryMeta>) {
+    if let PeerBody::Raft(Message::Free(Free::Append(append))) = message
+        && append.count == metas.len() as u64
+    {
+        metas.truncate(metas.iter().take_while(|meta| meta.position.index <= append.high_water).count());
+        records.truncate(metas.iter().map(|meta| meta.record_bytes as usize).sum());
+        append.count = metas.len() as u64;
+    }
+}
+
 /// Starts a disk read for a peer. Returns `false` if the partition was queued instead. An `urgent` read waits neither
 /// for its turn nor for the rate limit.
 fn begin_read(
@@ -721,4 +757,23 @@ fn begin_read(
 /// The maximum size of a base. It must fit a batch of the receiver's WAL, which is configured like this one.
 fn bytes_max(cx: &Context<'_>) -> usize {
     PAYLOAD_BYTES_MAX.min(cx.wal.message_bytes_max())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{header, run};
+
+    #[test]
+    fn a_replica_without_its_state_takes_only_committed_entries() {
+        let append = |count| {
+            let (generation, prev) = (Generation(1), header(4).position());
+            let append = Append { generation, prev, count, high_water: Index(6), round: 1 };
+            PeerBody::Raft(Message::Free(Free::Append(append)))
+        };
+        let (mut message, mut records) = (append(4), run(5, 8).pieces.remove(0));
+        let mut metas = (5..=8).map(|index| header(index).meta()).collect();
+        keep_committed(&mut message, &mut records, &mut metas);
+        assert_eq!((message, records, metas.len()), (append(2), run(5, 6).pieces.remove(0), 2));
+    }
 }

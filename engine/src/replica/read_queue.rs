@@ -1,19 +1,20 @@
 //! The reads that wait at a replica: for the proof that they may be served, for an entry, or for the state machine.
 //!
 //! A waiting read has a deadline, at which it is answered in any case, and the number of reads is bounded. They cost
-//! nothing while they wait, because a committed entry finds the reads to wake by its index. Readers that wait for the
-//! same entry are served by one read of the log and share its bytes.
+//! nothing while they wait, because a committed entry finds the reads to wake by index or offset. Readers that wait for
+//! the same record are served by one read of the log and share its bytes.
 //!
 //! The queue only keeps reads and gives them back. A read that is ready goes on to the shard's read scheduler, which
 //! divides each turn among the reads of all partitions.
 
+use super::Context;
 use crate::mailbox::origin::Origin;
-use crate::request::RequestError;
+use crate::request::{RequestError, TakenOver};
 use crate::services::PendingRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_types::memory::{Rare, Unused};
-use tidelog_types::{Index, Monotonic};
+use tidelog_types::{Index, Monotonic, Offset};
 
 /// The maximum number of a partition's linearizable reads that wait for their round.
 pub(crate) const READS_WAITING_MAX: usize = 4096;
@@ -28,7 +29,7 @@ const REST: Duration = Duration::from_micros(40);
 /// answered at once, and none has reserved room for its answer.
 const WOKEN_BYTES_MAX: usize = 64 << 10;
 
-/// The condition that a read waits for. All but the first concern the entry at some index.
+/// The condition that a read waits for. `First` concerns a record, and the others after `Round` an entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Condition {
     /// A read round completes.
@@ -45,8 +46,9 @@ pub(super) enum Condition {
     Durable,
 }
 
-/// The key of a waiting read: its condition, the index of the entry, and the number of its round or of its arrival.
-pub(super) type Place = (Condition, Index, u64);
+/// The key of a waiting read: its condition, the index or offset that the condition concerns, and the number of its
+/// round or of its arrival.
+pub(super) type Place = (Condition, u64, u64);
 
 /// A request that waits for one of the leader's read rounds.
 #[derive(Debug)]
@@ -56,6 +58,29 @@ pub(super) enum Round {
     /// A refusal that is based on this replica's log. It is valid, and is sent, once that part of the log is committed
     /// under this leadership.
     Refusal(Origin, RequestError),
+    /// An operation that was admitted. It is answered once the log is committed up to its entry.
+    Operation(Origin, Awaited),
+}
+
+/// The answer that an operation waits for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Awaited {
+    Bounds,
+    TakeOver(TakenOver),
+    Description,
+}
+
+impl Round {
+    /// Answers a request whose round does not complete. The entry of an operation may still be committed.
+    pub(super) fn fail(self, cx: &mut Context<'_>, error: RequestError) {
+        match self {
+            Round::Read(wanted) => cx.respond_reader(wanted, Err(error)),
+            Round::Refusal(origin, _) | Round::Operation(origin, Awaited::Description) => {
+                cx.respond(origin, Err(error))
+            }
+            Round::Operation(origin, _) => cx.respond(origin, Err(RequestError::Unknown)),
+        }
+    }
 }
 
 /// The waiting reads of one replica.
@@ -118,7 +143,7 @@ impl ReadQueue {
     /// Keeps a request until its round ends.
     pub(super) fn await_round(&mut self, round: u64, request: Round) {
         if let Round::Read(PendingRead { until: Some(until), .. }) = &request {
-            self.parked.deadlines.insert((*until, (Condition::Round, Index::ZERO, round)));
+            self.parked.deadlines.insert((*until, (Condition::Round, 0, round)));
         }
         self.rounds.insert(round, request);
     }
@@ -127,7 +152,7 @@ impl ReadQueue {
     pub(super) fn end_round(&mut self, round: u64) -> Option<Round> {
         let request = self.rounds.remove(&round)?;
         if let Round::Read(PendingRead { until: Some(until), .. }) = &request {
-            self.parked.deadlines.remove(&(*until, (Condition::Round, Index::ZERO, round)));
+            self.parked.deadlines.remove(&(*until, (Condition::Round, 0, round)));
         }
         Some(request)
     }
@@ -141,34 +166,36 @@ impl ReadQueue {
         self.parked() < PARKED_MAX
     }
 
-    /// Keeps a read that has a deadline until the entry at `index` meets the condition.
-    pub(super) fn park(&mut self, condition: Condition, index: Index, read: PendingRead) {
+    /// Keeps a read that has a deadline until the entry or record with this number meets the condition.
+    pub(super) fn park(&mut self, condition: Condition, number: u64, read: PendingRead) {
         let parked = &mut *self.parked;
         parked.last += 1;
-        let place = (condition, index, parked.last);
+        let place = (condition, number, parked.last);
         parked.deadlines.insert((read.until.expect("only a read with a deadline waits"), place));
         parked.reads.insert(place, read);
     }
 
-    /// Removes the first read that waits for the condition at an entry up to `reached`.
-    pub(super) fn pop(&mut self, condition: Condition, reached: Index) -> Option<PendingRead> {
+    /// Removes the first read that waits for the condition at a number up to `reached`.
+    pub(super) fn pop(&mut self, condition: Condition, reached: u64) -> Option<PendingRead> {
         let place = *self.first(condition, reached)?.0;
         let read = self.parked.reads.remove(&place)?;
         read.until.into_iter().for_each(|until| _ = self.parked.deadlines.remove(&(until, place)));
         Some(read)
     }
 
-    fn first(&self, condition: Condition, reached: Index) -> Option<(&Place, &PendingRead)> {
-        self.parked.reads.range((condition, Index::ZERO, 0)..=(condition, reached, u64::MAX)).next()
+    fn first(&self, condition: Condition, reached: u64) -> Option<(&Place, &PendingRead)> {
+        self.parked.reads.range((condition, 0, 0)..=(condition, reached, u64::MAX)).next()
     }
 
-    /// Removes the first read whose first record is committed, merged with the next reads of the same range.
-    pub(super) fn pop_merged(&mut self, high_water: Index) -> Option<PendingRead> {
-        let mut merged = self.pop(Condition::First, high_water)?;
+    /// Removes the first read whose first record is at most `last`, merged with the next reads of the same range.
+    pub(super) fn pop_merged(&mut self, last: Offset) -> Option<PendingRead> {
+        let mut merged = self.pop(Condition::First, last.0)?;
         merged.bytes_max = merged.bytes_max.min(WOKEN_BYTES_MAX);
-        let range = (merged.from, merged.to);
-        while self.first(Condition::First, high_water).is_some_and(|(_, next)| (next.from, next.to) == range)
-            && let Some(mut next) = self.pop(Condition::First, high_water)
+        let range = (merged.from, merged.least, merged.to);
+        while self
+            .first(Condition::First, last.0)
+            .is_some_and(|(_, next)| (next.from, next.least, next.to) == range)
+            && let Some(mut next) = self.pop(Condition::First, last.0)
         {
             merged.others.push(next.origin);
             merged.others.append(&mut next.others);
@@ -180,7 +207,8 @@ impl ReadQueue {
 
     /// Returns whether unanswered queries may be evaluated again now. If not, [`Self::deadline`] says when.
     pub(super) fn may_ask_again(&mut self, now: Monotonic, applied: Index) -> bool {
-        self.parked.rests = now < self.parked.rests_until && self.first(Condition::Answer, applied).is_some();
+        self.parked.rests =
+            now < self.parked.rests_until && self.first(Condition::Answer, applied.0).is_some();
         !self.parked.rests
     }
 
@@ -218,14 +246,16 @@ impl ReadQueue {
         });
     }
 
-    /// Empties the queue, and returns the senders of all requests.
-    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Origin> + use<> {
+    /// Removes all reads that wait for an entry or for the state machine.
+    pub(super) fn take_parked(&mut self) -> impl Iterator<Item = PendingRead> + use<> {
+        self.parked.deadlines.retain(|(_, (condition, ..))| *condition == Condition::Round);
+        std::mem::take(&mut self.parked.reads).into_values()
+    }
+
+    /// Empties the queue.
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Round> + use<> {
         self.parked.deadlines.clear();
-        let rounds = std::mem::take(&mut *self.rounds).into_values();
-        let reads = std::mem::take(&mut self.parked.reads).into_values();
-        rounds
-            .map(|(Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _))| origin)
-            .chain(reads.flat_map(|read| read.others.into_iter().chain([read.origin])))
+        std::mem::take(&mut *self.rounds).into_values().chain(self.take_parked().map(Round::Read))
     }
 
     /// Frees unused memory.
@@ -239,7 +269,7 @@ impl ReadQueue {
 mod tests {
     use super::*;
     use crate::model::transport::ClientRef;
-    use crate::request::{Level, Until};
+    use crate::request::{Level, WaitPolicy};
 
     fn client(connection: u64) -> Origin {
         Origin::Client(ClientRef { connection, request: 0 })
@@ -251,17 +281,10 @@ mod tests {
 
     fn read(connection: u64, from: u64, until: u64) -> PendingRead {
         PendingRead {
-            origin: client(connection),
-            others: Vec::new(),
-            from: Index(from),
-            to: None,
+            from: Offset(from).into(),
             bytes_max: usize::MAX,
-            level: Level::Local,
-            awaits: Until::FirstRecord,
-            query: None,
             until: Some(Monotonic(until)),
-            came: Monotonic(0),
-            fresh: None,
+            ..PendingRead::new(Monotonic(0), client(connection), Level::Local, WaitPolicy::NONE)
         }
     }
 
@@ -270,10 +293,10 @@ mod tests {
     fn a_merged_read_waits_as_long_as_one_of_its_readers_does() {
         let mut queue = ReadQueue::default();
         let merged = PendingRead { others: vec![client(2), client(3)], ..read(1, 5, 9) };
-        queue.park(Condition::Durable, Index(5), merged);
+        queue.park(Condition::Durable, 5, merged);
         queue.forget(&of(1));
         queue.forget(&of(3));
-        let (_, left) = queue.first(Condition::Durable, Index(5)).expect("one reader is left");
+        let (_, left) = queue.first(Condition::Durable, 5).expect("one reader is left");
         assert!(of(2)(&left.origin) && left.others.is_empty());
         assert_eq!(queue.deadline(), Some(Monotonic(9)));
         queue.forget(&of(2));
@@ -284,12 +307,12 @@ mod tests {
     fn readers_of_the_same_record_are_woken_as_one_read() {
         let mut queue = ReadQueue::default();
         for (connection, from) in [(1, 5), (2, 6), (3, 5), (4, 7)] {
-            queue.park(Condition::First, Index(from), read(connection, from, 9));
+            queue.park(Condition::First, from, read(connection, from, 9));
         }
-        assert!(queue.pop_merged(Index(4)).is_none() && queue.pop(Condition::Token, Index(9)).is_none());
-        let woken = std::iter::from_fn(|| queue.pop_merged(Index(6)));
-        let woken: Vec<_> = woken.map(|read| (read.from.0, read.others.len(), read.bytes_max)).collect();
-        assert_eq!(woken, [(5, 1, WOKEN_BYTES_MAX), (6, 0, WOKEN_BYTES_MAX)]);
+        assert!(queue.pop_merged(Offset(4)).is_none() && queue.pop(Condition::Token, 9).is_none());
+        let woken = std::iter::from_fn(|| queue.pop_merged(Offset(6)));
+        let woken: Vec<_> = woken.map(|read| (read.from, read.others.len(), read.bytes_max)).collect();
+        assert_eq!(woken, [(Offset(5).into(), 1, WOKEN_BYTES_MAX), (Offset(6).into(), 0, WOKEN_BYTES_MAX)]);
         assert_eq!(queue.abandon().count(), 1);
     }
 
@@ -301,14 +324,14 @@ mod tests {
         queue.await_round(second, Round::Read(read(2, 1, 20)));
         assert!(queue.end_round(first).is_some() && queue.pop_expired(Monotonic(19)).is_none());
         let (place, _) = queue.pop_expired(Monotonic(20)).expect("its time is up");
-        assert_eq!(place, (Condition::Round, Index::ZERO, second));
+        assert_eq!(place, (Condition::Round, 0, second));
         assert!(queue.end_round(second).is_none() && queue.deadline().is_none());
     }
 
     #[test]
     fn many_unanswered_queries_are_evaluated_again_only_after_a_pause() {
         let (mut queue, now) = (ReadQueue::default(), Monotonic(1));
-        queue.park(Condition::Answer, Index(5), read(1, 1, u64::MAX));
+        queue.park(Condition::Answer, 5, read(1, 1, u64::MAX));
         queue.asked_again(now, ASKED_AT_ONCE);
         assert!(queue.may_ask_again(now, Index(5)));
         queue.asked_again(now, ASKED_AT_ONCE + 1);

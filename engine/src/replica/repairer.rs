@@ -120,17 +120,17 @@ impl Repairer {
     pub(super) fn damage_status(&self, replica: &Replica) -> Option<DamageStatus> {
         let (first, (denied, by)) = (replica.log().first_unusable()?, &self.denied);
         Some(filled!(DamageStatus {
-            index: first.get(),
-            generation: replica.log().generation_at(first).unwrap_or_default().get(),
-            generation_before: replica.log().recoverable_end().map(|end| end.generation.get()),
-            lacked_by: by.iter().filter(|_| *denied == first).map(|node| node.get()).collect(),
+            index: first,
+            generation: replica.log().generation_at(first).unwrap_or_default(),
+            generation_before: replica.log().recoverable_end().map(|end| end.generation),
+            lacked_by: by.iter().filter(|_| *denied == first).copied().collect(),
         }))
     }
 
     /// The time of the next request for entries or for a base, if one is needed.
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
         let base = self.wants_base(replica).then_some(self.base_at);
-        if replica.log().damaged_entries() == 0 || replica.is_alone() {
+        if !replica.log().is_damaged() || replica.is_alone() {
             return base;
         }
         let entries = self.asked.map_or(self.not_before, |(_, until)| until);
@@ -139,7 +139,7 @@ impl Repairer {
 
     /// Whether the log is whole, and was so at the last call of [`Self::next_fetch`].
     pub(super) fn is_idle(&self, replica: &Replica) -> bool {
-        self.known == 0 && replica.log().damaged_entries() == 0
+        self.known == 0 && !replica.log().is_damaged()
     }
 
     /// Returns the damaged range to ask for now, and the replicas to ask. The request counts in `reads` until it ends.
@@ -279,7 +279,7 @@ impl Repairer {
     /// its damaged entries.
     fn wants_base(&self, replica: &Replica) -> bool {
         let wanted = replica.base_wanted().is_some() && !replica.is_alone();
-        wanted && (replica.log().damaged_entries() == 0 || self.hopeless(replica).is_some())
+        wanted && (!replica.log().is_damaged() || self.hopeless(replica).is_some())
     }
 
     /// Whether it is time to ask for a base.

@@ -1,7 +1,10 @@
 //! Removal of old entries: when a snapshot is due, and how far the low-water mark may rise.
 //!
-//! The mark may rise over entries that a durable snapshot covers or that lie below the committed log start.
-//! Some of these are still held for a while: for the state machine, for reads in progress, for pins, and for
+//! The mark may rise over entries below the committed log start, so only the log's own settings and its trims remove
+//! records. A log that never got settings, such as that of the consistent core, belongs to its state machine: there a
+//! durable snapshot releases entries too, up to the lowest cursor.
+//!
+//! Released entries are still held for a while: for the state machine, for reads in progress, for pins, and for
 //! replicas that are behind. Pins and replicas hold entries only up to a bound in bytes and time, so a
 //! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
 //! once, even if entries below it are still held.
@@ -14,16 +17,18 @@
 //! until the peer has nearly caught up. This takes long for a large state, so the limits are those of a pin.
 
 use super::applier::{Applier, Machine};
+use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
 use super::repairer::Repairer;
-use crate::mailbox::pin::{PinFor, Pins};
-use crate::model::keep::{HeldBy, Keep};
+use crate::mailbox::pin::Pins;
+use crate::model::keep::{CORE_LOG_BYTES, HeldBy, Keep};
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Replica};
 use tidelog_types::memory::Rare;
-use tidelog_types::{EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
+use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
 
 /// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
 /// since the last check, so that segments are not freed in bursts.
@@ -102,15 +107,13 @@ impl Retainer {
             return Some(soon);
         }
         let Some(machine) = view.machine() else {
-            let expires =
-                self.keep.retention.is_bounded() && view.replica.is_leader() && view.replica.may_expire();
-            return expires.then(|| self.retain_at.after(self.retain_every(view)).max(soon));
+            return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
         if machine.applied() < view.replica.applicable_behind(machine.applied()) {
             return Some(soon);
         }
         // The state machine's own durable index must be polled, and a periodic snapshot is due at its time.
-        let lets_go = self.keep.retention.is_bounded() || view.replica.log_start() > low_water;
+        let lets_go = view.may_expire() || view.replica.log_start() > low_water;
         let interval =
             self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.log().snapshot().index);
         [lets_go.then(|| self.upkeep_at.after(RAISE_EVERY)), interval.map(|max| self.snapshot_at.after(max))]
@@ -129,7 +132,7 @@ impl Retainer {
             return news;
         }
         let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
-        news && (machine.bytes() >= self.keep.snapshot_every || old)
+        news && (machine.bytes() >= self.keep.snapshot_every || old || outgrows_core(machine))
     }
 
     pub(super) fn snapshot_begun(&mut self, now: Monotonic) {
@@ -149,9 +152,7 @@ impl Retainer {
 
     /// Returns whether a leader is to check the age and size of its log now. If so, schedules the next check.
     pub(super) fn begin_check(&mut self, view: View<'_>, now: Monotonic) -> bool {
-        let is_due = self.keep.retention.is_bounded()
-            && view.replica.is_leader()
-            && now.since(self.retain_at) >= self.retain_every(view);
+        let is_due = view.may_expire() && now.since(self.retain_at) >= self.retain_every(view);
         if is_due {
             (self.retain_at, self.retained) = (now, view.replica.marks().last);
         }
@@ -163,7 +164,7 @@ impl Retainer {
         if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
     }
 
-    /// Returns the index to which the low-water mark is to rise now. No pin can be taken below it afterwards. `reader`
+    /// Returns the index to which the low-water mark is to rise now. `reader`
     /// returns the first index of a read in progress.
     pub(super) fn next_low_water(
         &mut self,
@@ -184,7 +185,7 @@ impl Retainer {
         let expired =
             pins.expire(now, self.keep.pin_age, |at| view.replica.log().bytes_from(at) > self.keep.pin_bytes);
         if expired > 0 {
-            tracing::warn!(partition = %id, expired, "pins held more of the log, or for a longer time, than retention.pin_bytes and retention.pin_age allow: they were released");
+            tracing::warn!(partition = %id, expired, "detached state machines held more of the log, or for a longer time, than retention.pin_bytes and retention.pin_age allow: they were released");
         }
         let reader = reader();
         let (needed, _) = self.needed(view, pins, now, reader);
@@ -194,8 +195,7 @@ impl Retainer {
             return None;
         }
         self.raise_at = now;
-        // A pin may just have been taken.
-        Some(pins.give_up(first)).filter(|first| *first > low)
+        Some(first)
     }
 
     /// Returns the first index that is needed here, and why. `reader` is the first index of a read in progress.
@@ -209,7 +209,8 @@ impl Retainer {
         let may = view.may_go();
         let mut first = match view.replica.log().snapshot().index.next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
-            covered if covered >= may => (may, HeldBy::Snapshot),
+            covered if covered == may => (may, HeldBy::Snapshot),
+            covered if covered > may && !view.has_settings() => (may, HeldBy::Cursor),
             _ => (may, HeldBy::LogStart),
         };
         let mut hold = |at: Index, by: HeldBy| {
@@ -221,15 +222,8 @@ impl Retainer {
         if let Some(at) = reader {
             hold(at, HeldBy::Reader);
         }
-        if let Some((at, purpose)) = pins.first() {
-            hold(
-                at,
-                match purpose {
-                    PinFor::Reader => HeldBy::Reader,
-                    PinFor::Backup => HeldBy::Backup,
-                    PinFor::StateMachine => HeldBy::Detached,
-                },
-            );
+        if let Some(at) = pins.first() {
+            hold(at, HeldBy::Detached);
         }
         if view.replica.is_alone() {
             return first;
@@ -272,7 +266,10 @@ impl Retainer {
         }
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
-            if peer.matched == Index::ZERO {
+            if peer.stuck && next < view.replica.log_start() {
+                // A peer with a full disk cannot take the entries up to the log start. A base makes room there.
+                hold(view.replica.log_start(), HeldBy::Follower(peer.node));
+            } else if peer.matched == Index::ZERO {
                 // The peer has confirmed nothing yet.
                 if !shortage.short || now.since(peer.moved) < PATIENCE {
                     hold(unknown(), HeldBy::Follower(peer.node));
@@ -362,18 +359,24 @@ impl Retainer {
         }
         let marks = view.replica.marks();
         let kept = view.replica.log().bytes_from(marks.low_water);
-        let overdue = match self.keep.retention.bytes {
-            Some(bytes) if view.machine().is_none() => kept.saturating_sub(bytes),
+        let overdue = match view.replica.state().settings().retention_bytes {
+            Some(bytes) if view.machine().is_none() => {
+                let held = view.first_for_cursors().map_or(0, |first| view.replica.log().bytes_from(first));
+                kept.saturating_sub(bytes.get().max(held))
+            }
             _ => 0,
         };
         let (fits, _) = fitting(metas, room);
         let (mut bytes, mut count) = (0, 0);
         for (at, meta) in metas.iter().take(fits).enumerate() {
             bytes += u64::from(meta.record_bytes);
-            let goes = meta.log_start.map_or(0, |log_start| {
-                let first = view.may_go_with(log_start).min(marks.last.next());
-                kept.saturating_sub(view.replica.log().bytes_from(first))
-            });
+            let goes = match meta.control {
+                Control::LogStart { index, .. } => {
+                    let first = view.may_go_with(index).min(marks.last.next());
+                    kept.saturating_sub(view.replica.log().bytes_from(first))
+                }
+                _ => 0,
+            };
             if goes.max(overdue) >= GAIN * bytes {
                 count = at + 1;
             }
@@ -401,7 +404,7 @@ impl View<'_> {
     }
 
     fn is_damaged(&self) -> bool {
-        self.replica.log().damaged_entries() > 0
+        self.replica.log().is_damaged()
     }
 
     fn hopeless(&self) -> Option<DamagedRange> {
@@ -416,14 +419,42 @@ impl View<'_> {
     /// Returns the index below which entries could be removed if the log start were `log_start`.
     fn may_go_with(&self, log_start: Index) -> Index {
         let snapshot = self.replica.log().snapshot().index.next();
-        match self.machine() {
-            // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
-            Some(machine) => {
-                let has = machine.durable().next().max(snapshot);
-                snapshot.max(log_start.min(has))
-            }
-            None => snapshot.max(log_start),
-        }
+        // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
+        let start =
+            self.machine().map_or(log_start, |machine| log_start.min(machine.durable().next().max(snapshot)));
+        if snapshot <= start { start } else { start.max(self.replaced_by(snapshot)) }
+    }
+
+    /// Returns the index below which a snapshot releases entries without a log start. `snapshot` is the first entry after
+    /// it.
+    fn replaced_by(&self, snapshot: Index) -> Index {
+        // The replica could never lead again with damaged entries that no replica has.
+        let lost = self.hopeless().map_or(Index::ZERO, |lost| lost.last.next());
+        let free =
+            if self.has_settings() { Index::ZERO } else { self.first_for_cursors().unwrap_or(snapshot) };
+        free.max(lost).min(snapshot)
+    }
+
+    fn has_settings(&self) -> bool {
+        self.replica.log().newest_state().settings_version().is_some()
+    }
+
+    /// Returns the first entry that a cursor may need. Cursors count from their proposal to the commit of their end.
+    fn first_for_cursors(&self) -> Option<Index> {
+        let log = self.replica.log();
+        let cursors =
+            [self.replica.state(), log.newest_state()].map(|state| state.cursors(log.newest_timestamp()));
+        cursors
+            .into_iter()
+            .flatten()
+            .map(|cursor| cursor.offset)
+            .min()
+            .map(|first| log.index_at_or_before(first))
+    }
+
+    /// Whether this replica leads a log that its settings may shorten.
+    fn may_expire(&self) -> bool {
+        self.replica.is_leader() && self.replica.may_expire()
     }
 
     /// Returns the first entry after damaged entries that may be removed and that no replica has any more. They are
@@ -471,12 +502,18 @@ impl Shortage {
     }
 }
 
+/// Whether the log of the consistent core has become large beside its state. Every restart applies that log.
+fn outgrows_core(machine: &Machine) -> bool {
+    let core = || (machine.seen()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
+    machine.bytes() >= CORE_LOG_BYTES
+        && core().is_some_and(|core| machine.bytes() >= 2 * core.approximate_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, ID, follower};
-    use tidelog_consensus::Retention;
-    use tidelog_types::Generation;
+    use crate::replica::testing::{CLOCK, ID, follower, header};
+    use tidelog_types::{BatchHead, Generation, Offset};
 
     const NOW: Monotonic = CLOCK.now;
 
@@ -486,7 +523,6 @@ mod tests {
         let keep = Keep {
             snapshot_every: u64::MAX,
             snapshot_interval: None,
-            retention: Retention::default(),
             follower_bytes,
             follower_age: hour,
             pin_bytes: 1 << 20,
@@ -518,6 +554,35 @@ mod tests {
             assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || Some(Index(5))), None);
             assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || None), Some(Index(9)));
         });
+    }
+
+    /// The index below which a snapshot of eight entries releases a log that has these entries behind its ten records.
+    fn released_with(controls: &[Control]) -> Index {
+        let replica = follower(|log| {
+            for (index, control) in (11..).zip(controls) {
+                let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+                log.entry(&EntryMeta {
+                    kind,
+                    batch,
+                    control: *control,
+                    offset: Offset(10),
+                    ..header(index).meta()
+                });
+                log.high_water(Index(index));
+            }
+            log.snapshot_mark(Position::new(Index(8), Generation(1)));
+        });
+        View { replica: &replica, applier: &Applier::new(None, Index(10)), repairer: &Repairer::default() }
+            .may_go()
+    }
+
+    #[test]
+    fn a_snapshot_removes_no_record_that_the_settings_or_a_cursor_keep() {
+        let settings = Control::Settings { version: 1, settings: Default::default() };
+        let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
+        let cursor = Control::Cursor { name: "a".parse().unwrap(), offset: Some(Offset(4)), expiry_ms: 0 };
+        assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
+        assert!(released_with(&[cursor]) <= Index(5));
     }
 
     #[test]

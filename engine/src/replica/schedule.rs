@@ -1,24 +1,25 @@
 //! The replicas of a shard, and the time at which each wants its tick.
 //!
-//! A shard may have thousands of replicas, of which a turn visits few. Replicas are found by their number in
-//! dense tables. The queue of ticks changes only when a replica wants its tick earlier than before. The order
+//! A shard may have thousands of replicas, of which a turn visits few. Replicas are found in [`Slots`].
+//! The queue of ticks changes only when a replica wants its tick earlier than before. The order
 //! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
 //! else is promised about it.
 
+use super::slots::Slots;
 use crate::model::keep::Keep;
 use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::Common;
-use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Monotonic, PartitionId};
 use tidelog_wal::Wal;
 
-/// Replicas by partition. Partitions are numbered densely from 0; those that live elsewhere leave a gap.
+/// Replicas by partition.
 #[derive(Default)]
 pub(crate) struct Partitions {
-    slots: Vec<Option<Box<PartitionReplica>>>,
+    slots: Slots<Box<PartitionReplica>>,
+    ids: BTreeSet<PartitionId>,
     /// The values that the replicas share.
     common: Common,
     keep: Option<Arc<Keep>>,
@@ -27,30 +28,28 @@ pub(crate) struct Partitions {
 impl Partitions {
     pub(crate) fn insert(&mut self, id: PartitionId, mut partition: PartitionReplica) {
         partition.share(&mut self.common, &mut self.keep);
-        let at = slot(id).expect("the configuration's partitions are checked against the limit");
-        if self.slots.len() <= at {
-            self.slots.resize_with(at + 1, || None);
-        }
-        if let Some(slot) = self.slots.get_mut(at) {
-            *slot = Some(Box::new(partition));
-        }
+        self.slots.insert(id, Box::new(partition));
+        self.ids.insert(id);
     }
 
     pub(crate) fn remove(&mut self, id: PartitionId) -> Option<PartitionReplica> {
-        self.slots.get_mut(slot(id)?)?.take().map(|partition| *partition)
+        self.ids.remove(&id);
+        self.slots.remove(id).map(|partition| *partition)
     }
 
+    #[inline]
     pub(crate) fn get(&self, id: PartitionId) -> Option<&PartitionReplica> {
-        self.slots.get(slot(id)?)?.as_deref()
+        self.slots.get(id).map(|partition| &**partition)
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut PartitionReplica> {
-        self.slots.get_mut(slot(id)?)?.as_deref_mut()
+        self.slots.get_mut(id).map(|partition| &mut **partition)
     }
 
     /// Whether there are more replicas than fit into the processor's nearest caches.
     pub(crate) fn are_many(&self) -> bool {
-        self.slots.len() >= MANY
+        self.ids.len() >= MANY
     }
 
     /// Prefetches the parts of the first [`AHEAD`] of these replicas, and of their logs if `wal` is given, that a visit
@@ -85,18 +84,24 @@ impl Partitions {
 
     /// Iterates over all replicas, in the order of their numbers.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
-        let data = (0..).map(PartitionId).zip(self.slots.iter().skip(1));
-        let core = self.slots.first().map(|slot| (PartitionId::CORE, slot));
-        data.chain(core).filter_map(|(id, slot)| Some((id, slot.as_deref()?)))
+        self.starting_at(PartitionId(0))
+    }
+
+    /// Iterates over the replicas from `first` on.
+    pub(crate) fn starting_at(
+        &self,
+        first: PartitionId,
+    ) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
+        self.ids.range(first..).filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut PartitionReplica> {
-        self.slots.iter_mut().filter_map(Option::as_deref_mut)
+        self.slots.values_mut().map(|partition| &mut **partition)
     }
 
     pub(crate) fn into_iter(self) -> impl Iterator<Item = (PartitionId, PartitionReplica)> {
-        let ids = std::iter::once(PartitionId::CORE).chain((0..).map(PartitionId));
-        ids.zip(self.slots).filter_map(|(id, slot)| Some((id, *slot?)))
+        let Partitions { mut slots, ids, .. } = self;
+        ids.into_iter().filter_map(move |id| Some((id, *slots.remove(id)?)))
     }
 }
 
@@ -109,23 +114,6 @@ const DEPTHS: usize = 4;
 
 /// The number of replicas that fit into a core's own caches (some 3 KiB each).
 const MANY: usize = 256;
-
-/// Returns a partition's index in the dense tables: 0 for the consistent core, and p + 1 for partition p. Returns
-/// `None` for a number that no cluster can have, so that it causes no allocation.
-fn slot(id: PartitionId) -> Option<usize> {
-    const _: () = assert!(PartitionId::CORE.0.wrapping_add(1) == 0);
-    let at = id.0.wrapping_add(1);
-    (at <= PARTITIONS_MAX).then_some(at as usize)
-}
-
-/// Returns the index of `id` in a dense table, which is grown as needed.
-fn place<T: Clone>(list: &mut Vec<T>, id: PartitionId, none: &T) -> Option<usize> {
-    let at = slot(id)?;
-    if list.len() <= at {
-        list.resize(at + 1, none.clone());
-    }
-    Some(at)
-}
 
 /// The upcoming visits to replicas, in order, so that their memory can be prefetched.
 #[derive(Debug, Default)]
@@ -166,16 +154,13 @@ impl Visits {
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     list: Vec<PartitionId>,
-    /// Indexed by partition: whether it is in the list.
-    marked: Vec<bool>,
+    /// The partitions that are in the list.
+    marked: Slots<()>,
 }
 
 impl Touched {
     pub(crate) fn insert(&mut self, id: PartitionId) {
-        if let Some(at) = place(&mut self.marked, id, &false)
-            && let Some(marked) = self.marked.get_mut(at)
-            && !core::mem::replace(marked, true)
-        {
+        if self.marked.insert(id, ()).is_none() {
             self.list.push(id);
         }
     }
@@ -185,9 +170,7 @@ impl Touched {
         emptied.clear();
         core::mem::swap(&mut self.list, &mut emptied);
         for id in &emptied {
-            if let Some(marked) = slot(*id).and_then(|at| self.marked.get_mut(at)) {
-                *marked = false;
-            }
+            self.marked.remove(*id);
         }
         emptied
     }
@@ -221,9 +204,7 @@ impl Idle {
             return false;
         }
         let looked_at = self.before.drain(self.before.len().saturating_sub(Idle::LOOKS_MAX)..);
-        looked_at
-            .filter(|id| slot(*id).and_then(|at| self.used.marked.get(at)) != Some(&true))
-            .for_each(idle);
+        looked_at.filter(|id| self.used.marked.get(*id).is_none()).for_each(idle);
         let ended = self.before.is_empty();
         if ended {
             self.before = self.used.take(core::mem::take(&mut self.before));
@@ -237,8 +218,8 @@ impl Idle {
 #[derive(Debug, Default)]
 pub(crate) struct Ticks {
     queue: BTreeSet<(Monotonic, PartitionId)>,
-    /// Indexed by partition: the time for which it is queued, at or before its real deadline.
-    at: Vec<Monotonic>,
+    /// The time for which each replica is queued, at or before its real deadline.
+    at: Slots<Monotonic>,
 }
 
 /// Not queued.
@@ -247,15 +228,18 @@ const NEVER: Monotonic = Monotonic(u64::MAX);
 impl Ticks {
     /// Schedules a replica's tick for `at`. A deadline later than the queued one is noticed only when that one expires.
     pub(crate) fn want(&mut self, id: PartitionId, at: Monotonic) {
-        if let Some(index) = place(&mut self.at, id, &NEVER)
-            && let Some(queued) = self.at.get_mut(index)
-            && at < *queued
-        {
-            if *queued < NEVER {
-                self.queue.remove(&(*queued, id));
+        if at < self.at.get(id).copied().unwrap_or(NEVER) {
+            if let Some(queued) = self.at.insert(id, at) {
+                self.queue.remove(&(queued, id));
             }
-            *queued = at;
             self.queue.insert((at, id));
+        }
+    }
+
+    /// Cancels the tick of a replica that has ended.
+    pub(crate) fn forget(&mut self, id: PartitionId) {
+        if let Some(queued) = self.at.remove(id) {
+            self.queue.remove(&(queued, id));
         }
     }
 
@@ -268,9 +252,7 @@ impl Ticks {
     pub(crate) fn pop(&mut self, now: Monotonic) -> Option<PartitionId> {
         let (_, id) = self.queue.first().copied().filter(|(at, _)| *at <= now)?;
         self.queue.pop_first();
-        if let Some(queued) = slot(id).and_then(|at| self.at.get_mut(at)) {
-            *queued = NEVER;
-        }
+        self.at.remove(id);
         Some(id)
     }
 }
@@ -279,7 +261,7 @@ impl Ticks {
 mod tests {
     use super::*;
 
-    const P: [PartitionId; 3] = [PartitionId(0), PartitionId(7), PartitionId::CORE];
+    const P: [PartitionId; 3] = [PartitionId(0), PartitionId(1 << 48), PartitionId::CORE];
 
     #[test]
     fn each_is_visited_once_in_the_order_of_the_inputs() {
@@ -290,8 +272,6 @@ mod tests {
         touched.insert(P[1]);
         assert_eq!(touched.take(list), [P[1]]);
         assert_eq!(touched.take(Vec::new()), []);
-        touched.insert(PartitionId(PARTITIONS_MAX));
-        assert_eq!(touched.take(Vec::new()), [], "there is none of this number");
     }
 
     #[test]

@@ -3,17 +3,18 @@
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, Restored};
 use tidelog_types::{
-    Clock, Generation, Index, Monotonic, NodeId, PartitionId, RecordHeader, RecordKind, WallMs,
+    Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, RecordHeader, RecordKind, WallMs,
 };
 use tidelog_wal::Run;
 
 pub(super) const ID: PartitionId = PartitionId(0);
 pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
-/// The header of an empty entry of generation 1.
+/// The header of an entry of generation 1 with one empty record.
 pub(super) fn header(index: u64) -> RecordHeader {
     RecordHeader {
         index: Index(index),
+        offset: Offset(index - 1),
         generation: Generation(1),
         prev_generation: Generation(u64::from(index > 1)),
         ..RecordHeader::new(RecordKind::Data, ID)

@@ -3,7 +3,7 @@
 use super::PartitionReplica;
 use crate::request::{PartitionStatus, WaitStatus};
 use core::time::Duration;
-use tidelog_types::{Monotonic, PartitionId, filled};
+use tidelog_types::{Monotonic, NodeId, filled};
 
 /// A leader that commits nothing for this long has a worse problem than a slow disk.
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
@@ -11,7 +11,8 @@ const PLAN: &str = "tidelog recover plan";
 
 /// The wait of a replica, once it has lasted longer than an election or a write explains.
 pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
-    let (partition, node) = (PartitionId(status.partition), local.replica.member().node);
+    let (partition, node) = (status.partition, local.replica.member().node);
+    let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<_>>();
     let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {
             kind: kind.into(),
@@ -25,8 +26,8 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
     if !status.leaderless {
         let since = local.replicator.uncommitted_since().filter(|since| now.since(*since) >= COMMIT_WAIT)?;
         let behind = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
-        let behind: Vec<u64> = behind.map(|follower| follower.node).collect();
-        let entry = status.high_water + 1;
+        let behind: Vec<u64> = behind.map(|follower| follower.node.get()).collect();
+        let entry = status.high_water.next();
         let waits_for = format!(
             "a majority to write entry {entry}. Mend the disks of the nodes {behind:?}, or stop these nodes"
         );
@@ -45,9 +46,14 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
             "removal",
             format!(
                 "a confirmation that this replica was removed, as the nodes {:?} say",
-                status.dismissed_by
+                numbers(&status.dismissed_by)
             ),
             format!("tidelog partition forget {partition} {node}"),
+        ),
+        None if local.lacks_state() => (
+            "leader",
+            "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed".into(),
+            PLAN.into(),
         ),
         Some(damage) if damage.generation_before.is_none() && local.replica.is_alone() => (
             "backup",
@@ -62,7 +68,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         }
         None => (
             "leader",
-            format!("a leader, which a majority of the voters {:?} must elect", status.voters),
+            format!("a leader, which a majority of the voters {:?} must elect", numbers(&status.voters)),
             PLAN.into(),
         ),
     };

@@ -10,7 +10,6 @@ use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::life_cycle::{LifeCycle, words};
-use crate::mailbox::marks::SharedMarks;
 use crate::mailbox::own_thread::enter_node_thread;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
@@ -19,13 +18,12 @@ use crate::model::transport::Transport;
 use crate::node::{Node, data_dir};
 use crate::shard::{MachineFactory, Shard, Turn};
 use crossbeam_channel::{Receiver, Sender, bounded};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use tidelog_io::{Io, Wait, Waker};
-use tidelog_types::{PartitionId, ShardId};
+use tidelog_types::ShardId;
 
 /// Makes the transport of each shard, on the shard's thread.
 pub type MakeTransport = Box<dyn Fn(&Options) -> Result<Box<dyn Transport>, Error> + Send + Sync>;
@@ -40,9 +38,8 @@ pub struct Ready {
     pub recovery: String,
 }
 
-type AllMarks = Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>;
 /// The parts from which the handles of an open node are built.
-pub(crate) type Opened = (Inboxes, AllMarks, Ready);
+pub(crate) type Opened = (Inboxes, Ready);
 
 /// Starts the threads of a node, and waits until it is open.
 ///
@@ -134,14 +131,10 @@ fn run(
         if threads.opening.iter().any(Receiver::is_empty) {
             return false;
         }
-        let (mut marks, mut recovery) = (node.shard().shared_marks(), describe(node.shard()));
-        for (others, found) in threads.opening.iter().flat_map(Receiver::try_iter) {
-            let all = others.iter().chain(&*marks).map(|(id, marks)| (*id, Arc::clone(marks)));
-            marks = Arc::new(all.collect());
-            recovery.push_str(&found);
-        }
+        let mut recovery = describe(node.shard());
+        recovery.extend(threads.opening.iter().flat_map(Receiver::try_iter));
         let inboxes = Inboxes::new(inbox.clone(), std::mem::take(&mut threads.inboxes));
-        drop(opened.send((inboxes, marks, Ready { address: node.address(), recovery })));
+        drop(opened.send((inboxes, Ready { address: node.address(), recovery })));
         true
     });
     if let Err(error) = &outcome {
@@ -188,8 +181,8 @@ fn shared(machines: &Arc<Mutex<MachineFactory>>) -> MachineFactory {
 #[derive(Default)]
 struct Threads {
     threads: Vec<JoinHandle<Result<(), Error>>>,
-    /// Each shard sends its marks and recovery report here when it is open.
-    opening: Vec<Receiver<(AllMarks, String)>>,
+    /// Each shard sends its recovery report here when it is open.
+    opening: Vec<Receiver<String>>,
     inboxes: Vec<Inbox>,
     life_cycle: Option<Arc<LifeCycle>>,
 }
@@ -304,7 +297,7 @@ impl ShardThread {
         self,
         transport: impl Fn(&Options) -> Result<Box<dyn Transport>, Error>,
         started_tx: &Sender<Inbox>,
-        open: &Sender<(AllMarks, String)>,
+        open: &Sender<String>,
     ) -> Result<(), Error> {
         let ShardThread { config, options, life_cycle, shared_view, machines, node } = self;
         take_core(&options)?;
@@ -317,7 +310,7 @@ impl ShardThread {
         drop(started_tx.send(inbox));
         let outcome = drive(&mut *io, own, |own| {
             let recovery = format!("; shard {shard}: {}", describe(own.shard()));
-            drop(open.send((own.shard().shared_marks(), recovery)));
+            drop(open.send(recovery));
             node.wake();
             true
         });

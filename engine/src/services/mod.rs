@@ -12,12 +12,14 @@
 //! | [`BatchDelay`] | batches that wait for writers |
 //! | [`DiskMonitor`] | disks that hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
+//! | [`Ration`] | the rate of operations on a full disk |
 //! | [`WalLoad`] | the write rate of the WAL, to which background work yields |
 
 mod batch_delay;
 mod disk_monitor;
 mod liveness;
 mod pending_read;
+mod ration;
 mod read_scheduler;
 mod space_monitor;
 mod sweeps;
@@ -26,7 +28,8 @@ mod wal_load;
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
 pub(crate) use liveness::{Leases, Liveness};
-pub(crate) use pending_read::PendingRead;
+pub(crate) use pending_read::{PendingRead, Search};
+pub(crate) use ration::Ration;
 #[cfg(test)]
 pub(crate) use read_scheduler::TURN_BYTES_MAX;
 pub(crate) use read_scheduler::{ReadFor, ReadScheduler};

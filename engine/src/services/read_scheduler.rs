@@ -36,6 +36,10 @@ const FETCHES_MAX: usize = 4;
 
 /// The purpose of a disk read.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "few disk reads run at once, and a box would allocate for each"
+)]
 pub(crate) enum ReadFor {
     /// A client's read.
     Client { partition: PartitionId, wanted: PendingRead },
@@ -263,7 +267,7 @@ impl ReadScheduler {
     /// The first index that a client's read under way in this partition wants.
     pub(crate) fn first_for_clients(&self, of: PartitionId) -> Option<Index> {
         let reads = self.in_flight.values().filter_map(|what| match what {
-            ReadFor::Client { partition, wanted } if *partition == of => Some(wanted.from.max(Index(1))),
+            ReadFor::Client { partition, wanted } if *partition == of => Some(wanted.search.floor),
             _ => None,
         });
         reads.min()
@@ -292,25 +296,13 @@ impl ReadScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::{Level, Until};
+    use crate::request::{Level, WaitPolicy};
 
     const P: PartitionId = PartitionId(0);
     const NOW: Monotonic = Monotonic(1);
 
     fn read(bytes_max: usize) -> PendingRead {
-        PendingRead {
-            origin: Origin::Node,
-            others: Vec::new(),
-            from: Index(1),
-            to: None,
-            bytes_max,
-            level: Level::Local,
-            awaits: Until::FirstRecord,
-            query: None,
-            until: None,
-            came: NOW,
-            fresh: None,
-        }
+        PendingRead { bytes_max, ..PendingRead::new(NOW, Origin::Node, Level::Local, WaitPolicy::NONE) }
     }
 
     #[test]

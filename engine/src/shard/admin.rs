@@ -3,7 +3,7 @@
 
 use super::open_wal::split;
 use super::{Shard, answer};
-use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, SINGLE_VOTERS, check_members};
+use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, check_members};
 use crate::mailbox::origin::Origin;
 use crate::request::{InvalidReason, Reply, Request, RequestError, Response, Routes};
 use bytes::Bytes;
@@ -34,7 +34,8 @@ impl Shard {
                 if !Command::decode(&command).is_some_and(|command| command.is_for_clients()) {
                     return self.pass_command(io, command);
                 }
-                let append = Request::append(PartitionId::CORE, AppendOptions::new(), command);
+                let command = self.complete_command(command);
+                let append = Request::append(PartitionId::CORE, AppendOptions::new(), command.into());
                 return self.administer_replica(io, origin, append);
             }
             request => return self.administer_replica(io, origin, request),
@@ -67,16 +68,14 @@ impl Shard {
     fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
         let why = match request {
             Request::Append { partition: PartitionId::CORE, .. }
-            | Request::OpenSession { partition: PartitionId::CORE, .. } => {
+            | Request::OpenSession { partition: PartitionId::CORE, .. }
+            | Request::Operate { partition: PartitionId::CORE, .. } => {
                 "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
             }
             Request::Command { command } => match Command::decode(command) {
                 None => "not a command that the consistent core of this version knows",
                 Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
                     "only nodes send this command"
-                }
-                Some(Command::Move { .. } | Command::Remove { .. }) if self.options.replication == 1 => {
-                    SINGLE_VOTERS
                 }
                 Some(command) => return self.core_replica()?.refusal_of(&command),
             },
@@ -89,15 +88,11 @@ impl Shard {
     /// refuses, because a follower may not have the entries yet that name the nodes.
     fn refused_members(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
         let leader = self.state.open()?.replicas.partitions.led(partition)?;
-        let replication = self.options.replication;
         match request {
-            Request::Reconfigure { .. } | Request::Admit { .. } if replication == 1 => {
-                Some(RequestError::invalid(InvalidReason::NotPermitted, SINGLE_VOTERS))
-            }
             Request::Reconfigure { voters, learners, force, .. } => {
                 let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
                 let map = self.node.map.as_deref();
-                check_members((partition, leader), (voters, learners, *force), replication, map, nodes).err()
+                check_members((partition, leader), (voters, learners, *force), map, nodes).err()
             }
             _ => None,
         }
@@ -113,7 +108,7 @@ impl Shard {
         };
         let Some(replica) = replicas.partitions.get_mut(core) else { return };
         if replica.replica().is_leader() {
-            let request = Request::append(core, AppendOptions::new(), command);
+            let request = Request::append(core, AppendOptions::new(), command.into());
             // If there is no room, the command is sent again later.
             drop(replica.request(&mut cx, Origin::Node, request));
             replicas.touched.insert(core);

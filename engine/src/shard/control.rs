@@ -3,17 +3,18 @@
 
 use super::Shard;
 use super::open_wal::split;
-use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView};
+use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView, sites};
 use crate::mailbox::origin::Origin;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::PartitionReplica;
 use crate::replica::schedule::Partitions;
 use crate::request::Request;
+use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Configuration, Health};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Core, Map};
+use tidelog_metadata::{Command, Core, Goal, Map};
 use tidelog_types::{Clock, Generation, Index, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
@@ -43,6 +44,11 @@ impl Shard {
             return;
         }
         self.controller.hasten(self.clock.now);
+        if let (Some(open), Some(map)) = (self.state.open(), &self.node.map) {
+            let changed = map.changes_since(before.map.as_deref()).into_iter();
+            let led = changed.filter(|id| open.replicas.partitions.led(*id).is_some());
+            led.for_each(|id| self.controller.note_entry(id));
+        }
         let own = self.options.node;
         let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
         if drained(before) != drained(&self.node) {
@@ -64,7 +70,6 @@ impl Shard {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
             is_disk_steady: open.disk.health == Health::Steady,
-            preferred: &|id| open.initial_placement.replicas(id)?.first().copied(),
             step: &|voters| self.addresses.step(own, voters),
         };
         let transfers = self.balancer.check(clock, &view);
@@ -93,6 +98,7 @@ impl Shard {
             self.lead_core(io);
         }
         let Some(map) = self.controller.working_map(now, self.node.map.as_ref()) else { return };
+        self.pursue_goals(io, &map);
         if self.controller.orders_are_due(now) {
             self.carry_out_orders(io, &map);
         }
@@ -101,7 +107,9 @@ impl Shard {
         {
             self.command_core(io, &report);
         }
-        let disks = (self.balancer.lasting_space(now), self.node.full);
+        // A node that is alone has no other place for its replicas, and no space to waste on saying so.
+        let node_full = self.node.full.filter(|full| !full || self.addresses.iter().nth(1).is_some());
+        let disks = (self.balancer.lasting_space(now), node_full);
         if let Some(report) = self.controller.report_disk(now, &map, disks, shard_events) {
             self.command_core(io, &report);
         }
@@ -134,6 +142,36 @@ impl Shard {
         for command in self.controller.check_leases(clock.now, led) {
             self.command_core(io, &command);
         }
+    }
+
+    /// Has the leaders of this shard write the settings and the deletions that the catalog wants, and reports them.
+    fn pursue_goals(&mut self, io: &mut dyn Io, map: &Map) {
+        if !self.controller.goals_are_due(self.clock.now) {
+            return;
+        }
+        let partitions = self.state.open().map(|open| &open.replicas.partitions);
+        let due = self.controller.check_goals(self.clock.now, map, partitions);
+        for (id, goal) in due.to_pursue {
+            self.with_replicas(io, |replicas, cx| {
+                let Some(leader) = replicas.partitions.get_mut(id) else { return };
+                leader.pursue(cx, &goal);
+                replicas.touched.insert(id);
+            });
+        }
+        if let Some(report) = due.report {
+            self.command_core(io, &report);
+        }
+    }
+
+    /// Adds the nodes of the cluster to a client's command that may place partitions.
+    pub(super) fn complete_command(&self, command: Bytes) -> Bytes {
+        let (Some(core), Some(mut decoded)) = (self.core_replica(), Command::decode(&command)) else {
+            return command;
+        };
+        let Some(known) = decoded.sites_mut() else { return command };
+        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
+        *known = sites(core, self.node.map.as_deref(), nodes);
+        decoded.encode().into()
     }
 
     /// Takes the next step of each order for a partition that this shard leads.
@@ -237,5 +275,9 @@ impl ReplicaView for PartitionReplica {
         let first = replica.marks().low_water;
         let needs_snapshot = first > Index(1) && replica.log().snapshot() != Position::ZERO;
         (!needs_snapshot).then(|| replica.log().bytes_from(first))
+    }
+
+    fn attained(&self) -> Option<Goal> {
+        PartitionReplica::attained(self)
     }
 }

@@ -1,62 +1,30 @@
 //! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
+use super::catalog::{CatalogFollower, Mark};
 use super::open_wal::OpenWal;
+use super::origins::PartitionOrigin;
 use super::replicas::Replicas;
+use super::starter::Starter;
 use super::state::{Draining, State};
 use super::{CLOSE_MAX, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
-use crate::replica::{Machine, PartitionReplica, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::recovery::{InitialPlacement, Recovering};
-use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use tidelog_consensus::{Observation, Replica};
-use tidelog_io::{Completion, Foreground, Io, IoClass, IoErrorKind, Wait};
+use tidelog_io::{Completion, Foreground, Io, IoClass, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Incarnation, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
 
-/// Verifies the snapshot that the WAL's mark names, and restores the state machine from it if that is behind.
-fn open_snapshot(
-    fg: &mut Foreground<'_>,
-    data_dir: &Path,
-    header: Header,
-    replica: &mut Replica,
-    machine: Option<&mut Machine>,
-) -> Result<(), Error> {
-    let Header { partition, covered, .. } = header;
-    let dir = files::dir(data_dir, partition);
-    let damaged = |fault: files::SnapshotFault| {
-        let file = dir.join(files::name(covered));
-        let why = format!(
-            "partition {partition} is damaged: its snapshot {}, which replaces the log up to entry {}, cannot be used: {fault}. Nothing was changed. Restore this file from a backup, or replace this node",
-            file.display(),
-            covered.index
-        );
-        Error::recovery(RecoveryReason::Snapshot, why)
+/// Returns the partitions that have a directory of snapshots.
+fn with_snapshots(fg: &mut Foreground<'_>, data_dir: &Path) -> Vec<PartitionId> {
+    let Ok(Output::Names(names)) = fg.run(Op::List { path: files::root(data_dir) }) else {
+        return Vec::new();
     };
-    if let Some(base) = files::open(fg, &dir, header).map_err(damaged)?
-        && !replica.recall(&base)
-    {
-        let why = format!(
-            "the snapshot {} contradicts the log of partition {partition}. Nothing was changed. Restore the data directory from a backup, or replace this node",
-            dir.join(files::name(covered)).display()
-        );
-        return Err(Error::recovery(RecoveryReason::Snapshot, why));
-    }
-    let Some(machine) = machine else { return Ok(()) };
-    let start = refuse_ahead(partition, replica, machine.durable())
-        .and_then(|()| Start::of(partition, replica, machine.applied()));
-    let start = start.map_err(|gap| Error::recovery(RecoveryReason::StateMachine, gap.to_string()))?;
-    if start == Start::Snapshot(covered) {
-        let state =
-            machine.inner().expect("one that is being restored has everything that the snapshot covers");
-        files::restore(fg, &dir, covered, state, &|| false).map_err(damaged)?;
-        machine.restored(covered.index);
-    }
-    Ok(())
+    names.iter().filter_map(|name| name.parse().ok()).map(PartitionId).collect()
 }
 
 /// Whether an opening failed for want of space.
@@ -104,13 +72,10 @@ impl Shard {
     ) -> Result<Option<OpenedWal>, Error> {
         let bootstrapped =
             identity.bootstrapped.clone().expect("the WAL is opened once the cluster is bootstrapped");
+        self.options.adopt(identity.seed);
         let initial_placement = InitialPlacement::new(&self.options, &bootstrapped)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
-        // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.
-        let options = &self.options;
-        let bootstrap = initial_placement.held_by(options.node);
-        let mut recovering =
-            Recovering::new(options.node, bootstrap.filter(|id| !identity.joined && options.is_here(*id)));
+        let mut recovering = Recovering::new(self.options.node);
         let options = crate::shard::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
         let opened = Wal::open_beside(io, options, &mut recovering, &mut others);
@@ -173,11 +138,37 @@ impl Shard {
         if let Some(until) = self.space.backs_off_until(clock.now) {
             wal.doubt_space(until);
         }
-        let mut replicas = Replicas::new(directory, self.options.peer_bytes_max);
-        for id in recovering.partitions() {
-            let Some(voters) = initial_placement.voters(id) else { continue };
-            let initial_member = directory == Incarnation(0) && voters.contains(&self.options.node);
-            let mut restored = recovering.take(id).map_err(|e| {
+        let (options, mark, origins) =
+            (&self.options, Mark::from(wal.catalog_mark()), recovering.take_origins());
+        let own = (options.node, directory);
+        let is_deleted = |id: PartitionId| mark.seed_deleted && initial_placement.is_of_seed(id);
+        // A joined node holds none of the bootstrap's replicas, even if it has the id of an initial member.
+        let seeded = initial_placement.held_by(options.node);
+        let seeded =
+            seeded.filter(|id| directory == Incarnation(0) && options.is_here(*id) && !is_deleted(*id));
+        let found: BTreeSet<PartitionId> = seeded
+            .chain(wal.partitions())
+            .chain(recovering.partitions())
+            .chain(origins.keys().copied())
+            .collect();
+        let mut catalog = CatalogFollower::new(own, mark, found.clone());
+        let mut replicas = Replicas::new(directory, options.peer_bytes_max, origins);
+        let mut starter = Starter {
+            options,
+            machines: &mut self.machines,
+            table: &self.inbox.life_cycle.replicas,
+            placement: &initial_placement,
+            report: self.report.as_ref(),
+            cluster,
+            excluded,
+            clock,
+        };
+        for &id in &found {
+            if is_deleted(id) {
+                catalog.drop_leftover(id);
+                continue;
+            }
+            let restored = recovering.take(id).map_err(|e| {
                 let why =
                     format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
                 Error::recovery(RecoveryReason::Damaged, why)
@@ -191,35 +182,29 @@ impl Shard {
                 replicas.insert_former(id, &restored, (wal.last(id) != Position::ZERO).then_some(kept_until));
                 continue;
             }
-            if !initial_member && restored.added() == Position::ZERO {
-                continue; // there was never a replica here
+            let stored = replicas.origins.get(&id).cloned();
+            match stored.or_else(|| PartitionOrigin::seeded(&initial_placement, id)) {
+                Some(origin) if origin.begins_on(own) || restored.added() != Position::ZERO => {
+                    replicas.partitions.insert(id, starter.resume(io, (id, &origin), restored, &mut others)?);
+                }
+                Some(_) => {} // there was never a replica here
+                None => {
+                    tracing::warn!(partition = %id, "the WAL has lost the partition's origin. Its replica starts when the consistent core has supplied it");
+                    replicas.dormant.insert(id, restored);
+                }
             }
-            if let Some(report) = &self.report {
-                restored.interrupted(|index| crate::shard::recovery::is_suspect(report, id, index));
-            }
-            let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
-            let header = Header { partition: id, covered: restored.snapshot(), cluster };
-            let mut replica = Replica::new(config, restored, clock);
-            replica.observe(clock.now, Observation::EarlierLeasePromises);
-            let mut machine = self.machines.take_or_make(&self.options, &initial_placement, id);
-            let mut fg = Foreground::new(io);
-            open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
-            others.extend(fg.finish());
-            let marks = self.marks.get(&id).cloned().unwrap_or_default();
-            marks.note_cluster(cluster);
-            let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, clock);
-            let place = self
-                .report
-                .as_ref()
-                .map_or(String::new(), |report| crate::shard::recovery::place(report, id));
-            partition.damage_at_opening(clock, &place);
-            if excluded {
-                partition.observe(clock.now, Observation::Excluded);
-            }
-            replicas.partitions.insert(id, partition);
         }
         let mut open =
-            OpenWal::new(&self.options, cluster, initial_placement, wal, replicas, self.disk.disk());
+            OpenWal::new(options, cluster, (initial_placement, catalog), wal, replicas, self.disk.disk());
+        if mark != Mark::default() {
+            // The last process may have ended between the drop of a partition and the removal of its snapshots.
+            let mut fg = Foreground::new(io);
+            let left = with_snapshots(&mut fg, &options.data_dir).into_iter();
+            left.filter(|id| options.is_here(*id) && !found.contains(id))
+                .for_each(|id| open.snapshots.forget(id));
+            others.extend(fg.finish());
+        }
+        open.is_excluded = excluded;
         open.granted = Arc::clone(&self.node.granted);
         open.connect(&self.connected, clock);
         let (is_first, lacked_space) =
@@ -234,43 +219,6 @@ impl Shard {
             self.inbox.life_cycle.events.publish(crate::Event::Reopened);
         }
         Ok(())
-    }
-
-    /// Ends the replicas that have left their partitions, and begins those that leaders send to.
-    pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
-        let Some(open) = self.state.open_mut() else { return };
-        open.replicas.release_logs(&mut open.wal, self.clock.now);
-        let (removed, mut joining) = (open.outbox.take_removed(), open.outbox.take_added());
-        for id in removed {
-            let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
-            replicas.end_replica(&mut cx, id, self.options.keep.removed_age);
-        }
-        joining.sort_unstable();
-        joining.dedup();
-        for (id, added) in joining {
-            self.begin_replica(io, id, added);
-        }
-    }
-
-    fn begin_replica(&mut self, io: &mut dyn Io, id: PartitionId, added: Position) {
-        let Some(open) = self.state.open_mut().filter(|open| open.initial_placement.replicas(id).is_some())
-        else {
-            return;
-        };
-        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
-        let Some(restored) = replicas.begin_replica(&mut cx, id, added) else { return };
-        let Some(voters) = open.initial_placement.voters(id) else { return };
-        let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
-        let mut replica = Replica::new(config, restored, self.clock);
-        replica.observe(self.clock.now, Observation::EarlierLeasePromises);
-        let machine = self.machines.make(&self.options, &open.initial_placement, id);
-        let marks = self.marks.get(&id).cloned().unwrap_or_default();
-        marks.note_cluster(open.cluster);
-        let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
-        for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
-            partition.peer_up(self.clock, peer.node);
-        }
-        open.replicas.insert(id, partition);
     }
 
     /// Handles the completions that arrived while the node waited for an operation of its own.
@@ -361,7 +309,7 @@ impl Shard {
         !matches!(self.state, State::Draining(_)) && self.state.open().is_none_or(OpenWal::is_idle)
     }
 
-    /// Answers all requests, and seals and closes the WAL.
+    /// Answers all requests, and closes the WAL.
     ///
     /// # Errors
     /// If the disk does not finish a write. The directory must stay locked then.

@@ -10,6 +10,7 @@ use crate::mailbox::inbox::Commands;
 use crate::mailbox::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
+use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::replica::core_machine::CoreMachine;
 use crate::replica::{Machine, Restore};
@@ -19,7 +20,7 @@ use futures_channel::oneshot;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_cluster::{Placement, Ring};
 use tidelog_io::{Completion, Io};
-use tidelog_types::{Index, PartitionId};
+use tidelog_types::{Index, LogName, PartitionId};
 
 /// The source of a shard's state machines, and the pending orders to attach and detach them.
 pub(super) struct Machines {
@@ -51,15 +52,15 @@ impl Machines {
         &mut self,
         options: &Options,
         initial_placement: &InitialPlacement,
-        id: PartitionId,
+        name: &PartitionName,
     ) -> Option<Machine> {
         let core = || {
             Box::new(CoreMachine::new(initial_placement.metadata(), options.core_fault))
                 as Box<dyn StateMachine>
         };
-        let machine = match id == PartitionId::CORE {
+        let machine = match name.id == PartitionId::CORE {
             true => Some(core()),
-            false => (self.factory)(id),
+            false => (self.factory)(name),
         };
         machine.map(Machine::new)
     }
@@ -71,7 +72,9 @@ impl Machines {
         let placement = Placement::initial(&initial_members, options.partitions, options.replication);
         let Some(placement) = placement.ok().filter(|_| !options.joins) else { return Ok(()) };
         for partition in placement.held_by(options.node).filter(|id| options.is_here(*id)) {
-            let machine = (self.factory)(partition).map(Machine::new);
+            let number = u32::try_from(partition.get()).unwrap_or(u32::MAX);
+            let name = PartitionName { id: partition, log: LogName::default(), number };
+            let machine = (self.factory)(&name).map(Machine::new);
             if let Some(applied) = machine.as_ref().map(Machine::applied).filter(|at| *at > Index::ZERO) {
                 let ahead = MachineRefusal::Ahead { partition, applied, last: Index::ZERO };
                 return Err(Error::recovery(RecoveryReason::StateMachine, ahead.to_string()));
@@ -91,9 +94,9 @@ impl Machines {
         &mut self,
         options: &Options,
         initial_placement: &InitialPlacement,
-        id: PartitionId,
+        name: &PartitionName,
     ) -> Option<Machine> {
-        self.kept.remove(&id).unwrap_or_else(|| self.make(options, initial_placement, id))
+        self.kept.remove(&name.id).unwrap_or_else(|| self.make(options, initial_placement, name))
     }
 
     /// Takes the error with which the node must end, if a restore has failed.
@@ -176,8 +179,14 @@ impl Machines {
     /// Handles the end of a state machine's restore. The WAL may have been closed meanwhile.
     pub(super) fn restored(&mut self, open: Option<Parts<'_>>, restored: Restored) {
         let Restored { partition, covered, machine, outcome } = restored;
+        let is_gone = match &open {
+            Some((replicas, ..)) => replicas.partitions.get(partition).is_none(),
+            None => !self.kept.contains_key(&partition),
+        };
         let (machine, refused) = match outcome {
             Ok(()) => (machine, None),
+            // The snapshot of a deleted partition may have been removed meanwhile.
+            Err(_) if is_gone && !self.restoring.contains_key(&partition) => return,
             // The log begins after this snapshot, so the state machine has no other way to catch up.
             Err(why) if !self.restoring.contains_key(&partition) => {
                 self.failed = Some(Error::StateMachine { partition, index: covered, why });

@@ -7,6 +7,7 @@
 //! | File | Content |
 //! |---|---|
 //! | `lifecycle`, `recovery` | opening the WAL and starting replicas; failure, draining, closing |
+//! | `population` | replicas that begin and end while the WAL is open |
 //! | `requests`, `admin` | the routing of appends and reads; administrative requests |
 //! | `control` | the execution of the control plane's decisions |
 //! | `status` | reports for operators |
@@ -19,6 +20,9 @@
 //! | `state`, `open_wal` | the state of the WAL; an open WAL and everything that depends on it |
 //! | `stop` | the steps of a clean stop |
 //! | `replicas`, `arrivals` | the replicas and their pending work; records that wait for room |
+//! | `catalog`, `origins` | the progress through the catalog of logs; names and initial replicas of partitions |
+//! | `starter` | the assembly of a replica |
+//! | `early` | requests and messages that wait for a new partition |
 //! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
 //! | `machines` | state machines that are made, attached and detached |
 //! | `reservations` | room that is reserved for appends |
@@ -33,20 +37,26 @@
 
 mod admin;
 mod arrivals;
+mod cancel;
+mod catalog;
 mod control;
+mod early;
 mod kept_logs;
 mod lifecycle;
 mod machines;
 mod members;
 mod meter;
 mod open_wal;
+mod origins;
 pub(crate) mod peer_memory;
+mod population;
 pub(crate) mod recovery;
 mod replicas;
 mod requests;
 mod reservations;
 mod siblings;
 mod small_file;
+mod starter;
 mod state;
 mod status;
 mod steady_clock;
@@ -64,7 +74,7 @@ use stop::Stop;
 
 use crate::control::{Admission, Controller, LeaderBalancer, LevelRaise, PeerDirectories, RouteCache};
 use crate::mailbox::inbox::{Command, Commands};
-use crate::mailbox::marks::{Leadership, SharedMarks};
+use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Hello;
@@ -72,6 +82,8 @@ use crate::model::error::Error;
 use crate::model::identity::{Excluded, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
+use crate::model::partition_name::PartitionName;
+use crate::model::seed::Seed;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, Expelled, PeerShard, Transport};
@@ -81,7 +93,7 @@ use crate::request::{BusyReason, RequestError};
 use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
 use crate::snapshot::Restores;
 use small_file::SmallFile;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,8 +112,8 @@ const SPACE_QUERY: u64 = 1 << 55;
 /// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
-/// Makes the state machine of a partition, if it has one.
-pub type MachineFactory = Box<dyn FnMut(PartitionId) -> Option<Box<dyn StateMachine>> + Send>;
+/// Makes the state machine of a partition, if it has one. It is called on a shard's thread whenever a replica starts.
+pub type MachineFactory = Box<dyn FnMut(&PartitionName) -> Option<Box<dyn StateMachine>> + Send>;
 
 /// The result of a turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,7 +144,8 @@ pub struct Shard {
     state: State,
     stop: Stop,
     connected: BTreeSet<PeerShard>,
-    marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
+    /// Whether the limit of a turn left steps of the catalog undone.
+    has_steps_left: bool,
     space: SpaceMonitor,
     /// The health of the disk, kept across openings of the WAL.
     disk: DiskMonitor,
@@ -174,18 +187,12 @@ impl Shard {
     ) -> Shard {
         let clock = io.clock();
         let restores = Restores::new(options.data_dir.clone(), inbox.has_threads.then(|| io.waker()));
-        let here = (0..options.partitions).map(PartitionId).filter(|id| options.is_here(*id));
-        let marks = here.map(|id| (id, Arc::default())).collect();
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
-            controller: Controller::new(
-                options.node,
-                options.replication,
-                options.is_here(PartitionId::CORE),
-            ),
+            controller: Controller::new(options.node, options.is_here(PartitionId::CORE)),
             balancer: LeaderBalancer::new(options.node, options.balance_after),
             admission: Admission::default(),
             directories: PeerDirectories::default(),
@@ -202,7 +209,7 @@ impl Shard {
             state: State::Unopened,
             stop: Stop::NotAsked,
             connected: BTreeSet::new(),
-            marks: Arc::new(marks),
+            has_steps_left: false,
             space: SpaceMonitor::default(),
             meter: meter::Meter::default(),
             wanted: clock.now,
@@ -268,8 +275,7 @@ impl Shard {
             shard: options.shard.get(),
             shard_count: identity.shard_count,
             ports: view.ports.clone(),
-            partitions: identity.partitions,
-            replication: identity.replication,
+            seed: identity.seed,
             key_hash: identity.key_hash,
             payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
             feature_level: options.feature_level,
@@ -374,14 +380,15 @@ impl Shard {
         self.state.lacks_space().is_some()
             || self.state.open().is_some_and(|open| {
                 open.replicas.full
-                    || open.replicas.partitions.iter().all(|(_, p)| {
-                        let (replica, marks) = (p.replica(), p.marks());
-                        // Damage keeps the only voter from leading, and waiting does not repair it.
-                        replica.log().damaged_entries() > 0
-                            || replica.is_leader()
-                                && marks.high_water == replica.marks().last
-                                && marks.applied == marks.high_water
-                    })
+                    || open.catalog.has_followed(self.node.map.as_ref())
+                        && open.replicas.partitions.iter().all(|(_, p)| {
+                            let (replica, marks) = (p.replica(), p.marks());
+                            // Damage keeps the only voter from leading, and waiting does not repair it.
+                            replica.log().is_damaged()
+                                || replica.is_leader()
+                                    && marks.high_water == replica.marks().last
+                                    && marks.applied == marks.high_water
+                        })
             })
     }
 
@@ -395,12 +402,18 @@ impl Shard {
         self.state.open().map(|l| &l.wal)
     }
 
-    pub(crate) fn shared_marks(&self) -> Arc<BTreeMap<PartitionId, Arc<SharedMarks>>> {
-        Arc::clone(&self.marks)
+    /// The partitions that have a replica in this shard, for checkers.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter().map(|(id, _)| id))
+    }
+
+    /// The settings with which the log `default` began, or is to begin.
+    pub fn seed(&self) -> Seed {
+        self.options.seed()
     }
 
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
-    /// sealed.
+    /// closed.
     pub fn stop(&mut self) {
         self.stop.begin(self.clock.now, self.options.election_timeout);
     }
@@ -430,6 +443,8 @@ impl Shard {
         self.poll(io, wait);
         // A failed WAL is dropped before any further input can reach its replicas.
         self.maintain(io)?;
+        // A new partition begins before the inputs for it are taken.
+        self.follow_catalog(io)?;
         self.take_inputs(io, shard_events);
         // The replicas' timers run after the inputs, so that a peer whose message has arrived does not count as silent.
         self.run_due_work(io, shard_events);
@@ -495,8 +510,10 @@ impl Shard {
 
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
     fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        self.tend_early(io);
         self.handle_events(io, shard_events);
         self.follow_members(io);
+        self.tend_early(io);
         self.wake_answered();
         self.take_commands(io);
         self.hear_siblings();
@@ -759,6 +776,7 @@ impl Shard {
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
         self.transport.excluded(io);
+        open.is_excluded = true;
         open.replicas.partitions.iter_mut().for_each(|p| p.observe(self.clock.now, Observation::Excluded));
         open.replicas.touch_all();
         shard_events.push(ShardEvent::Excluded(excluded));
@@ -780,6 +798,7 @@ impl Shard {
             });
             open.replicas.expect_requests(asked);
         }
+        let mut cancelled = Vec::new();
         for event in events.drain(..) {
             match event {
                 Event::Hello { hello, dialled, admitted } => {
@@ -849,18 +868,17 @@ impl Shard {
                     }
                     self.take_request(io, Origin::Client(client), request)
                 }
+                Event::Cancelled { client } => cancelled.push(client),
                 Event::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
-                    if let Some(open) = self.state.open_mut() {
-                        let gone = |origin: &Origin| matches!(origin, Origin::Client(of) if of.connection == connection);
-                        open.reads.forget(gone);
-                        let partitions = &mut open.replicas.partitions;
-                        open.outbox.retain_parked(|id| {
-                            partitions.get_mut(*id).is_some_and(|partition| partition.forget_readers(&gone))
-                        });
-                    }
+                    self.forget_readers(
+                        |origin| matches!(origin, Origin::Client(of) if of.connection == connection),
+                    );
                 }
             }
+        }
+        if !cancelled.is_empty() || self.inbox.take_dropped() {
+            self.cancel_reads(cancelled);
         }
         self.events = events;
         self.with_replicas(io, |replicas, cx| {
@@ -884,6 +902,7 @@ impl Shard {
             self.siblings.as_ref().and_then(Siblings::deadline),
             open.and(self.controller.deadline()),
             self.space.deadline(),
+            self.has_steps_left.then_some(self.clock.now),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.
             ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())

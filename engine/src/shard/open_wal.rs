@@ -1,5 +1,6 @@
 //! A shard's open WAL and everything that depends on it, from one opening to the next.
 
+use super::catalog::{CatalogFollower, Presence};
 use super::recovery::InitialPlacement;
 use super::replicas::Replicas;
 use super::state::State;
@@ -10,12 +11,12 @@ use crate::replica::{Applying, Context, Outbox, Scratch};
 use crate::request::Request;
 use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
 use crate::snapshot::Snapshots;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use tidelog_consensus::Disk;
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
-use tidelog_types::{Clock, Monotonic};
+use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{Wal, WalError};
 
 /// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
@@ -26,12 +27,18 @@ const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 pub(super) struct OpenWal {
     pub(super) cluster: u32,
     pub(super) initial_placement: InitialPlacement,
+    pub(super) catalog: CatalogFollower,
+    /// Dropped partitions, each with the batch that makes its drop durable.
+    pub(super) dropped: VecDeque<(u64, PartitionId)>,
+    /// Whether the node is excluded.
+    pub(super) is_excluded: bool,
     pub(super) wal: Wal,
     pub(super) reads: ReadScheduler,
     pub(super) returning: BatchDelay,
     pub(super) liveness: Liveness,
     load: WalLoad,
     applying: Applying,
+    ration: crate::services::Ration,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(super) granted: Arc<Granted>,
     pub(super) outbox: Outbox,
@@ -53,7 +60,7 @@ impl OpenWal {
     pub(super) fn new(
         options: &Options,
         cluster: u32,
-        initial_placement: InitialPlacement,
+        (initial_placement, catalog): (InitialPlacement, CatalogFollower),
         wal: Wal,
         replicas: Replicas,
         disk: Disk,
@@ -63,12 +70,16 @@ impl OpenWal {
         OpenWal {
             cluster,
             initial_placement,
+            catalog,
+            dropped: VecDeque::new(),
+            is_excluded: false,
             wal,
             reads: ReadScheduler::new(options.catch_up_rate),
             returning: BatchDelay::default(),
             liveness: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
             load: WalLoad::default(),
             applying: Applying::default(),
+            ration: Default::default(),
             granted: Arc::default(),
             outbox,
             scratch: Scratch::default(),
@@ -107,6 +118,7 @@ impl OpenWal {
             liveness: &mut self.liveness,
             load: &self.load,
             applying: &mut self.applying,
+            ration: &mut self.ration,
             granted: &self.granted,
             outbox: &mut self.outbox,
             scratch: &mut self.scratch,
@@ -148,6 +160,13 @@ impl OpenWal {
         }
         self.liveness
             .send(clock, opening, self.disk, |peer, heartbeat| transport.send_heartbeat(peer, heartbeat));
+    }
+
+    /// Whether a partition without a replica here may get one, or become known, in a moment.
+    pub(super) fn awaits(&self, id: PartitionId) -> bool {
+        self.initial_placement.replicas(id).is_none()
+            && self.replicas.presence(id) == Presence::Absent
+            && self.catalog.awaits(id)
     }
 
     /// Whether no request or message is under way.

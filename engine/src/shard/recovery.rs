@@ -1,43 +1,46 @@
 //! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
 //! state of each partition, gathered from the replayed records.
 
+use super::origins::{Origins, PartitionOrigin};
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use tidelog_cluster::{Placement, PlacementError, Ring};
-use tidelog_consensus::{DamagedRange, LoadError, Restored};
+use tidelog_consensus::{Configuration, DamagedRange, Restored};
 use tidelog_metadata::{Core, first_voters};
-use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
+use tidelog_types::{EntryMeta, Generation, Index, LogSettings, NodeId, PartitionId, Position, RecordKind};
 use tidelog_wal::{Lost, RecoveryReport, Replay};
 
 /// Gathers what recovery replays, per partition, for the replicas.
 pub(crate) struct Recovering {
     node: NodeId,
     partitions: BTreeMap<PartitionId, Restored>,
-    /// Partitions whose saved state could not be loaded.
-    faults: BTreeMap<PartitionId, LoadError>,
+    origins: Origins,
+    /// Partitions whose saved state could not be loaded, with the reasons.
+    faults: BTreeMap<PartitionId, String>,
 }
 
 impl Recovering {
-    pub(crate) fn new(node: NodeId, partitions: impl Iterator<Item = PartitionId>) -> Recovering {
-        Recovering {
-            node,
-            partitions: partitions.map(|p| (p, Restored::default())).collect(),
-            faults: BTreeMap::new(),
-        }
+    pub(crate) fn new(node: NodeId) -> Recovering {
+        Recovering { node, partitions: BTreeMap::new(), origins: Origins::new(), faults: BTreeMap::new() }
     }
 
-    /// The partitions that have data in the WAL or an initial replica here.
-    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
-        self.partitions.keys().copied().collect()
+    pub(super) fn take_origins(&mut self) -> Origins {
+        std::mem::take(&mut self.origins)
+    }
+
+    /// The partitions that were replayed.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.keys().chain(self.faults.keys()).copied()
     }
 
     /// A partition's state.
     ///
     /// # Errors
     /// If the partition's state in the checkpoint cannot be decoded.
-    pub(crate) fn take(&mut self, partition: PartitionId) -> Result<Restored, LoadError> {
+    pub(crate) fn take(&mut self, partition: PartitionId) -> Result<Restored, String> {
         match self.faults.remove(&partition) {
             Some(fault) => Err(fault),
             None => Ok(self.partitions.remove(&partition).unwrap_or_default()),
@@ -92,10 +95,27 @@ impl Replay for Recovering {
         if state.is_empty() {
             return; // the partition had no replica here
         }
+        let Some((origin, state)) = PartitionOrigin::load(state) else {
+            self.faults.insert(partition, "its origin is not valid".to_owned());
+            return;
+        };
+        self.origins.extend(origin.map(|origin| (partition, origin)));
+        if state.is_empty() {
+            return;
+        }
         match Restored::load(state) {
             Ok(restored) => _ = self.partitions.insert(partition, restored),
-            Err(fault) => _ = self.faults.insert(partition, fault),
+            Err(fault) => _ = self.faults.insert(partition, fault.to_string()),
         }
+    }
+    fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
+        self.of(partition);
+        self.origins.extend(origin.and_then(PartitionOrigin::decode).map(|(origin, _)| (partition, origin)));
+    }
+    fn forgotten(&mut self, partition: PartitionId) {
+        self.partitions.remove(&partition);
+        self.origins.remove(&partition);
+        self.faults.remove(&partition);
     }
     fn joined(&mut self, partition: PartitionId, added: Position) {
         self.of(partition).begin(added);
@@ -122,13 +142,15 @@ impl Replay for Recovering {
     }
 }
 
-/// The initial replicas of each partition. Every initial member computes the same from the member list.
+/// The initial replicas of the consistent core and of the partitions in the seed. Every initial member computes the same from the member list.
 #[derive(Debug)]
 pub(crate) struct InitialPlacement {
     initial_members: Vec<NodeId>,
     placement: Placement,
     /// The first voters of the consistent core.
     core: Vec<NodeId>,
+    /// The first settings of the log `default`.
+    settings: LogSettings,
 }
 
 impl InitialPlacement {
@@ -141,11 +163,12 @@ impl InitialPlacement {
         let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
         let ring = Ring::new(initial_members.iter().copied());
         let placement = Placement::initial(&ring, options.partitions, options.replication)?;
-        let mut core = first_voters(&initial_members);
-        if options.replication == 1 {
-            core.truncate(1); // the logs of such a cluster are kept for single voters
-        }
-        Ok(InitialPlacement { initial_members, placement, core })
+        let settings = LogSettings {
+            retention_age_ms: NonZeroU64::new(options.seed().retention_age_ms),
+            retention_bytes: NonZeroU64::new(options.seed().retention_bytes),
+            ..LogSettings::UNTIL_TRIMMED
+        };
+        Ok(InitialPlacement { core: first_voters(&initial_members), initial_members, placement, settings })
     }
 
     /// The initial members of the cluster.
@@ -161,11 +184,9 @@ impl InitialPlacement {
         }
     }
 
-    /// Returns a partition's initial replicas in ascending order.
-    pub(crate) fn voters(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
-        let mut voters = self.replicas(partition)?.to_vec();
-        voters.sort_unstable();
-        Some(voters)
+    /// Whether a partition is one of those with which the log `default` began.
+    pub(crate) fn is_of_seed(&self, partition: PartitionId) -> bool {
+        partition.get() < self.placement.partitions()
     }
 
     /// The partitions with an initial replica on `node`.
@@ -177,7 +198,7 @@ impl InitialPlacement {
     pub(crate) fn metadata(&self) -> Core {
         let partitions = (0..self.placement.partitions()).map(PartitionId);
         let replicas = partitions.filter_map(|partition| Some(self.placement.replicas(partition)?.to_vec()));
-        Core::bootstrap(replicas, self.placement.replication())
+        Core::bootstrap(replicas, self.placement.replication()).with_default_settings(self.settings)
     }
 }
 
@@ -196,14 +217,13 @@ pub(crate) fn wal_options(
         batch_bytes_max: options.batch_bytes_max,
         in_flight_max: options.batches_in_flight_max,
         spares: options.spares,
-        seal_after: options.seal_after,
+        marker_after: options.marker_after,
         cache_bytes_max: options.cache_bytes_max,
         checkpoint_every: options.checkpoint_every,
         log_bytes_target: options.log_bytes_target,
         steady: true,
         scrub_rate: options.scrub_rate,
         scrub_every: options.scrub_every,
-        single_voter: options.replication == 1,
         skip_eras: identity.skip_eras.into(),
         epoch_min: identity.wal_epoch.into(),
     }
@@ -212,13 +232,13 @@ pub(crate) fn wal_options(
 pub(crate) fn replica_config(
     options: &Options,
     partition: PartitionId,
-    voters: Vec<NodeId>,
+    configuration: Configuration,
     seed: u64,
 ) -> tidelog_consensus::Config {
     tidelog_consensus::Config {
         node: options.node,
         partition,
-        configuration: tidelog_consensus::Configuration::new(voters),
+        configuration,
         election_timeout: options.election_timeout,
         stall_timeout: options.stall_timeout,
         heartbeat: options.heartbeat,
@@ -278,7 +298,7 @@ mod tests {
     #[test]
     fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
-        let mut recovering = Recovering::new(NodeId(1), [partition].into_iter());
+        let mut recovering = Recovering::new(NodeId(1));
         recovering.left(partition, added);
         assert_eq!(recovering.take(partition).unwrap().added(), added);
     }

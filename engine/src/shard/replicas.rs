@@ -6,10 +6,12 @@
 
 use super::DISK_FULL;
 use super::arrivals::Arrivals;
+use super::catalog::Presence;
+use super::early::{Early, Readiness};
 use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
+use super::origins::{Origins, PartitionOrigin};
 use crate::mailbox::events::{Event, EventHub};
-use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
@@ -18,7 +20,7 @@ use crate::replica::{Context, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Disk, Free, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
@@ -70,6 +72,13 @@ pub(super) struct Replicas {
     pub(super) full: bool,
     /// Replicas that have left their partitions.
     pub(super) former: FormerReplicas,
+    /// The origins of the created partitions of which the WAL has any state.
+    pub(super) origins: Origins,
+    /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
+    pub(super) dormant: BTreeMap<PartitionId, Restored>,
+    pub(super) early: Early,
+    /// Peer messages of this turn whose partitions have no replica here.
+    pub(super) strays: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
     kept_logs: KeptLogs,
     /// This node's data directory as messages name it: [`crate::model::transport::Ends::directory`].
@@ -84,8 +93,12 @@ pub(super) enum Change {
 
 impl Replicas {
     /// `peer_bytes_max` bounds the peer messages that wait for room.
-    pub(super) fn new(directory: Incarnation, peer_bytes_max: usize) -> Replicas {
-        Replicas { arrivals: Arrivals::new(peer_bytes_max), directory, ..Replicas::default() }
+    pub(super) fn new(directory: Incarnation, peer_bytes_max: usize, origins: Origins) -> Replicas {
+        Replicas { arrivals: Arrivals::new(peer_bytes_max), directory, origins, ..Replicas::default() }
+    }
+
+    pub(super) fn directory(&self) -> Incarnation {
+        self.directory
     }
 
     pub(super) fn touch_all(&mut self) {
@@ -115,7 +128,10 @@ impl Replicas {
             cx.outbox.added(id, by);
             return None;
         }
-        let partition = self.partitions.get_mut(message.partition)?;
+        let Some(partition) = self.partitions.get_mut(message.partition) else {
+            self.strays.push((from, message));
+            return None;
+        };
         self.touched.insert(message.partition);
         partition.message(cx, from, message)
     }
@@ -197,16 +213,22 @@ impl Replicas {
     /// Whether no request and no peer message waits.
     pub(super) fn are_idle(&self) -> bool {
         self.requests.is_empty()
+            && self.early.requests() == 0
             && self.arrivals.is_empty()
             && self.partitions.iter().all(|(_, p)| p.waiting() == 0)
     }
 
-    /// The time of the next tick, or `now` if the snapshots have not heard of a replica's need yet.
+    /// The time of the next tick or of the end of a wait. It is `now` if messages were released, or if the snapshots have
+    /// not heard of a replica's need yet.
     pub(super) fn deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
         // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
         let is_due = self.due.iter().any(|id| !snapshots.has(*id))
             || self.lacking.iter().any(|id| !snapshots.is_fetching(*id));
-        if is_due { Some(now) } else { self.ticks.next() }
+        match is_due || !self.messages.is_empty() {
+            true => Some(now),
+            false if self.early.is_empty() => self.ticks.next(),
+            false => self.ticks.next().into_iter().chain(self.early.deadline()).min(),
+        }
     }
 
     /// Announces the partitions of the requests that follow, so that their replicas are prefetched.
@@ -225,6 +247,9 @@ impl Replicas {
             cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
         }
         for (origin, _, _) in self.requests.drain(..) {
+            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+        }
+        for (origin, _) in self.early.release(cx.clock.now, |_| Readiness::Ready).requests {
             cx.respond(origin, Err(RequestError::unavailable(reason, why)));
         }
         self.partitions.iter_mut().for_each(|p| p.abandon(cx, reason, why));
@@ -393,6 +418,7 @@ impl Replicas {
         // The next channel may come from another process, whose messages must not follow those queued
         // from this one.
         self.arrivals.forget(peer);
+        self.early.forget(peer);
         let lost = |from: NodeId, of| from == peer.node && peer.holds(of);
         self.messages.retain(|(from, message)| !lost(*from, message.partition));
         self.heartbeats.retain(|(from, _)| *from != peer);
@@ -500,56 +526,37 @@ impl Replicas {
                 p.read_failed(cx, error);
             }
         }
-        let run = result.map_err(|error| match error {
-            ReadError::Busy => RequestError::busy(RETRY_AFTER),
-            error => {
-                // Retention or a truncation may remove entries while they are read. That is no fault.
-                if !matches!(error, ReadError::NotHere { .. }) {
-                    tracing::warn!(%error, "a read from the WAL failed");
-                }
-                RequestError::unavailable(
-                    UnavailableReason::Unreadable,
-                    format!("the WAL could not be read: {error}"),
-                )
-            }
-        });
+        // Retention or a truncation may remove entries while they are read. That is no fault.
+        if let Err(error) = &result
+            && !matches!(error, ReadError::Busy | ReadError::NotHere { .. })
+        {
+            tracing::warn!(%error, "a read from the WAL failed");
+        }
         match what {
-            Some(ReadFor::Client { partition, wanted }) => {
-                match (run, self.partitions.get(partition)) {
-                    // The run was read from the log of an earlier replica.
-                    (Ok(run), Some(p)) if run.last > p.marks().high_water => {
-                        let error = RequestError::busy(RETRY_AFTER);
-                        cx.respond_reader(wanted, Err(error));
-                    }
-                    (Ok(run), Some(p)) => p.answer_read(cx, wanted, run),
-                    (Err(error), Some(p)) => p.refuse_read(cx, wanted, error),
-                    (Err(error), None) => cx.respond_reader(wanted, Err(error)),
-                    (Ok(_), None) => {
-                        let why = "the partition has no replica on this node any more";
-                        cx.respond_reader(
-                            wanted,
-                            Err(RequestError::unavailable(UnavailableReason::Other, why)),
-                        );
-                    }
+            Some(ReadFor::Client { partition, wanted }) => match self.partitions.get_mut(partition) {
+                Some(p) => p.read_ended(cx, wanted, result),
+                None => {
+                    let why = "the partition has no replica on this node any more";
+                    cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
                 }
-            }
+            },
             Some(ReadFor::Peer { partition, peer }) => {
-                let bytes = run.as_ref().map_or(0, |run| run.read_bytes);
+                let bytes = result.as_ref().map_or(0, |run| run.read_bytes);
                 cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
                 self.touched.insert(partition);
                 if let Some(p) = self.partitions.get_mut(partition) {
-                    p.fetched(peer, run.ok());
+                    p.fetched(peer, result.ok());
                 }
             }
             Some(ReadFor::Repair { partition, peer }) => {
-                if let (Ok(run), Some(p)) = (run, self.partitions.get(partition)) {
+                if let (Ok(run), Some(p)) = (result, self.partitions.get(partition)) {
                     p.give_run(cx, peer, run);
                 }
             }
             Some(ReadFor::Apply { partition }) => {
                 self.touched.insert(partition);
                 if let Some(p) = self.partitions.get_mut(partition) {
-                    p.apply_read(cx, run.ok());
+                    p.apply_read(cx, result.ok());
                 }
             }
             None => {}
@@ -569,15 +576,16 @@ impl Replicas {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
         if cx.returning.holds(cx.clock.now, ready_bytes) {
             // The batch is submitted in a later turn.
-        } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() {
+        } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() && self.dormant.is_empty() {
             // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
             // checkpoint would skip. Here there is none, and every replica's steps are in the WAL, so their state
             // may be saved.
-            let (partitions, former) = (&self.partitions, &self.former);
+            let (partitions, former, origins) = (&self.partitions, &self.former, &self.origins);
             cx.wal.flush_saving(cx.io, &mut |id, out| {
                 if (id.0 as usize).is_multiple_of(AHEAD) {
                     partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
                 }
+                PartitionOrigin::save(origins.get(&id), out);
                 match (partitions.get(id), former.get(&id)) {
                     (Some(p), _) => p.replica().save(out),
                     (None, Some(former)) => out.extend_from_slice(&former.state),
@@ -783,6 +791,37 @@ impl Replicas {
         (leads && meant && added > known).then_some((id, added))
     }
 
+    /// The state that the shard has of a created partition.
+    pub(super) fn presence(&self, id: PartitionId) -> Presence {
+        if self.dormant.contains_key(&id) {
+            Presence::Dormant
+        } else if self.origins.contains_key(&id) || self.former.contains_key(&id) {
+            Presence::Present
+        } else {
+            Presence::Absent
+        }
+    }
+
+    /// Lets the first replica of a created partition campaign at once, unless too many campaign already.
+    pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
+        if let Some(p) = self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX) {
+            self.candidates.insert(id);
+            p.campaign_now(cx);
+        }
+    }
+
+    /// Forgets a deleted partition. Returns whether the shard had any state of it.
+    pub(super) fn forget(&mut self, cx: &mut Context<'_>, id: PartitionId) -> bool {
+        let had = self.partitions.get(id).is_some() || self.presence(id) != Presence::Absent;
+        self.drop_replica(cx, id);
+        if self.former.remove(&id).is_some() {
+            self.kept_logs.forget(id);
+        }
+        self.origins.remove(&id);
+        self.dormant.remove(&id);
+        had
+    }
+
     /// Adds a replica that begins while the WAL is open.
     pub(super) fn insert(&mut self, id: PartitionId, partition: PartitionReplica) {
         self.former.remove(&id);
@@ -842,15 +881,19 @@ impl Replicas {
     /// Drops a replica, if there is one, and answers the requests that wait for it.
     fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) {
         if let Some(mut partition) = self.partitions.remove(id) {
-            partition.abandon(
-                cx,
-                UnavailableReason::Other,
-                "the partition has no replica on this node any more",
-            );
+            let why = "the partition has no replica on this node any more";
+            partition.abandon(cx, UnavailableReason::Other, why);
+            for (origin, of, request) in std::mem::take(&mut self.requests) {
+                match of == id {
+                    true => cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why))),
+                    false => self.requests.push_back((origin, of, request)),
+                }
+            }
             partition.end_bond(cx.liveness);
             partition.end();
             self.candidates.remove(&id);
-            cx.outbox.repaired(id);
+            self.ticks.forget(id);
+            cx.outbox.forget(id);
         }
     }
 }

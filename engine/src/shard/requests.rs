@@ -1,5 +1,6 @@
 //! The routing of requests from clients and from this process to their replicas.
 
+use super::early::{Readiness, Released};
 use super::open_wal::{OpenWal, split};
 use super::{DISK_FULL, Shard};
 use crate::mailbox::inbox::{Command, RETRY_AFTER};
@@ -8,9 +9,9 @@ use crate::model::transport::{PeerShard, Transport};
 use crate::replica::schedule::AHEAD;
 use crate::request::{Level, Request, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
-use tidelog_consensus::Configuration;
 use tidelog_io::Io;
-use tidelog_types::{NodeId, PartitionId, ShardId};
+use tidelog_metadata::Fate;
+use tidelog_types::{Monotonic, NodeId, PartitionId, ShardId};
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
@@ -73,7 +74,9 @@ impl Shard {
     /// Passes an append or a read to its replica. All other requests are administration (`admin`).
     pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let partition = match request {
-            Request::Append { partition, .. } | Request::OpenSession { partition, .. }
+            Request::Append { partition, .. }
+            | Request::OpenSession { partition, .. }
+            | Request::Operate { partition, .. }
                 if partition != PartitionId::CORE =>
             {
                 partition
@@ -82,7 +85,23 @@ impl Shard {
             _ => return self.administer(io, origin, request),
         };
         let Some((origin, request)) = self.pass_on(origin, request) else { return };
-        if let Some(error) = self.refusal(partition, &request) {
+        let refusal = self.refusal(partition, &request);
+        let is_plain =
+            refusal.is_none() && self.state.open().is_some_and(|open| open.replicas.early.is_empty());
+        if !is_plain && self.is_early(partition) {
+            return self.hold(origin, partition, request);
+        }
+        self.serve(io, refusal, (origin, partition, request));
+    }
+
+    #[inline(always)]
+    fn serve(
+        &mut self,
+        io: &mut dyn Io,
+        refusal: Option<RequestError>,
+        (origin, partition, request): (Origin, PartitionId, Request),
+    ) {
+        if let Some(error) = refusal {
             return answer(&mut *self.transport, origin, Err(error));
         }
         if let Some((replicas, mut cx)) =
@@ -91,6 +110,75 @@ impl Shard {
             replicas.give(&mut cx, origin, partition, request);
         }
     }
+
+    // --- partitions that are not ready: see `early` ------------------------------------------------------
+
+    /// Whether a request must wait for its partition.
+    #[cold]
+    fn is_early(&self, partition: PartitionId) -> bool {
+        let Some(open) = self.state.open() else { return false };
+        // No client knows of a partition before the core's leader does.
+        let core = self.core_replica().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
+        let is_unheard_of = core.is_some_and(|core| core.map().fate(partition) == Fate::Unknown);
+        open.replicas.early.waits_for(partition)
+            || open.awaits(partition) && !is_unheard_of && !self.stop.refuses_work()
+    }
+
+    /// The end of a wait that begins now. It leaves a client the time to try another node.
+    pub(super) fn end_of_wait(&self) -> Monotonic {
+        self.clock.now.after(self.options.election_timeout / 2)
+    }
+
+    #[cold]
+    fn hold(&mut self, origin: Origin, partition: PartitionId, request: Request) {
+        let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut()) else { return };
+        open.replicas.early.expect(partition, until);
+        if let Some(origin) = open.replicas.early.hold(partition, origin, request) {
+            answer(&mut *self.transport, origin, Err(RequestError::busy(RETRY_AFTER)));
+        }
+    }
+
+    /// Holds this turn's messages for partitions that may begin soon, and passes on the inputs that need not wait longer.
+    #[inline]
+    pub(super) fn tend_early(&mut self, io: &mut dyn Io) {
+        if self
+            .state
+            .open()
+            .is_some_and(|open| !open.replicas.early.is_empty() || !open.replicas.strays.is_empty())
+        {
+            self.release_early(io);
+        }
+    }
+
+    #[cold]
+    fn release_early(&mut self, io: &mut dyn Io) {
+        let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut()) else { return };
+        let mut early = std::mem::take(&mut open.replicas.early);
+        for (from, message) in std::mem::take(&mut open.replicas.strays) {
+            if open.awaits(message.partition) {
+                early.expect(message.partition, until);
+                early.hold_message(from, message);
+            }
+        }
+        let Released { requests, messages } =
+            early.release(self.clock.now, |id| match open.replicas.partitions.get(id) {
+                Some(local) if local.replica().leader().is_none() => Readiness::Electing,
+                None if open.awaits(id) => Readiness::Unknown,
+                _ => Readiness::Ready,
+            });
+        open.replicas.early = early;
+        for (from, message) in messages {
+            if open.replicas.partitions.get(message.partition).is_some() {
+                open.replicas.receive(from, message);
+            }
+        }
+        for (origin, request) in requests {
+            let Some(partition) = request.partition() else { continue };
+            self.serve(io, self.refusal(partition, &request), (origin, partition, request));
+        }
+    }
+
+    // --- refusals ----------------------------------------------------------------------------------------
 
     /// Returns the reason why the replica of a partition cannot take a request now.
     #[inline]
@@ -101,13 +189,14 @@ impl Shard {
         let Some(open) = self.state.open() else { return Some(self.refused_without_wal(request)) };
         let Some(local) = open.replicas.partitions.get(partition) else {
             return Some(match request {
+                _ if open.is_deleted(partition) => RequestError::LogDeleted,
                 Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {
                     RequestError::NoSuchPartition(partition)
                 }
                 _ => self.elsewhere(open, partition),
             });
         };
-        // A full disk still allows reads, and the requests that move a partition away from it.
+        // A full disk still allows reads, operations such as a trim, and the requests that move a partition away from it.
         if open.replicas.full
             && matches!(
                 request,
@@ -127,7 +216,10 @@ impl Shard {
     /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
     /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
     pub(super) fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
-        if open.initial_placement.replicas(partition).is_none() {
+        let is_known = open.initial_placement.replicas(partition).is_some()
+            || open.replicas.origins.contains_key(&partition)
+            || self.node.map.as_ref().is_some_and(|map| map.held(partition).is_some());
+        if !is_known {
             return RequestError::NoSuchPartition(partition);
         }
         let hint = self.holder(open, partition);
@@ -137,13 +229,19 @@ impl Shard {
 
     /// A connected node that has a replica of a partition which has none here.
     pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
-        let bootstrapped = open.initial_placement.replicas(partition)?;
+        let is_connected = |node: &NodeId| reaches(&self.connected, *node, partition);
         let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
         // The map has the partition's later moves.
-        let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);
-        let mapped = held.map(|held| &held.members.voters[..]).filter(|on| !on.contains(&self.options.node));
-        let replicas = mapped.unwrap_or_else(|| former.map_or(bootstrapped, Configuration::voters));
-        replicas.iter().find(|node| reaches(&self.connected, **node, partition)).copied()
+        let held = self.node.map.as_ref().and_then(|map| map.held(partition));
+        let mapped = held.filter(|held| held.reported).map(|held| &held.members.voters[..]);
+        let mapped = mapped.filter(|on| !on.contains(&self.options.node));
+        let voters =
+            mapped.or(former.map(|last| last.voters())).or(open.initial_placement.replicas(partition));
+        match (voters, held) {
+            (Some(voters), _) => voters.iter().copied().find(is_connected),
+            (None, Some(held)) => held.initial.iter().map(|(node, _)| *node).find(is_connected),
+            (None, None) => open.replicas.origins.get(&partition)?.nodes().find(is_connected),
+        }
     }
 
     /// The reply to writers while the disk is full. A follower names its leader as usual: that node may have

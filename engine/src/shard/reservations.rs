@@ -50,11 +50,12 @@ impl Reservations {
 
     /// Whether a request must be refused because the partition's room is reserved for others.
     pub(super) fn keep_out(&self, partition: PartitionId, request: &Request, replica: &Replica) -> bool {
-        let Request::Append { payload, .. } = request else { return false };
+        let Request::Append { batch, .. } = request else { return false };
         !self.held.is_empty()
             && !self.lets_in
             && self.held.get(&partition).is_some_and(|held| {
-                replica.is_leader() && !replica.has_room(held.permits + 1, held.bytes + cost(payload.len()))
+                replica.is_leader()
+                    && !replica.has_room(held.permits + 1, held.bytes + cost(batch.payload().len()))
             })
     }
 
@@ -158,17 +159,14 @@ impl Reservations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mailbox::inbox::inbox;
-    use crate::mailbox::reserve::Reserving;
-    use std::sync::Arc;
     use tidelog_io::{BackEnd, IoOptions, open_back_end};
 
     #[test]
     fn room_is_held_from_its_grant_until_the_permit_is_used_or_dropped() {
         let io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
-        let (inbox, commands) = inbox(1, io.waker(), Arc::default());
-        let [used, unused, gone] =
-            [100, 200, 400].map(|bytes| Reserving::new(inbox.clone(), PartitionId(0), bytes));
+        let (sender, commands) = crate::api::engine::commands(1, io.waker());
+        let partition = sender.handles().replica(PartitionId(0));
+        let [used, unused, gone] = [100, 200, 400].map(|bytes| partition.reserve(bytes));
         drop(gone);
         let mut reservations = Reservations::default();
         reservations.receive(&commands.lane);

@@ -209,7 +209,10 @@ impl Siblings {
             return Vec::new();
         }
         let mut cx = Context::from_waker(&self.bell);
-        while let Some((tag, response)) = self.answers.next_or_wake(&mut cx) {
+        while let Some(completed) = self.answers.take_or_wake(&mut cx) {
+            let refusal =
+                |error: tidelog_api::Error| error.refusal().cloned().unwrap_or(RequestError::Unknown);
+            let (tag, response) = (completed.tag, completed.outcome.map_err(refusal));
             match self.asked.remove(&tag) {
                 Some(Asked::One { origin, is_patient }) => {
                     self.patient -= usize::from(is_patient);

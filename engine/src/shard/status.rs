@@ -6,18 +6,18 @@ use crate::model::space::Need;
 use crate::model::transport::Queue;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
-    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, Reply, Request, RequestError, Response,
-    ScrubStatus, SnapshotProgress, UnavailableReason, WaitStatus,
+    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Request, RequestError,
+    Response, ScrubStatus, SnapshotProgress, UnavailableReason, WaitStatus,
 };
 use crate::snapshot::PIECES_WAITING_MAX;
-use tidelog_consensus::{Peer, Replica};
-use tidelog_types::{NodeId, PartitionId, ShardId, filled};
+use tidelog_consensus::{Peer, Replica, Role};
+use tidelog_types::{LogName, NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::ScrubStats;
 
 impl Shard {
     /// The nodes with at least one connected shard.
-    fn connected_nodes(&self) -> Vec<u64> {
-        let mut nodes: Vec<u64> = self.connected.iter().map(|peer| peer.node.get()).collect();
+    fn connected_nodes(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = self.connected.iter().map(|peer| peer.node).collect();
         nodes.dedup();
         nodes
     }
@@ -26,15 +26,12 @@ impl Shard {
     pub(crate) fn status_of(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
         let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let most = usize::try_from(partitions_max).unwrap_or(usize::MAX);
-        let next_partition = self.state.open().and_then(|open| {
-            let mut from = open.replicas.partitions.iter().map(|(id, _)| id).filter(|id| *id >= first);
-            from.nth(most).map(PartitionId::get)
-        });
+        let next_partition =
+            self.state.open().and_then(|open| Some(open.replicas.partitions.starting_at(first).nth(most)?.0));
         let partitions = self.state.open().map_or_else(Vec::new, |open| {
             open.replicas
                 .partitions
-                .iter()
-                .filter(|(id, _)| *id >= first)
+                .starting_at(first)
                 .take(most)
                 .map(|(id, p)| {
                     let (replica, marks) = (p.replica(), p.marks());
@@ -43,45 +40,53 @@ impl Shard {
                     let status = replica.status();
                     let needs = replica.followers().filter(|peer| peer.needs_snapshot);
                     let lost = replica.followers().filter(|peer| peer.lost);
+                    let (log, number) = match open.replicas.origins.get(&id) {
+                        Some(origin) => (origin.log.to_string(), origin.number),
+                        None if id == PartitionId::CORE => (String::new(), 0),
+                        None => (LogName::DEFAULT.to_owned(), u32::try_from(id.get()).unwrap_or(u32::MAX)),
+                    };
+                    let bounds = p.bounds();
                     filled!(PartitionStatus {
-                        partition: id.get(),
-                        role: match replica.configuration().is_voter(replica.member().node) {
-                            true => replica.role().to_string(),
-                            false => "learner".to_owned(),
-                        },
-                        leader: replica.leader().map(NodeId::get),
-                        generation: replica.generation().get(),
-                        high_water: marks.high_water.get(),
-                        low_water: replica.marks().low_water.get(),
-                        first_readable: marks.first_readable.get(),
-                        log_start: replica.log_start().get(),
-                        snapshot: replica.log().snapshot().index.get(),
+                        partition: id,
+                        log,
+                        number,
+                        start: bounds.start,
+                        end: bounds.end,
+                        bytes: p.bytes(),
+                        role: role(replica),
+                        leader: replica.leader(),
+                        generation: replica.generation(),
+                        high_water: marks.high_water,
+                        low_water: replica.marks().low_water,
+                        first_readable: marks.first_readable,
+                        log_start: replica.log_start(),
+                        snapshot: replica.log().snapshot().index,
                         low_water_held_by: held_by.to_string(),
                         followers: followers(replica),
                         receives_snapshot: open.snapshots.fetched(id).map(|progress| filled!(
                             SnapshotProgress {
-                                from: progress.from.get(),
+                                from: progress.from,
                                 received_bytes: progress.bytes,
                                 bytes: progress.file_bytes,
                                 running_ms: ms_since(progress.began),
                             }
                         )),
-                        needs_snapshot: needs.map(|peer| peer.node.get()).collect(),
-                        durable: marks.durable.get(),
-                        applied: p.applied().map(|index| index.get()),
+                        needs_snapshot: needs.map(|peer| peer.node).collect(),
+                        durable: marks.durable,
+                        applied: p.applied(),
                         lag: None,
-                        last: replica.marks().last.get(),
-                        last_generation: replica.log().last().generation.get(),
-                        voters: replica.configuration().voters().iter().map(|n| n.get()).collect(),
-                        outgoing: replica.configuration().outgoing().iter().map(|n| n.get()).collect(),
-                        learners: replica.configuration().learners().iter().map(|n| n.get()).collect(),
-                        configuration: replica.log().configured_at().index.get(),
-                        dismissed_by: replica.dismissed_by().map(|node| node.get()).collect(),
+                        last: replica.marks().last,
+                        last_generation: replica.log().last().generation,
+                        voters: replica.configuration().voters().to_vec(),
+                        outgoing: replica.configuration().outgoing().to_vec(),
+                        learners: replica.configuration().learners().to_vec(),
+                        configuration: replica.log().configured_at().index,
+                        dismissed_by: replica.dismissed_by().collect(),
                         damaged: replica.log().damaged_entries(),
                         damage: p.damage_status(),
-                        promised: status.durable_generation.get(),
+                        promised: status.durable_generation,
                         leaderless: replica.is_long_leaderless(self.clock.now),
-                        lost: lost.map(|peer| peer.node.get()).collect(),
+                        lost: lost.map(|peer| peer.node).collect(),
                         contradicted: status.contradicted,
                         awaits_recovery: status.awaits_recovery,
                         excluded: status.excluded,
@@ -91,7 +96,7 @@ impl Shard {
                 .collect()
         });
         let mut status = filled!(NodeStatus {
-            node: self.options.node.get(),
+            node: self.options.node,
             address: self
                 .node
                 .address
@@ -110,7 +115,7 @@ impl Shard {
                 .unwrap_or_default(),
             waiting: self.node.waiting.clone().unwrap_or_default(),
             cluster_partitions: self.options.partitions,
-            core_partition: Some(PartitionId::CORE.get()),
+            core_partition: Some(PartitionId::CORE),
             map_version: self.node.map.as_ref().map(|map| map.version()),
             feature_level: self.node.feature_level,
             feature_level_spoken: self.options.feature_level,
@@ -138,7 +143,7 @@ impl Shard {
                 .collect(),
         });
         status.waits = self.waits(&status);
-        status.trim_waits(first.get());
+        status.trim_waits(first);
         status
     }
 
@@ -187,10 +192,7 @@ impl Shard {
             self.core_replica().and_then(|core| core.stall()).map(|stall| stall.wait(self.clock.now)),
         );
         for replica in &status.partitions {
-            let local = self
-                .state
-                .open()
-                .and_then(|open| open.replicas.partitions.get(PartitionId(replica.partition)));
+            let local = self.state.open().and_then(|open| open.replicas.partitions.get(replica.partition));
             waits.extend(local.and_then(|local| crate::replica::waits::of(local, replica, self.clock.now)));
         }
         waits
@@ -278,7 +280,7 @@ impl Shard {
                 }
             }
             cut_status(&mut status, usize::try_from(*partitions_max).unwrap_or(usize::MAX));
-            status.trim_waits(first.get());
+            status.trim_waits(*first);
             return Ok(Reply::Status(Box::new(status)));
         }
         if missing > 0 {
@@ -300,14 +302,23 @@ impl Shard {
     }
 }
 
+fn role(replica: &Replica) -> ReplicaRole {
+    match replica.role() {
+        _ if !replica.configuration().is_voter(replica.member().node) => ReplicaRole::Learner,
+        Role::Leader => ReplicaRole::Leader,
+        Role::Candidate => ReplicaRole::Candidate,
+        _ => ReplicaRole::Follower,
+    }
+}
+
 /// Returns the lag of the other replicas. Empty unless this one leads.
 fn followers(replica: &Replica) -> Vec<FollowerStatus> {
     let marks = replica.marks();
     let follower = |peer: Peer| {
         let next = peer.matched.next();
         filled!(FollowerStatus {
-            node: peer.node.get(),
-            confirmed: peer.matched.get(),
+            node: peer.node,
+            confirmed: peer.matched,
             entries_behind: marks.last.get() - peer.matched.get(),
             bytes_behind: (next >= marks.low_water).then(|| replica.log().bytes_from(next)),
             behind_ms: (next >= marks.low_water).then(|| replica.log().ms_from(next)),
@@ -386,7 +397,8 @@ mod tests {
 
     /// Returns the status of one of `shards` shards, which holds its share of 20 partitions.
     fn part(shard: u64, shards: u64, first: u64, most: usize) -> NodeStatus {
-        let mut held = (shard..20).step_by(shards as usize).filter(|partition| *partition >= first);
+        let mut held =
+            (shard..20).step_by(shards as usize).filter(|partition| *partition >= first).map(PartitionId);
         let partitions: Vec<PartitionStatus> =
             held.by_ref().take(most).map(|partition| filled!(PartitionStatus { partition })).collect();
         filled!(NodeStatus { partitions, next_partition: held.next() })
@@ -401,8 +413,8 @@ mod tests {
                 (1..shards).for_each(|shard| add_status(&mut all, part(shard, shards, from, most)));
                 cut_status(&mut all, most);
                 assert!(all.partitions.len() <= most);
-                named.extend(all.partitions.iter().map(|partition| partition.partition));
-                first = all.next_partition;
+                named.extend(all.partitions.iter().map(|partition| partition.partition.get()));
+                first = all.next_partition.map(PartitionId::get);
             }
             assert_eq!(named, (0..20).collect::<Vec<u64>>(), "{shards} shards, {most} at a time");
         }

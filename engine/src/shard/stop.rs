@@ -91,7 +91,7 @@ impl Stop {
             _ => return,
         }
         tracing::info!(
-            "stopping: requests under way are answered for up to {} s, then the WAL is sealed",
+            "stopping: requests under way are answered for up to {} s, then the WAL is closed",
             DRAIN_MAX.as_secs()
         );
         *self = Stop::Finishing { until: now.after(DRAIN_MAX) };

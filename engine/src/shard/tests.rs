@@ -1,19 +1,23 @@
 //! Turns of a shard on the simulated disk.
 
-use crate::model::keep::Keep;
+mod logs;
+
 use crate::model::options::Options;
-use crate::request::{Level, Reply, Request};
+use crate::request::{Batch, Level, Reply, Request, Start};
 use crate::services::TURN_BYTES_MAX;
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog_consensus::Retention;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{DiskFault, World};
-use tidelog_types::Index;
+use tidelog_types::AppendOptions;
 
 const MIB: usize = 1 << 20;
+
+fn append_of(record: Bytes) -> Request {
+    Request::append(P, AppendOptions::new(), Batch::from(record))
+}
 
 /// Regression: a hundred clients that read 3 MiB each cost a leader its leadership, because one turn served them all.
 #[test]
@@ -26,22 +30,14 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     }
     let read = || Request::Read {
         partition: P,
-        from: Index(1),
+        from: Start::First,
         to: None,
         bytes_max: 4 * MIB as u32,
         level: Level::Local,
         wait_policy: Default::default(),
     };
     let mut reads: Vec<_> = (0..60).map(|_| life.inbox.request(read())).collect();
-    let payload = Bytes::from_static(b"between the reads");
-    let payload_crc = crc32c::crc32c(&payload);
-    let mut append = Some(life.inbox.request(Request::Append {
-        partition: P,
-        session: None,
-        conditions: None,
-        payload,
-        payload_crc,
-    }));
+    let mut append = Some(life.inbox.request(append_of(Bytes::from_static(b"between the reads"))));
     let cx = &mut Context::from_waker(Waker::noop());
     while !reads.is_empty() {
         // The disk goes on meanwhile.
@@ -78,15 +74,7 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
         life.run_for(Duration::from_secs(5)).unwrap();
         if start > 0 {
             world.fail_at(1, world.disk_ops(1) + 1, DiskFault::WriteError);
-            let payload = Bytes::from_static(b"two");
-            let payload_crc = crc32c::crc32c(&payload);
-            drop(life.inbox.request(Request::Append {
-                partition: P,
-                session: None,
-                conditions: None,
-                payload,
-                payload_crc,
-            }));
+            drop(life.inbox.request(append_of(Bytes::from_static(b"two"))));
             life.wait = Wait::No;
             life.run_for(Duration::from_secs(5)).unwrap();
             assert_eq!(life.node.shard().failures(), 1, "the WAL was reopened");
@@ -100,30 +88,23 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
 fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     const PAYLOAD: usize = 1024;
     let world = World::new(1);
-    let retention = Retention { bytes: Some(32 << 20), ..Retention::default() };
     let options = Options {
         cache_bytes_max: MIB,
         checkpoint_every: 16 << 20,
-        seal_after: Duration::from_millis(50),
-        ..options(Keep { retention, ..keep() })
+        marker_after: Duration::from_millis(50),
+        retention_bytes: Some(32 << 20),
+        ..options(keep())
     };
     let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
     let payload = Bytes::from(vec![7; PAYLOAD]);
-    let payload_crc = crc32c::crc32c(&payload);
+    let request = append_of(payload);
     let cx = &mut Context::from_waker(Waker::noop());
     // 256 clients, each of which appends again when it has its answer.
     let mut append = |life: &mut Process, mut count: usize| {
         let mut appends = Vec::new();
         while count > 0 || !appends.is_empty() {
             while count > 0 && appends.len() < 256 {
-                let payload = payload.clone();
-                appends.push(life.inbox.request(Request::Append {
-                    partition: P,
-                    session: None,
-                    conditions: None,
-                    payload,
-                    payload_crc,
-                }));
+                appends.push(life.inbox.request(request.clone()));
                 count -= 1;
             }
             life.turn().unwrap();

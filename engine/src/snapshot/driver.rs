@@ -8,6 +8,7 @@ use super::format::Header;
 use super::give::SnapshotSender;
 use super::job::{Job, Wants};
 use super::pace::Pace;
+use super::remove::SnapshotRemover;
 use super::take::{Progress, SnapshotReceiver};
 use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
@@ -59,6 +60,7 @@ pub(crate) struct Snapshots {
     resume: Monotonic,
     giving: SnapshotSender,
     taking: SnapshotReceiver,
+    removing: SnapshotRemover,
 }
 
 impl Snapshots {
@@ -66,6 +68,7 @@ impl Snapshots {
         Snapshots {
             giving: SnapshotSender::new(data_dir.clone()),
             taking: SnapshotReceiver::new(data_dir.clone()),
+            removing: SnapshotRemover::new(data_dir.clone()),
             data_dir,
             wanted: BTreeMap::new(),
             not_before: BTreeMap::new(),
@@ -81,6 +84,12 @@ impl Snapshots {
     /// Records that a snapshot is due.
     pub(crate) fn want(&mut self, partition: PartitionId) {
         self.wanted.entry(partition).or_default();
+    }
+
+    /// Removes the snapshots of a partition that has no replica here any more. Its jobs end by themselves first.
+    pub(crate) fn forget(&mut self, partition: PartitionId) {
+        self.not_before.remove(&partition);
+        self.removing.want(partition);
     }
 
     /// Records that this partition needs a peer's snapshot to catch up.
@@ -131,6 +140,7 @@ impl Snapshots {
         let (tag, result) = (completion.tag.value, completion.result);
         let Err(result) = self.giving.complete(tag, result) else { return };
         let Err(result) = self.taking.complete(tag, result, now) else { return };
+        let Err(result) = self.removing.complete(tag, result) else { return };
         let Some((_, began)) = self.in_flight.take_if(|(own, _)| *own == tag) else { return };
         if let Some(job) = &mut self.job {
             self.took = job.is_bulk().then(|| now.since(began));
@@ -149,7 +159,8 @@ impl Snapshots {
                 self.wanted.keys().map(at).min()
             }
         };
-        [own, self.giving.deadline(), self.taking.deadline()].into_iter().flatten().min()
+        let removing = self.removing.deadline(|id| self.is_taking(id) || self.taking.is_taking(id));
+        [own, self.giving.deadline(), self.taking.deadline(), removing].into_iter().flatten().min()
     }
 
     /// Handles the peers' snapshot messages since the last turn.
@@ -185,6 +196,9 @@ impl Snapshots {
         self.hear(cx, partitions);
         self.giving.run(cx, partitions, &mut self.tags);
         self.taking.run(cx, partitions, &mut self.tags, touched);
+        let is_busy =
+            |id| self.job.as_ref().is_some_and(|job| job.partition == id) || self.taking.is_taking(id);
+        self.removing.run(cx.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
         let now = cx.clock.now;
         if let (Some(took), Some(job)) = (self.took.take(), &self.job) {
             self.resume = now.after(self.pace.pause(now, cx.load, job.moved(), took));
@@ -198,7 +212,9 @@ impl Snapshots {
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
                 // The replica has left its partition.
-                let askers = self.job.take().map_or_else(Vec::new, |job| job.askers);
+                let (askers, file) = (std::mem::take(&mut job.askers), job.file);
+                self.job = None;
+                self.in_flight = file.map(|file| (self.tags.submit(cx.io, Op::CloseFile { file }), now));
                 for asker in askers {
                     let why = "the partition has no replica on this node any more";
                     cx.respond(asker, Err(RequestError::unavailable(UnavailableReason::Other, why)));
@@ -271,7 +287,7 @@ impl Snapshots {
             }
             Beginning::Never => {
                 let why = format!(
-                    "partition {id} has no state machine on this node, so there is nothing to take a snapshot of. [retention] decides which of its records are kept"
+                    "partition {id} has no state machine on this node, so there is nothing to take a snapshot of. The settings of its log decide which of its records are kept"
                 );
                 for asker in askers {
                     cx.respond(asker, Err(RequestError::invalid(InvalidReason::NoStateMachine, why.clone())));
@@ -321,6 +337,6 @@ impl Snapshots {
 
     /// Whether no operation is in flight. None may still be running when the WAL is reopened.
     pub(crate) fn is_drained(&self) -> bool {
-        self.in_flight.is_none() && self.giving.is_idle() && self.taking.is_idle()
+        self.in_flight.is_none() && self.giving.is_idle() && self.taking.is_idle() && self.removing.is_idle()
     }
 }

@@ -427,7 +427,7 @@ mod tests {
             dump.push_str(&format!("{:04x}  {}\n", line * 16, hex.join(" ")));
         }
         dump.push_str(&format!("{:04x}\n", file.len()));
-        let page = include_str!("../../../docs/formats/snapshot.md");
+        let page = include_str!("../../pages/snapshot.txt");
         assert!(page.contains(&dump), "docs/formats/snapshot.md does not hold:\n{dump}");
     }
 

@@ -81,7 +81,7 @@ pub(super) struct Job {
     written: u64,
     walk: Walk,
     expected: Header,
-    file: Option<FileId>,
+    pub(super) file: Option<FileId>,
     step: JobStage,
 }
 

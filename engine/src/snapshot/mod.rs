@@ -7,6 +7,7 @@
 //! | `job` | the steps of one snapshot |
 //! | `driver` | the snapshots of a shard, one at a time |
 //! | `restore` | restoring state machines that are attached to a running partition, or get a peer's snapshot |
+//! | `remove` | removing the snapshots of deleted partitions |
 //! | `give` | sending snapshots to peers |
 //! | `take` | receiving a peer's snapshot |
 //!
@@ -24,6 +25,7 @@ pub mod format;
 mod give;
 mod job;
 mod pace;
+mod remove;
 mod restore;
 mod take;
 #[cfg(test)]

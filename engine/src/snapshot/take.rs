@@ -244,6 +244,13 @@ impl SnapshotReceiver {
                 ReceiveStage::Install if replica.replica().is_raising() || replica.replica().is_marking() => {
                     self.resume = now.after(PAUSE);
                 }
+                // Without a leader the entries do not come, and other partitions have their turn.
+                ReceiveStage::Install
+                    if job.source.is_some_and(|(_, covered)| replica.awaits_entries(covered.index))
+                        && (replica.replica().leader().is_some() || self.wanted.is_empty()) =>
+                {
+                    self.resume = now.after(PAUSE);
+                }
                 ReceiveStage::Install => {
                     job.install(cx, replica);
                     touched(job.partition);
@@ -520,7 +527,7 @@ impl Job {
         };
         if taken {
             let ms = u64::try_from(cx.clock.now.since(self.began).as_millis()).unwrap_or(u64::MAX);
-            tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "a peer's snapshot is installed: the log begins behind it");
+            tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "a peer's snapshot is installed");
             self.step = ReceiveStage::Over;
         } else {
             tracing::info!(%partition, %from, covered = %covered.index, "a peer's snapshot is of no use any more");

@@ -7,14 +7,13 @@ mod results;
 use super::files;
 use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
-use crate::mailbox::pin::PinFor;
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::options::Options;
 use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use crate::model::transport::NoTransport;
 use crate::node::Node;
-use crate::request::{InvalidReason, Level, Reply, Request, RequestError, Response};
+use crate::request::{InvalidReason, Level, Operation, Reply, Request, RequestError, Response};
 use crate::shard::Turn;
 use bytes::Bytes;
 use std::io::{Cursor, Read};
@@ -22,11 +21,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog_consensus::Retention;
 use tidelog_io::Wait;
 use tidelog_sim::{Moment, SimIo, World};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Index, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
+use tidelog_types::{AppendOptions, Index, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
 pub(crate) const P: PartitionId = PartitionId(0);
 const DIR: &str = "/data/node";
@@ -84,7 +82,6 @@ pub(crate) fn keep() -> Keep {
     Keep {
         snapshot_every: u64::MAX,
         snapshot_interval: None,
-        retention: Retention::default(),
         follower_bytes: 0,
         follower_age: Duration::ZERO,
         pin_bytes: u64::MAX,
@@ -117,7 +114,10 @@ impl Process {
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
         let machine = Machine::default();
         let own = machine.clone();
-        let factory = Box::new(move |_| machines.then(|| Box::new(own.clone()) as Box<dyn StateMachine>));
+        let factory = Box::new(move |name: &crate::PartitionName| {
+            let machine = if name.id == P { own.clone() } else { Machine::default() };
+            machines.then(|| Box::new(machine) as Box<dyn StateMachine>)
+        });
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, factory);
         if !io.is_alive() {
             return None;
@@ -162,9 +162,7 @@ impl Process {
     }
 
     fn append_in(&mut self, session: Option<SessionRef>, payload: &[u8]) -> Option<Index> {
-        let payload = Bytes::copy_from_slice(payload);
-        let payload_crc = crc32c::crc32c(&payload);
-        match self.ask(Request::Append { partition: P, session, conditions: None, payload, payload_crc })? {
+        match self.ask(append(session, payload))? {
             Ok(Reply::Appended { position, .. }) => Some(position.index),
             other => panic!("{other:?}"),
         }
@@ -198,7 +196,7 @@ impl Process {
     }
 
     fn read(&mut self, from: u64) -> Option<Response> {
-        let from = Index(from);
+        let from = Offset(from).into();
         self.ask(Request::Read {
             partition: P,
             from,
@@ -216,6 +214,20 @@ impl Process {
         }
         Some(())
     }
+}
+
+fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {
+    let options = session.map_or(AppendOptions::new(), |session| AppendOptions::new().session(session));
+    Request::append(P, options, Bytes::copy_from_slice(payload).into())
+}
+
+/// The offset of the first record in an entry from `index` on. `acked` has the indexes of all records.
+fn offset_at(acked: &[u64], index: u64) -> u64 {
+    acked.partition_point(|at| *at < index) as u64
+}
+
+fn truncated(first: u64) -> RequestError {
+    RequestError::Truncated { first: Offset(first) }
 }
 
 fn payload(number: usize) -> Vec<u8> {
@@ -278,9 +290,9 @@ fn a_restart_begins_from_the_snapshot() {
     assert_eq!((life.covered(), life.low_water()), (covered.0, covered.0 + 1));
     let behind = acked.iter().filter(|at| **at > covered.0).count() as u64;
     assert!(behind > 0, "appends went on meanwhile");
-    let gone = life.read(covered.0).unwrap();
-    assert_eq!(gone.unwrap_err(), RequestError::Truncated { first: covered.next() });
-    assert!(life.read(covered.0 + 1).unwrap().is_ok());
+    let kept = offset_at(&acked, covered.0 + 1);
+    assert_eq!(life.read(kept - 1).unwrap().unwrap_err(), truncated(kept));
+    assert!(life.read(kept).unwrap().is_ok());
     assert_eq!(snapshots(&world).len(), 1);
 
     world.crash(1);
@@ -294,16 +306,9 @@ fn a_restart_begins_from_the_snapshot() {
         "what the snapshot holds is not applied again"
     );
     assert_eq!(life.append_in(once(session, 1), &said).unwrap(), first, "a retry below the log's start");
-    let other = Bytes::from_static(b"another payload under the same sequence");
-    let (of, payload_crc) = (once(session, 1), crc32c::crc32c(&other));
-    let refused = life.ask(Request::Append {
-        partition: P,
-        session: of,
-        conditions: None,
-        payload: other,
-        payload_crc,
-    });
-    assert_eq!(refused.unwrap(), Err(RequestError::SequenceReused { index: first }));
+    let refused = life.ask(append(once(session, 1), b"another payload under the same sequence"));
+    assert_eq!(refused.unwrap(), Err(RequestError::SequenceReused { offset: Offset(60) }));
+    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(kept));
 
     // A new snapshot replaces the first.
     let next = life.snapshot(&mut acked).unwrap();
@@ -427,20 +432,21 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
 #[test]
 fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let world = World::new(4);
-    let keep = Keep { retention: Retention { age: None, bytes: Some(50_000) }, ..keep() };
-    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
+    let options = Options { retention_bytes: Some(50_000), ..options(keep()) };
+    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     match life.ask(Request::Snapshot { partition: P }).unwrap() {
         Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
             assert!(why.contains("has no state machine"), "{why}")
         }
         other => panic!("{other:?}"),
     }
-    append_all(&mut life, &mut Vec::new(), 100).unwrap();
+    let mut acked = Vec::new();
+    append_all(&mut life, &mut acked, 100).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
     let low = life.low_water();
-    assert!((80..=90).contains(&low), "50 kB of 100 records of 3 kB: {low}");
-    assert_eq!(life.read(1).unwrap().unwrap_err(), RequestError::Truncated { first: Index(low) });
-    assert!(life.read(low).unwrap().is_ok());
+    assert!((81..=91).contains(&low), "50 kB of 100 records of 3 kB: {low}");
+    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
+    assert!(life.read(offset_at(&acked, low)).unwrap().is_ok());
     let last = life.append(b"x").unwrap();
     life.run_for(Duration::from_secs(20)).unwrap();
     let end = life.node.shard().replica(P).unwrap().marks().last;
@@ -448,18 +454,18 @@ fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let low = life.low_water();
     world.crash(1);
     drop(life);
-    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
+    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     assert_eq!(life.low_water(), low);
-    assert_eq!(life.read(1).unwrap().unwrap_err(), RequestError::Truncated { first: Index(low) });
-    assert!(life.read(low).unwrap().is_ok());
+    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
+    assert!(life.read(offset_at(&acked, low)).unwrap().is_ok());
 }
 
 #[test]
 fn an_idle_log_expires_by_age() {
     let world = World::new(6);
     let age = Some(Duration::from_secs(60));
-    let keep = Keep { retention: Retention { age, bytes: None }, ..keep() };
-    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
+    let options = Options { retention_age: age, ..options(keep()) };
+    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     append_all(&mut life, &mut Vec::new(), 10).unwrap();
     life.run_for(Duration::from_secs(50)).unwrap();
     assert_eq!(life.low_water(), 1, "not yet");
@@ -475,9 +481,9 @@ fn an_idle_log_expires_by_age() {
 #[test]
 fn a_state_machine_keeps_what_no_snapshot_covers() {
     let world = World::new(7);
-    let retention = Retention { age: None, bytes: Some(10_000) };
-    let keep = Keep { retention, snapshot_every: 100_000, ..keep() };
-    let mut life = opened(&world, keep);
+    let keep = Keep { snapshot_every: 100_000, ..keep() };
+    let options = Options { retention_bytes: Some(10_000), ..options(keep) };
+    let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 20).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
@@ -495,25 +501,29 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
 }
 
 #[test]
-fn a_pin_holds_the_log_that_a_snapshot_lets_go() {
+fn a_cursor_holds_the_log_that_a_snapshot_lets_go() {
     let world = World::new(8);
     let mut life = opened(&world, keep());
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 20).unwrap();
-    let marks = life.node.shard().shared_marks();
-    let pins = &marks[&P].pins;
-    let pin = pins.take(Index(5), PinFor::Backup).unwrap();
+    let set = |life: &mut Process, offset| {
+        let (name, expiry) = ("backup".parse().unwrap(), Some(Duration::from_secs(60)));
+        let operation = Operation::SetCursor { name, at: Offset(offset).into(), expiry };
+        life.ask(Request::Operate { partition: P, operation }).unwrap()
+    };
+    set(&mut life, 3).unwrap();
     life.snapshot(&mut acked).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
-    assert_eq!(life.low_water(), 5, "the snapshot lets more go");
-    assert_eq!(life.node.status().partitions[0].low_water_held_by, "backup");
-    assert!(life.read(5).unwrap().is_ok());
-    assert!(pin.advance(Index(9)));
+    assert_eq!(life.low_water(), acked[3], "the snapshot lets more go");
+    assert_eq!(life.node.status().partitions[0].low_water_held_by, "cursor");
+    assert!(life.read(3).unwrap().is_ok());
+    set(&mut life, 7).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
-    assert_eq!((life.low_water(), pin.first()), (9, Some(Index(9))));
-    assert!(matches!(pins.take(Index(8), PinFor::Reader), Err(RequestError::Truncated { first: Index(9) })));
+    assert_eq!(life.low_water(), acked[7]);
+    assert_eq!(set(&mut life, 6), Err(truncated(7)));
     life.run_for(Duration::from_secs(70)).unwrap();
-    assert_eq!(pin.first(), None, "it stood still for longer than it may");
+    life.append(b"its timestamp ends the cursor").unwrap();
+    life.run_for(Duration::from_secs(3)).unwrap();
     assert_eq!(life.low_water(), life.covered() + 1);
     assert_eq!(life.node.status().partitions[0].low_water_held_by, "snapshot");
 }

@@ -13,9 +13,9 @@ use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Commands, Node, Options};
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{
-    Detached, Engine, Error, Index, MachineRefusal, NodeId, Partition, RequestError, UnavailableReason,
+    Detached, Engine, EngineError, Index, LocalReplica, MachineRefusal, NodeId, PartitionId, PartitionName,
+    RequestError, UnavailableReason,
 };
-use tidelog_consensus::Retention;
 use tidelog_sim::{DiskFault, World};
 
 /// The timeout of every wait in these tests.
@@ -88,7 +88,7 @@ fn payloads(to: u64) -> Vec<Vec<u8>> {
 /// A log whose start is moved, so that only about `bytes` of it are kept.
 fn short_log(bytes: u64) -> Options {
     let mut options = turned::options();
-    options.keep.retention = Retention { age: None, bytes: Some(bytes) };
+    options.retention_bytes = Some(bytes);
     options.keep.follower_bytes = 0;
     options
 }
@@ -145,7 +145,7 @@ fn a_place_is_taken_once_and_whoever_is_refused_gets_the_state_machine_back() {
     // The state of one log does not fit another.
     node.catch_up();
     let detached = node.run(node.log().detach()).unwrap();
-    let other = node.handles.partition_by_id(tidelog::PartitionId(1)).unwrap();
+    let other = node.handles.replica(PartitionId(1));
     let refused = node.run(other.attach(detached)).unwrap_err();
     assert_eq!(refused.reason(), &MachineRefusal::OtherLog(node.log().id()));
     node.run(node.log().attach(refused.into_machine().unwrap())).unwrap();
@@ -197,12 +197,13 @@ fn entries_that_are_gone_are_named_and_a_state_machine_that_can_do_without_them_
 #[test]
 fn an_opening_refuses_a_state_machine_that_is_ahead_of_its_log() {
     let open = |world: &World, options: Options, applied: u64| {
-        let machines =
-            move |_| Some(Box::new(Durable(Index(applied), Arc::default())) as Box<dyn StateMachine>);
+        let machines = move |_: &PartitionName| {
+            Some(Box::new(Durable(Index(applied), Arc::default())) as Box<dyn StateMachine>)
+        };
         let (transport, commands) = (Box::new(NoTransport), Commands::none());
         Node::open(&mut world.node(NODE), options, transport, commands, Box::new(machines)).map(drop)
     };
-    let is_refused = |opened: Result<(), Error>, end: u64| {
+    let is_refused = |opened: Result<(), EngineError>, end: u64| {
         let said = opened.expect_err("the state machine is ahead").to_string();
         assert!(said.contains(&format!("the log of this node ends at {end}.")), "{said}");
     };
@@ -309,22 +310,22 @@ fn one_that_is_there_stays_when_the_log_is_opened_again() {
     assert_eq!(own, payloads(22));
 }
 
-fn open(dir: &TempDir) -> (Engine, Partition) {
+fn open(dir: &TempDir) -> (Engine, LocalReplica) {
     let mut config = Config::single(dir.path());
     config.wal.segment_size = 16 << 20;
     config.wal.spare_segments = 1;
     let engine = Engine::open(config).unwrap();
-    let log = engine.partition(b"key");
+    let log = engine.replica(PartitionId(0));
     (engine, log)
 }
 
-fn append_all(log: &Partition, numbers: std::ops::Range<u64>) -> Vec<Option<bytes::Bytes>> {
+fn append_all(log: &LocalReplica, numbers: std::ops::Range<u64>) -> Vec<Option<bytes::Bytes>> {
     let pending: Vec<_> = numbers.map(|n| log.append(payload(n))).collect();
     pending.into_iter().map(|append| append.wait().unwrap().result).collect()
 }
 
 /// A partition whose beginning only a snapshot has, and no state machine.
-fn with_a_snapshot(log: &Partition) {
+fn with_a_snapshot(log: &LocalReplica) {
     append_all(log, 0..100);
     log.attach(Kept::default()).wait().unwrap();
     let covered = log.snapshot().wait().unwrap();
@@ -379,7 +380,7 @@ fn a_panic_in_a_restoration_costs_the_state_machine_and_one_in_apply_the_node() 
     drop(log.attach(panics("apply")).wait());
     drop(log.append("its first entry").wait());
     let ended = engine.join().unwrap_err();
-    assert!(matches!(&ended, Error::Panicked { what } if what.contains("no more of this")), "{ended}");
+    assert!(matches!(&ended, EngineError::Panicked { what } if what.contains("no more of this")), "{ended}");
     let late = log.attach(Kept::default()).wait().unwrap_err();
     assert!(
         matches!(

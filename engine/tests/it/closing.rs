@@ -8,7 +8,7 @@ use tidelog::internal::engine::commands;
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
 use tidelog::no_machines;
-use tidelog::{Appended, Error, PartitionId, Pending, RequestError};
+use tidelog::{Appended, EngineError, Error, PartitionId, Pending};
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{SimIo, World};
 
@@ -16,17 +16,17 @@ const NODE: u64 = 1;
 
 struct Stopped {
     /// When the append under way was answered, and how.
-    answered: (Duration, Result<Appended, RequestError>),
+    answered: (Duration, Result<Appended, Error>),
     /// When the node ended, and how.
-    ended: (Duration, Result<(), Error>),
+    ended: (Duration, Result<(), EngineError>),
 }
 
-fn turn(node: &mut Node, io: &mut SimIo) -> Result<Turn, Error> {
+fn turn(node: &mut Node, io: &mut SimIo) -> Result<Turn, EngineError> {
     let soon = io.clock().now.after(Duration::from_millis(10));
     node.turn(io, Wait::Until(soon))
 }
 
-fn poll(pending: &mut Pending<Appended>) -> Poll<Result<Appended, RequestError>> {
+fn poll(pending: &mut Pending<Appended>) -> Poll<Result<Appended, Error>> {
     std::pin::Pin::new(pending).poll(&mut Context::from_waker(Waker::noop()))
 }
 
@@ -38,7 +38,7 @@ fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
     let options = Options::from(&Config::single("data"));
     let mut node =
         Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines()).expect("it opens");
-    let log = handing.handles(&node, 1).partition_by_id(PartitionId(0)).expect("partition 0");
+    let log = handing.handles().replica(PartitionId(0));
     // Refused until the node leads.
     let mut first = log.append("a");
     loop {
@@ -76,15 +76,19 @@ fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
 #[test]
 fn a_node_ends_though_its_disk_does_not_come_back() {
     let stopped = stop_while_the_disk_hangs(Duration::from_secs(3600));
-    assert_eq!(stopped.answered.1, Err(RequestError::Unknown));
-    assert!(matches!(stopped.ended.1, Err(Error::DiskHangs { unfinished: 1.., .. })), "{:?}", stopped.ended);
+    assert!(matches!(stopped.answered.1, Err(Error::Unknown { .. })), "{:?}", stopped.answered);
+    assert!(
+        matches!(stopped.ended.1, Err(EngineError::DiskHangs { unfinished: 1.., .. })),
+        "{:?}",
+        stopped.ended
+    );
     assert!(stopped.ended.0 < Duration::from_secs(40), "{:?}", stopped.ended);
 }
 
 #[test]
 fn a_disk_that_comes_back_ends_a_node_cleanly() {
     let stopped = stop_while_the_disk_hangs(Duration::from_secs(15));
-    assert_eq!(stopped.answered.1, Err(RequestError::Unknown));
+    assert!(matches!(stopped.answered.1, Err(Error::Unknown { .. })), "{:?}", stopped.answered);
     assert!(stopped.ended.1.is_ok(), "{:?}", stopped.ended);
     assert!((14..17).contains(&stopped.ended.0.as_secs()), "{:?}", stopped.ended);
 }

@@ -4,7 +4,7 @@ use crate::turned::{NODE, Turned, options};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::internal::Options;
-use tidelog::{Index, Level, Outcome, RequestError};
+use tidelog::{Error, Level, Outcome, Start};
 use tidelog_sim::World;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -17,9 +17,9 @@ fn an_append_whose_time_is_up_is_unknown_and_may_be_in_the_log() {
     let mut node = Turned::open(World::new(1), options());
     let log = node.log();
     let error = log.append("late").wait_timeout(AT_ONCE).unwrap_err();
-    assert_eq!((&error, error.outcome()), (&RequestError::Unknown, Outcome::Unknown));
+    assert!(matches!((&error, error.outcome()), (Error::Unknown { .. }, Outcome::Unknown)), "{error}");
     let at = node.run(log.append("in time")).unwrap();
-    let read = node.run(log.read(Index(1)..=at.index, Level::Local)).unwrap();
+    let read = node.run(log.read_page(..at.offsets.end, Level::Local)).unwrap();
     let payloads: Vec<_> = read.into_iter().map(|record| record.payload).collect();
     assert_eq!(payloads, ["late", "in time"]);
 }
@@ -33,12 +33,12 @@ fn a_read_whose_time_is_up_had_no_effect_and_costs_the_disk_nothing() {
     let reads = |node: &Turned| node.node().shard().wal().unwrap().stats().reads;
     node.world.hang_disk(NODE, 10 * SECOND);
     for _ in 0..10 {
-        let error = log.read(at.index..=at.index, Level::Local).wait_timeout(AT_ONCE).unwrap_err();
+        let error = log.read_page(at.offsets, Level::Local).wait_timeout(AT_ONCE).unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     }
     node.turn();
     assert_eq!(reads(&node), 0);
-    let awaited = log.read(at.index..=at.index, Level::Local);
+    let awaited = log.read_page(at.offsets, Level::Local);
     node.turn();
     assert_eq!(reads(&node), 1);
     assert_eq!(node.run(awaited).unwrap().records.len(), 1);
@@ -60,7 +60,7 @@ fn every_wait_is_a_future_that_can_be_spawned() {
     let node = Turned::open(World::new(4), options());
     let log = node.log();
     spawnable(log.append("a"));
-    spawnable(log.read(.., Level::Local));
+    spawnable(log.read_page(.., Level::Local));
     spawnable(log.open_session(tidelog::SessionKey(1)));
     spawnable(log.snapshot());
     spawnable(log.wait_for_leader());
@@ -80,11 +80,11 @@ fn dropped_tails_give_up_their_places() {
     let (limit, began) = (parked(node.node()).limit, node.now());
     let mut cx = Context::from_waker(Waker::noop());
     for _ in 0..limit / 500 + 2 {
-        let mut tails = Vec::from_iter((0..500).map(|_| log.tail(tidelog::From::Now)));
+        let mut tails = Vec::from_iter((0..500).map(|_| log.tail(Start::End)));
         for _ in 0..8 {
             for tail in &mut tails {
                 while let Poll::Ready(said) = tail.poll_next(&mut cx) {
-                    said.expect("a live tail has its place");
+                    said.expect("the log goes on").expect("a live tail has its place");
                 }
             }
             node.turn_at_once();

@@ -5,6 +5,7 @@
 #[path = "../../wal/tests/it/worked/mod.rs"]
 mod worked;
 
+use tidelog::internal::Seed;
 use tidelog::internal::identity::{Found, Identity};
 use tidelog_types::{Incarnation, NodeId};
 use worked::{crc, example, number, pinned};
@@ -18,8 +19,7 @@ fn identity() {
         node: NodeId(2),
         incarnation: Incarnation(0x4d),
         shard_count: 1,
-        partitions: 8,
-        replication: 3,
+        seed: Seed { partitions: 8, replication: 3, retention_age_ms: 1000, retention_bytes: 1 << 20 },
         key_hash: 0x1_0001,
         bootstrapped: None,
         wal_epoch: 0,
@@ -42,7 +42,7 @@ fn identity() {
         let short: Vec<_> = [12, 48, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
         assert_eq!(
             short,
-            [4, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
+            [5, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
             "version, replication, shards, hash, limit, name, members, log"
         );
         assert_eq!(&page[128..132], b"demo");
@@ -52,7 +52,8 @@ fn identity() {
             "place"
         );
         assert_eq!(page[101], 1, "feature level");
-        assert!(page[96..101].iter().chain(&page[102..128]).chain(&page[132..]).all(|b| *b == 0));
+        assert_eq!((number(page, 496, 8), number(page, 504, 8)), (1000, 1 << 20), "retention");
+        assert!([96..101, 102..128, 132..496, 512..4096].into_iter().flatten().all(|at| page[at] == 0));
     }
     assert_eq!(Found::decode(&file), Ok(Found { identity, flaw: None }));
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Engine, Error, Event, Index, Level, RequestError, Role};
+use tidelog::{
+    Engine, EngineError, Error, Event, Index, Level, PartitionId, PartitionName, RequestError, Role,
+};
 use tidelog::{UnavailableReason, no_machines};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -43,7 +45,7 @@ impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for Calling<F> {
 
 fn open_with(dir: &TempDir, mut apply: impl FnMut(&[u8]) + Send + 'static) -> Engine {
     let mut machine = Some(Box::new(Calling(move |payload: &[u8]| apply(payload))) as Box<dyn StateMachine>);
-    Engine::open_with(config(dir.path()), Box::new(move |_| machine.take())).unwrap()
+    Engine::open_with(config(dir.path()), Box::new(move |_: &PartitionName| machine.take())).unwrap()
 }
 
 #[test]
@@ -56,7 +58,7 @@ fn close_waits_though_another_thread_is_in_join() {
         let outcome = joining.join();
         told.send(outcome.is_ok()).unwrap();
     });
-    engine.partition(b"k").append("a").wait().unwrap();
+    engine.replica(PartitionId(0)).append("a").wait().unwrap();
     engine.close().unwrap();
     // The directory is free as soon as close() is back, whoever else waited.
     let again = open(&dir);
@@ -84,7 +86,7 @@ fn what_is_queued_when_the_node_ends_is_answered() {
         let engine = open(&dir);
         let (ended, all_ended) = mpsc::channel();
         for thread in 0..8 {
-            let (partition, ended) = (engine.partition(b"k"), ended.clone());
+            let (partition, ended) = (engine.replica(PartitionId(0)), ended.clone());
             let mut queue = engine.request_queue(16);
             std::thread::spawn(move || {
                 let mut done = Vec::new();
@@ -94,7 +96,7 @@ fn what_is_queued_when_the_node_ends_is_answered() {
                         3 => {
                             partition.reserve(1).wait().and_then(|permit| permit.append("c").wait()).is_err()
                         }
-                        1 => partition.read(Index(1).., Level::Local).wait().is_err(),
+                        1 => partition.read_page(.., Level::Local).wait().is_err(),
                         _ => {
                             while queue.append(&partition, 0, "b").is_ok() {}
                             done.clear();
@@ -102,7 +104,10 @@ fn what_is_queued_when_the_node_ends_is_answered() {
                             done.iter().any(|d| {
                                 matches!(
                                     d.outcome,
-                                    Err(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. })
+                                    Err(Error::Refused(RequestError::Unavailable {
+                                        reason: UnavailableReason::Stopped,
+                                        ..
+                                    }))
                                 )
                             })
                         }
@@ -133,7 +138,7 @@ fn what_is_queued_behind_a_panic_is_answered() {
     for round in 0..5 {
         let dir = TempDir::new().unwrap();
         let engine = open_with(&dir, move |payload| assert!(payload != b"bad", "as ordered"));
-        let (partition, mut queue) = (engine.partition(b"k"), engine.request_queue(10_000));
+        let (partition, mut queue) = (engine.replica(PartitionId(0)), engine.request_queue(10_000));
         for n in 0..10_000 {
             let payload = if n == 100 * round { "bad" } else { "good" };
             queue.append(&partition, n, payload).unwrap();
@@ -147,7 +152,7 @@ fn what_is_queued_behind_a_panic_is_answered() {
             idle = if done.len() == before { idle + 1 } else { 0 };
         }
         assert_eq!(done.len(), 10_000);
-        assert!(matches!(engine.join(), Err(Error::Panicked { .. })));
+        assert!(matches!(engine.join(), Err(EngineError::Panicked { .. })));
     }
 }
 
@@ -155,15 +160,14 @@ fn what_is_queued_behind_a_panic_is_answered() {
 fn handles_do_not_keep_the_engine_open() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     let mut queue = engine.request_queue(8);
     let events = engine.events(8);
-    let at = log.append("a").wait().unwrap();
-    let pin = log.pin(at.index, tidelog::PinFor::Reader).unwrap();
+    log.append("a").wait().unwrap();
     drop(engine);
     let again = open(&dir);
-    let closed = |error: RequestError| match error {
-        RequestError::Unavailable { why, .. } => assert!(why.contains("closed"), "{why}"),
+    let closed = |error: Error| match error {
+        Error::Refused(RequestError::Unavailable { why, .. }) => assert!(why.contains("closed"), "{why}"),
         other => panic!("{other}"),
     };
     closed(log.append("b").wait().unwrap_err());
@@ -175,7 +179,6 @@ fn handles_do_not_keep_the_engine_open() {
     }
     closed(done.remove(0).outcome.unwrap_err());
     assert!(matches!(events.last(), Some(Event::Stopped { why: None })));
-    assert_eq!(pin.first(), Some(at.index));
     again.close().unwrap();
 }
 
@@ -183,27 +186,23 @@ fn handles_do_not_keep_the_engine_open() {
 fn a_panic_in_apply_is_the_outcome_for_everybody_and_the_log_is_whole() {
     let dir = TempDir::new().unwrap();
     let engine = open_with(&dir, |payload| assert!(payload != b"bad", "a bad entry"));
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     log.append("good").wait().unwrap();
     // The caller that appended the entry waits for its result.
     let bad = log.append("bad").wait();
-    assert_eq!(bad, Err(RequestError::Unknown));
+    assert!(matches!(bad, Err(Error::Unknown { .. })), "{bad:?}");
     for _ in 0..3 {
         let outcome = engine.close();
         assert!(
-            matches!(&outcome, Err(Error::Panicked { what }) if what.contains("a bad entry")),
+            matches!(&outcome, Err(EngineError::Panicked { what }) if what.contains("a bad entry")),
             "{outcome:?}"
         );
     }
     let told = log.append("more").wait().unwrap_err().to_string();
     assert!(told.contains("a bad entry"), "{told}");
     let again = open(&dir);
-    let (log, mut payloads, mut from) = (again.partition(b"k"), Vec::new(), Index(1));
-    while from <= log.marks().high_water {
-        let read = log.read(from.., Level::Local).wait().unwrap();
-        from = read.next;
-        payloads.extend(read.into_iter().map(|record| record.payload));
-    }
+    let records = again.replica(PartitionId(0)).read(..).level(Level::Local).wait().unwrap();
+    let payloads: Vec<_> = records.into_iter().map(|record| record.payload).collect();
     assert_eq!(payloads, ["good", "bad"]);
     again.close().unwrap();
 }
@@ -222,7 +221,7 @@ impl Wake for OnWake {
 
 /// Appends with a waker that makes this call, and waits until it was made.
 fn on_wake(engine: Engine, call: impl FnOnce(Engine) + Send + 'static) {
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     let mut pending = Box::pin(log.append("a"));
     let woken = Arc::new(OnWake(Mutex::new(Some(Box::new(move || call(engine)))), AtomicBool::new(false)));
     let waker = Waker::from(Arc::clone(&woken));
@@ -261,24 +260,27 @@ fn close_inside_a_waker_is_refused_and_the_engine_stops() {
     let outside = engine.clone();
     let (tell, told) = mpsc::channel();
     on_wake(engine, move |engine| tell.send(engine.close()).unwrap());
-    assert!(matches!(told.recv_timeout(PATIENCE).unwrap(), Err(Error::OwnThread)));
+    assert!(matches!(told.recv_timeout(PATIENCE).unwrap(), Err(EngineError::OwnThread)));
     outside.join().unwrap();
 }
 
 #[test]
 fn a_wait_inside_apply_says_that_it_would_never_end() {
     let dir = TempDir::new().unwrap();
-    let handle = Arc::<Mutex<Option<tidelog::Partition>>>::default();
+    let handle = Arc::<Mutex<Option<tidelog::LocalReplica>>>::default();
     let own = Arc::clone(&handle);
     let engine = open_with(&dir, move |_| {
         if let Some(log) = own.lock().unwrap().take() {
             drop(log.append("from apply").wait());
         }
     });
-    *handle.lock().unwrap() = Some(engine.partition(b"k"));
-    drop(engine.partition(b"k").append("a").wait());
+    *handle.lock().unwrap() = Some(engine.replica(PartitionId(0)));
+    drop(engine.replica(PartitionId(0)).append("a").wait());
     let outcome = engine.join();
-    assert!(matches!(&outcome, Err(Error::Panicked { what }) if what.contains("own thread")), "{outcome:?}");
+    assert!(
+        matches!(&outcome, Err(EngineError::Panicked { what }) if what.contains("own thread")),
+        "{outcome:?}"
+    );
 }
 
 #[test]
@@ -288,7 +290,7 @@ fn a_pending_answer_is_a_future_that_can_be_spawned() {
     }
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     drop(spawnable(log.wait_for_leader()));
     let mut pending = Box::pin(spawnable(log.append("a")));
     let mut cx = Context::from_waker(Waker::noop());
@@ -307,11 +309,12 @@ fn an_opening_that_fails_says_why_and_leaves_the_directory_free() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
     let error = Engine::open(config(dir.path())).unwrap_err();
-    assert!(matches!(&error, Error::Directory { why, .. } if why.contains("use")), "{error}");
+    assert!(matches!(&error, EngineError::Directory { why, .. } if why.contains("use")), "{error}");
     engine.close().unwrap();
-    let panics = Box::new(|_| -> Option<Box<dyn StateMachine>> { panic!("no machine today") });
+    let panics =
+        Box::new(|_: &PartitionName| -> Option<Box<dyn StateMachine>> { panic!("no machine today") });
     let error = Engine::open_with(config(dir.path()), panics).unwrap_err();
-    assert!(matches!(&error, Error::Panicked { what } if what.contains("no machine today")), "{error}");
+    assert!(matches!(&error, EngineError::Panicked { what } if what.contains("no machine today")), "{error}");
     open(&dir).close().unwrap();
 }
 
@@ -319,7 +322,7 @@ fn an_opening_that_fails_says_why_and_leaves_the_directory_free() {
 fn a_single_node_is_told_that_it_leads() {
     let dir = TempDir::new().unwrap();
     let engine = Engine::open_with(config(dir.path()), no_machines()).unwrap();
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     let leader = log.wait_for_leader().wait_timeout(PATIENCE).unwrap();
     let leadership = log.leadership().unwrap();
     assert_eq!((leadership.leader, leadership.role), (Some(leader), Role::Leader));

@@ -7,6 +7,7 @@ mod doors;
 mod events;
 mod golden;
 mod life_cycle;
+mod logs;
 mod marks;
 mod metrics;
 mod pins;

@@ -10,12 +10,12 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 use tidelog::config::Config;
-use tidelog::{Engine, Partition, SessionKey};
+use tidelog::{Engine, LocalReplica, PartitionId, SessionKey};
 
 /// A waker that reads the marks when its owner is woken. It runs on the waking thread, in the middle of the turn that
 /// answered.
 struct Look {
-    log: Partition,
+    log: LocalReplica,
     owner: Thread,
     /// One more than the high-water mark that it saw, or 0 if it was not woken yet.
     seen: AtomicU64,
@@ -29,7 +29,7 @@ impl Wake for Look {
 }
 
 /// Returns the answer, and the high-water mark at the wake-up. The mark is `None` if there was no wait.
-fn answer<T>(log: &Partition, asked: impl IntoFuture<Output = T>) -> (T, Option<u64>) {
+fn answer<T>(log: &LocalReplica, asked: impl IntoFuture<Output = T>) -> (T, Option<u64>) {
     let look = Arc::new(Look { log: log.clone(), owner: std::thread::current(), seen: AtomicU64::new(0) });
     let waker = Waker::from(Arc::clone(&look));
     let mut future = pin!(asked.into_future());
@@ -52,7 +52,7 @@ fn config(dir: &Path) -> Config {
 fn what_was_acknowledged_is_below_the_high_water_mark() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(config(dir.path())).unwrap();
-    let log = engine.partition(b"key");
+    let log = engine.replica(PartitionId(0));
     let (session, _) = answer(&log, log.open_session(SessionKey(7)));
     assert!(log.marks().high_water.0 >= session.unwrap().0);
     let mut told = 0;
@@ -75,14 +75,14 @@ fn what_was_acknowledged_is_below_the_high_water_mark() {
 fn the_mark_rises_while_a_thread_asks_for_the_status_without_a_pause() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(config(dir.path())).unwrap();
-    let log = engine.partition(b"key");
+    let log = engine.replica(PartitionId(0));
     let end = Instant::now() + Duration::from_secs(120);
     let high_water = || engine.status().wait().unwrap().partitions[0].high_water;
     for _ in 0..50 {
         let before = high_water();
         drop(log.append("record"));
         while high_water() == before {
-            assert!(Instant::now() < end, "the write of entry {} does not end", before + 1);
+            assert!(Instant::now() < end, "the write of entry {} does not end", before.next());
         }
     }
     engine.close().unwrap();

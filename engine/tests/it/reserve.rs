@@ -7,7 +7,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog::internal::Options;
-use tidelog::{Engine, Permit, RequestError, Reserving, UnavailableReason};
+use tidelog::{Engine, Error, PartitionId, Pending, Permit, RequestError, UnavailableReason};
 use tidelog_sim::World;
 
 const KIB: usize = 1024;
@@ -20,7 +20,7 @@ fn hanging() -> Turned {
 }
 
 /// The permit, if it comes within a few turns.
-fn soon(node: &mut Turned, reserving: Pin<&mut Reserving>) -> Option<Permit> {
+fn soon(node: &mut Turned, reserving: Pin<&mut Pending<Permit>>) -> Option<Permit> {
     let mut reserving = reserving;
     for _ in 0..5 {
         node.turn();
@@ -56,11 +56,11 @@ fn others_do_not_get_what_is_reserved() {
     let permit = soon(&mut node, pin!(log.reserve(60 * KIB))).expect("there is room");
     let refused = log.append(vec![1; 60 * KIB]);
     let small = log.append(vec![2; 10 * KIB]);
-    assert!(matches!(node.run(refused), Err(RequestError::Busy { .. })));
+    assert!(matches!(node.run(refused), Err(Error::Refused(RequestError::Busy { .. }))));
     let reserved = permit.append(vec![3; 60 * KIB]);
     node.turn();
     let too_much = log.append(vec![4; 60 * KIB]);
-    assert!(matches!(node.run(too_much), Err(RequestError::Busy { .. })));
+    assert!(matches!(node.run(too_much), Err(Error::Refused(RequestError::Busy { .. }))));
     node.world.thaw_disk(NODE);
     let (small, reserved) = (node.run(small).unwrap(), node.run(reserved).unwrap());
     assert!(small.index < reserved.index);
@@ -90,7 +90,7 @@ fn writers_that_reserve_are_never_told_that_the_node_is_busy() {
     let engine = Engine::open(config).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..32 {
-            let log = engine.partition(b"k");
+            let log = engine.replica(PartitionId(0));
             scope.spawn(move || {
                 for _ in 0..100 {
                     let pending: Vec<_> =
@@ -100,16 +100,19 @@ fn writers_that_reserve_are_never_told_that_the_node_is_busy() {
             });
         }
     });
-    let log = engine.partition(b"k");
+    let log = engine.replica(PartitionId(0));
     let (permit, late) = (log.reserve(10).wait().unwrap(), log.reserve(10).wait().unwrap());
-    assert_eq!(permit.append("more than ten").wait(), Err(RequestError::TooLarge { bytes: 13, limit: 10 }));
+    assert_eq!(
+        permit.append("more than ten").wait(),
+        Err(RequestError::TooLarge { bytes: 13, limit: 10 }.into())
+    );
     engine.close().unwrap();
     assert!(matches!(
         late.append("late").wait(),
-        Err(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. })
+        Err(Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }))
     ));
     assert!(matches!(
         log.reserve(10).wait(),
-        Err(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. })
+        Err(Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }))
     ));
 }

@@ -9,7 +9,8 @@ use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{
-    Appended, Engine, Error, Index, Outcome, PartitionId, RequestError, Sequence, SessionKey, SessionRef,
+    Appended, Engine, EngineError, Error, Index, Outcome, PartitionId, PartitionName, RequestError, Sequence,
+    SessionKey, SessionRef,
 };
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -64,7 +65,9 @@ fn open(dir: &Path, echo: &Echo) -> Engine {
     config.wal.segment_size = 16 << 20;
     config.wal.spare_segments = 1;
     let echo = echo.clone();
-    let factory = move |id| (id == PartitionId(0)).then(|| Box::new(echo.clone()) as Box<dyn StateMachine>);
+    let factory = move |name: &PartitionName| {
+        (name.id == PartitionId(0)).then(|| Box::new(echo.clone()) as Box<dyn StateMachine>)
+    };
     Engine::open_with(config, Box::new(factory)).unwrap()
 }
 
@@ -77,7 +80,7 @@ fn many_appends_in_flight_each_get_their_own_result() {
     const EACH: u64 = 3_000;
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
+    let log = engine.replica(PartitionId(0));
     let threads: Vec<_> = (0..3)
         .map(|thread| {
             let (log, mut queue) = (log.clone(), engine.request_queue(EACH as usize));
@@ -107,13 +110,13 @@ fn many_appends_in_flight_each_get_their_own_result() {
 fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
+    let log = engine.replica(PartitionId(0));
     let result = |payload: &'static str| log.append(payload).wait().unwrap().result;
     assert_eq!(result("empty").as_deref(), Some(&b""[..]));
     assert_eq!(result("longest").map(|bytes| bytes.len()), Some(RESULT_BYTES_MAX));
     assert_eq!(result("too long"), None);
     assert_eq!(result("next").as_deref(), Some(&b"3 0 next"[..]));
-    let plain = engine.partition_by_id(PartitionId(1)).unwrap();
+    let plain = engine.replica(PartitionId(1));
     assert_eq!(plain.append("a").wait().unwrap().result, None, "it has no state machine");
     engine.close().unwrap();
 }
@@ -122,7 +125,7 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
 fn a_retry_gets_the_result_until_its_entry_is_applied() {
     let echo = Echo { each: Duration::from_millis(2), ..Echo::default() };
     let own = echo.clone();
-    let machines = Box::new(move |_| Some(Box::new(own.clone()) as Box<dyn StateMachine>));
+    let machines = Box::new(move |_: &PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>));
     let mut node = Turned::open_working(World::new(1), turned::options(), machines, &echo.work);
     let log = node.log();
     let session = node.run(log.open_session(SessionKey(7))).unwrap();
@@ -149,7 +152,7 @@ fn a_retry_gets_the_result_until_its_entry_is_applied() {
 fn sequence_zero_is_refused() {
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
+    let log = engine.replica(PartitionId(0));
     let session = log.open_session(SessionKey(7)).wait().unwrap();
     let append = |n: u64| log.append_once(SessionRef { session, sequence: Sequence(n) }, "a").wait();
     for next in 1..=2 {
@@ -166,7 +169,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     let dir = TempDir::new().unwrap();
     let echo = Echo::default();
     let engine = open(dir.path(), &echo);
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
+    let log = engine.replica(PartitionId(0));
     let good = log.append("good").wait().unwrap();
     let mut queue = engine.request_queue(100);
     for tag in 0..100 {
@@ -181,12 +184,12 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     for behind in &done[10..] {
         // Appends that the node had not taken in when it ended are refused.
         let error = behind.outcome.as_ref().unwrap_err();
-        let is_fit = matches!(error, RequestError::Unknown) || behind.tag > 10;
+        let is_fit = matches!(error, Error::Unknown { .. }) || behind.tag > 10;
         assert!(is_fit, "{}: {error}", behind.tag);
     }
     let at = Index(good.index.get() + 11);
     match engine.join() {
-        Err(Error::StateMachine { partition: PartitionId(0), index, why }) => {
+        Err(EngineError::StateMachine { partition: PartitionId(0), index, why }) => {
             assert_eq!((index, why.as_str()), (at, "its index file is gone"));
         }
         other => panic!("{other:?}"),
@@ -197,11 +200,11 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     let mut config = Config::single(dir.path());
     config.cluster.partitions = 2;
     let ill = Echo::default();
-    let opened = Engine::open_with(config, Box::new(move |_| Some(Box::new(ill.clone()))));
-    assert!(matches!(opened, Err(Error::StateMachine { .. })), "{opened:?}");
+    let opened = Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(ill.clone()))));
+    assert!(matches!(opened, Err(EngineError::StateMachine { .. })), "{opened:?}");
     let cured = Echo { cured: true, ..Echo::default() };
     let engine = open(dir.path(), &cured);
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
+    let log = engine.replica(PartitionId(0));
     log.append("last").wait().unwrap();
     let taken = cured.taken.lock().unwrap().clone();
     assert_eq!((&taken[0][..], &taken[11][..]), (&b"good"[..], &b"fatal"[..]));

@@ -5,7 +5,7 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView};
-use tidelog::{Engine, Error, Index, Level, PartitionId, StateMachine};
+use tidelog::{Engine, EngineError, Index, PartitionId, PartitionName, StateMachine};
 
 const SHARDS: u32 = 4;
 const PARTITIONS: u64 = 10;
@@ -20,14 +20,8 @@ fn config(dir: &std::path::Path, shards: u32) -> Config {
 /// All payloads of each partition.
 fn everything(engine: &Engine) -> BTreeMap<u64, Vec<Vec<u8>>> {
     let read = |partition: u64| {
-        let log = engine.partition_by_id(PartitionId(partition)).expect("it exists");
-        let (mut next, mut payloads) = (Index(1), Vec::new());
-        while next <= log.marks().high_water {
-            let read = log.read(next.., Level::Linearizable).wait().expect("it leads");
-            next = read.next;
-            payloads.extend(read.into_iter().map(|record| record.payload.to_vec()));
-        }
-        (partition, payloads)
+        let records = engine.replica(PartitionId(partition)).read(..).wait().expect("it leads");
+        (partition, records.into_iter().map(|record| record.payload.to_vec()).collect())
     };
     (0..PARTITIONS).map(read).collect()
 }
@@ -45,7 +39,7 @@ fn what_several_threads_append_is_there_after_a_restart() {
                     let mut done = Vec::new();
                     for number in 0..40u64 {
                         for partition in 0..PARTITIONS {
-                            let log = engine.partition_by_id(PartitionId(partition)).unwrap();
+                            let log = engine.replica(PartitionId(partition));
                             let payload = format!("{thread}/{partition}/{number}");
                             if number % 10 == 0 {
                                 log.append(payload).wait().unwrap();
@@ -74,7 +68,7 @@ fn what_several_threads_append_is_there_after_a_restart() {
     }
     let status = engine.status().wait().unwrap();
     assert_eq!(status.shards, SHARDS);
-    let listed: Vec<u64> = status.partitions.iter().map(|partition| partition.partition).collect();
+    let listed: Vec<u64> = status.partitions.iter().map(|partition| partition.partition.get()).collect();
     assert_eq!(
         listed,
         (0..PARTITIONS).chain([PartitionId::CORE.get()]).collect::<Vec<_>>(),
@@ -98,12 +92,12 @@ fn the_number_of_shards_stays() {
     let dir = tempfile::tempdir().unwrap();
     let at = |shards| Engine::open(config(dir.path(), shards));
     let engine = at(2).unwrap();
-    engine.partition_by_id(PartitionId(3)).unwrap().append("three").wait().unwrap();
+    engine.replica(PartitionId(3)).append("three").wait().unwrap();
     engine.close().unwrap();
     for other in [1, 3] {
         let refused = at(other).unwrap_err();
         let said = refused.to_string();
-        assert!(matches!(refused, Error::Directory { .. }), "{said}");
+        assert!(matches!(refused, EngineError::Directory { .. }), "{said}");
         assert!(said.contains("[node] shards = 2") && said.contains("member replace"), "{said}");
     }
     // "auto" counts only when the directory is made.
@@ -157,11 +151,11 @@ impl StateMachine for Meets {
 fn state_machines_of_different_shards_run_at_the_same_time() {
     let dir = tempfile::tempdir().unwrap();
     let both = Arc::new(Barrier::new(2));
-    let machines = move |partition: PartitionId| {
-        (partition.get() < 2).then(|| Box::new(Meets(Arc::clone(&both))) as Box<dyn StateMachine>)
+    let machines = move |partition: &PartitionName| {
+        (partition.number < 2).then(|| Box::new(Meets(Arc::clone(&both))) as Box<dyn StateMachine>)
     };
     let engine = Engine::open_with(config(dir.path(), 2), Box::new(machines)).unwrap();
-    let [one, other] = [0, 1].map(|p| engine.partition_by_id(PartitionId(p)).unwrap().append("together"));
+    let [one, other] = [0, 1].map(|p| engine.replica(PartitionId(p)).append("together"));
     one.wait_timeout(Duration::from_secs(60)).unwrap();
     other.wait_timeout(Duration::from_secs(60)).unwrap();
     engine.close().unwrap();
@@ -185,15 +179,15 @@ impl StateMachine for Fails {
 #[test]
 fn a_shard_that_fails_ends_the_node_and_frees_the_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let machines = |partition: PartitionId| {
-        (partition == PartitionId(3)).then(|| Box::new(Fails) as Box<dyn StateMachine>)
+    let machines = |partition: &PartitionName| {
+        (partition.id == PartitionId(3)).then(|| Box::new(Fails) as Box<dyn StateMachine>)
     };
     let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(machines)).unwrap();
-    engine.partition_by_id(PartitionId(0)).unwrap().append("kept").wait().unwrap();
-    drop(engine.partition_by_id(PartitionId(3)).unwrap().append("the end"));
+    engine.replica(PartitionId(0)).append("kept").wait().unwrap();
+    drop(engine.replica(PartitionId(3)).append("the end"));
     let ended = engine.ended().wait_timeout(Duration::from_secs(60)).expect("it ends by itself");
-    assert!(matches!(ended, Err(Error::Panicked { .. })), "{ended:?}");
-    let refused = engine.partition_by_id(PartitionId(0)).unwrap().append("late").wait();
+    assert!(matches!(ended, Err(EngineError::Panicked { .. })), "{ended:?}");
+    let refused = engine.replica(PartitionId(0)).append("late").wait();
     assert!(refused.is_err());
     let again = Engine::open(config(dir.path(), SHARDS)).unwrap();
     assert_eq!(everything(&again)[&0], [b"kept".to_vec()]);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidelog::internal::Options;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Completed, Index, PartitionId, RequestQueue};
+use tidelog::{Completed, Index, PartitionId, PartitionName, RequestQueue};
 use tidelog_sim::World;
 
 /// Works for a fixed simulated time on each entry, and counts the entries.
@@ -42,7 +42,9 @@ impl StateMachine for Slow {
 fn open(world: &World, each: Duration) -> (Turned, Slow) {
     let slow = Slow { each, ..Slow::default() };
     let own = slow.clone();
-    let machines = move |id| (id == PartitionId(0)).then(|| Box::new(own.clone()) as Box<dyn StateMachine>);
+    let machines = move |name: &PartitionName| {
+        (name.id == PartitionId(0)).then(|| Box::new(own.clone()) as Box<dyn StateMachine>)
+    };
     let options = Options { partitions: 2, ..turned::options() };
     (Turned::open_working(world.clone(), options, Box::new(machines), &slow.work), slow)
 }
@@ -77,7 +79,7 @@ fn has_result(done: &Completed) -> bool {
 fn another_partition_does_not_wait_for_it() {
     let (mut node, slow) = open(&World::new(1), Duration::from_millis(1));
     let queue = append_all(&mut node);
-    let quick = node.handles.partition_by_id(PartitionId(1)).unwrap();
+    let quick = node.handles.replica(PartitionId(1));
     for _ in 0..3 {
         node.run(quick.append("beside it")).unwrap();
         assert!(slow.applied() < ENTRIES, "the state machine had to be done first");
@@ -124,12 +126,14 @@ fn two_slow_state_machines_take_turns() {
     let machine = || Slow { each: Duration::from_millis(20), work: work.clone(), ..Slow::default() };
     let both = [machine(), machine()];
     let own = both.clone();
-    let machines = move |id: PartitionId| Some(Box::new(own[id.0 as usize].clone()) as Box<dyn StateMachine>);
+    let machines = move |name: &PartitionName| {
+        Some(Box::new(own[name.number as usize].clone()) as Box<dyn StateMachine>)
+    };
     let options = Options { partitions: 2, ..turned::options() };
     let mut node = Turned::open_working(World::new(1), options, Box::new(machines), &work);
     let mut queue = node.handles.request_queue(200);
     for n in 0..200 {
-        queue.append(&node.handles.partition_by_id(PartitionId(n % 2)).unwrap(), n, "small").unwrap();
+        queue.append(&node.handles.replica(PartitionId(n % 2)), n, "small").unwrap();
     }
     node.until(|_| both.iter().any(|slow| slow.applied() == 100).then_some(()));
     assert!(both.iter().all(|slow| slow.applied() >= 90), "{:?}", both.each_ref().map(Slow::applied));

@@ -185,12 +185,7 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
             Poll::Ready(other) => panic!("{other:?}"),
             Poll::Pending => {}
         }
-        let payload = Bytes::from(payload(acked.len()));
-        let payload_crc = crc32c::crc32c(&payload);
-        match life
-            .ask(Request::Append { partition: P, session: None, conditions: None, payload, payload_crc })
-            .unwrap()
-        {
+        match life.ask(append(None, &payload(acked.len()))).unwrap() {
             Ok(Reply::Appended { position, .. }) => acked.push(position.index.0),
             // The entry may or may not be in the log, and `whole` tolerates at most one such entry. `NotLeader` comes
             // from a single voter whose WAL was reopened in this very turn, and that has not elected itself yet.
@@ -338,17 +333,7 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
         let mut acked = Vec::new();
         append_all(&mut life, &mut acked, 3).unwrap();
         world.fail_next(1, DiskFault::WriteError);
-        let append = |life: &Process, payload: &'static [u8]| {
-            let payload_crc = crc32c::crc32c(payload);
-            let payload = Bytes::from_static(payload);
-            life.inbox.request(Request::Append {
-                partition: P,
-                session: None,
-                conditions: None,
-                payload,
-                payload_crc,
-            })
-        };
+        let append = |life: &Process, payload: &[u8]| life.inbox.request(append(None, payload));
         let first = append(&life, b"fails");
         life.turn().unwrap();
         let second = append(&life, b"beside it");

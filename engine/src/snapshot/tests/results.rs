@@ -15,11 +15,7 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
         append_all(&mut life, &mut Vec::new(), 3).unwrap();
         let append = |life: &mut Process| {
-            let payload = Bytes::from(vec![7; PAYLOAD_BYTES_MAX]);
-            let payload_crc = crc32c::crc32c(&payload);
-            let request =
-                Request::Append { partition: P, session: None, conditions: None, payload, payload_crc };
-            let answer = life.inbox.request(request);
+            let answer = life.inbox.request(append(None, &vec![7; PAYLOAD_BYTES_MAX]));
             life.wait = Wait::No;
             life.turn().unwrap();
             answer
@@ -38,7 +34,7 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         let mut acked = Vec::new();
         for (number, answer) in (4..).zip(appends) {
             match answer.wait() {
-                Ok(Reply::Appended { position, result }) => {
+                Ok(Reply::Appended { position, result, .. }) => {
                     let own = (number as u64).to_le_bytes();
                     let expected = (number <= applied).then_some(&own[..]);
                     assert_eq!(

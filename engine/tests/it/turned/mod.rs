@@ -12,7 +12,7 @@ use tidelog::config::Config;
 use tidelog::internal::engine::{Handles, commands};
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
-use tidelog::{MachineFactory, Partition, PartitionId, no_machines};
+use tidelog::{LocalReplica, MachineFactory, PartitionId, no_machines};
 use tidelog_io::{Io, Wait};
 use tidelog_sim::World;
 use tidelog_types::Monotonic;
@@ -64,14 +64,13 @@ impl Turned {
     fn begin_working(world: World, options: Options, machines: MachineFactory, work: &Work) -> Turned {
         let mut io = WorkingIo::new(world.node(NODE), work.clone());
         let (handing, commands) = commands(options.inbox_max, io.waker());
-        let partitions = options.partitions;
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, machines).unwrap();
-        let handles = handing.handles(&node, partitions);
+        let handles = handing.handles();
         Turned { world, handles, io, node, wait: Wait::No }
     }
 
-    pub(crate) fn log(&self) -> Partition {
-        self.handles.partition_by_id(PartitionId(0)).unwrap()
+    pub(crate) fn log(&self) -> LocalReplica {
+        self.handles.replica(PartitionId(0))
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -85,6 +84,7 @@ impl Turned {
     }
 
     pub(crate) fn turn(&mut self) {
+        self.handles.set_time(self.now());
         match self.node.turn(&mut self.io, self.wait).unwrap() {
             Turn::Until(at) => self.wait = Wait::Until(at),
             Turn::Stopped => panic!("nobody stopped it"),

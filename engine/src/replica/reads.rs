@@ -1,0 +1,450 @@
+//! A replica's side of reads and queries.
+//!
+//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its level says. Until
+//! then it is in the [`super::ReadQueue`], if it may wait. For a linearizable read, a leader proves that it still leads.
+//! Any other replica asks the leader how far its log must be committed.
+//!
+//! The read's place is then [judged](extent::judge), and again whenever the read has waited. The WAL finds the entry
+//! that holds the first record. Entries travel whole, and the answer names the offsets that count.
+
+use super::extent::{self, Verdict};
+use super::log_writer::Source;
+use super::read_queue::{Condition, READS_WAITING_MAX, Round};
+use super::writes::TRANSFERRING;
+use super::{Context, PartitionReplica};
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::origin::Origin;
+use crate::request::{
+    Bounds, InvalidReason, Level, Records, Reply, RequestError, Start, UnavailableReason, Until,
+};
+use crate::services::{PendingRead, Search};
+use bytes::Bytes;
+use std::time::Duration;
+use tidelog_consensus::{ReadOutcome, Refused};
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{At, Index, Offset, Offsets, Position, filled};
+use tidelog_wal::{ReadError, Run, Seek};
+
+impl PartitionReplica {
+    /// Handles a new read, or resumes one that has waited.
+    pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        match wanted.level {
+            _ if self.replica.state().is_deleted() => {
+                cx.respond_reader(wanted, Err(RequestError::LogDeleted))
+            }
+            Level::Local => self.reflect(cx, wanted, Index::ZERO),
+            Level::Stale(most) => match self.replica.fresh_since(cx.clock) {
+                Some(fresh) if cx.clock.now.since(fresh) <= most => {
+                    self.reflect(cx, wanted, self.marks().high_water)
+                }
+                _ => self.read_round(cx, wanted),
+            },
+            Level::Session(token) => {
+                let (high_water, Position { index, generation }) = (self.marks().high_water, token.position);
+                let wrong = |why| Err(RequestError::invalid(InvalidReason::Token, why));
+                if token.cluster != cx.cluster {
+                    cx.respond_reader(wanted, wrong("the token is of another cluster"));
+                } else if token.partition != self.id {
+                    let why =
+                        format!("the token is of partition {}, and not of {}", token.partition, self.id);
+                    cx.respond_reader(wanted, Err(RequestError::invalid(InvalidReason::Token, why)));
+                } else if index > high_water {
+                    self.park(cx, Condition::Token, index.0, wanted);
+                } else if self.replica.log().generation_at(index).is_some_and(|found| found != generation) {
+                    cx.respond_reader(
+                        wanted,
+                        wrong("the log has another record in the place of the token's"),
+                    );
+                } else {
+                    self.reflect(cx, wanted, index);
+                }
+            }
+            Level::Lease => {
+                self.hear_shard_heartbeats(cx.liveness, cx.clock);
+                match self.replica.leased(cx.io.moment()) {
+                    Some(index) => self.proven(cx, wanted, index),
+                    None => self.read_round(cx, wanted),
+                }
+            }
+            _ => self.read_round(cx, wanted), // linearizable, the strictest level
+        }
+    }
+
+    /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
+    fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
+        let marks = self.marks();
+        match wanted.awaits {
+            Until::Applied | Until::Answered if marks.applied < index => {
+                self.park(cx, Condition::Applied, index.0, wanted);
+            }
+            Until::Applied | Until::Answered => self.answer_applied(cx, wanted),
+            _ => {
+                if let Some((wanted, _)) = self.locate(cx, wanted) {
+                    self.serve(cx, wanted);
+                }
+            }
+        }
+    }
+
+    /// Answers a read whose required entries the state machine has applied.
+    fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if let Some(query) = &wanted.query {
+            let answer = self.applier.answer_query(self.id, query);
+            let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
+            if is_empty && wanted.awaits == Until::Answered {
+                let next = self.marks().applied.next();
+                return self.park(cx, Condition::Answer, next.0, wanted);
+            }
+            return cx.respond_reader(wanted, answer);
+        }
+        let applied = self.applier.applied_end(&self.replica);
+        self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
+    }
+
+    fn answer_records(
+        &self,
+        cx: &mut Context<'_>,
+        wanted: PendingRead,
+        offsets: Offsets,
+        records: Vec<Bytes>,
+    ) {
+        let records = filled!(Records {
+            offsets,
+            bounds: self.bounds(),
+            high_water: self.replica.marks().high_water,
+            staleness: self.staleness_of(cx, &wanted),
+            records,
+        });
+        cx.respond_reader(wanted, Ok(Reply::Records(Box::new(records))));
+    }
+
+    /// Returns an upper bound on the age of the state that an answer shows now.
+    fn staleness_of(&self, cx: &Context<'_>, wanted: &PendingRead) -> Option<Duration> {
+        let fresh = self.replica.fresh_since(cx.clock).max(wanted.fresh)?;
+        Some(cx.clock.now.since(fresh))
+    }
+
+    /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
+    fn proven(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, index: Index) {
+        wanted.fresh = Some(wanted.came);
+        self.reflect(cx, wanted, index);
+    }
+
+    /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
+    pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if self.reads.rounds() >= READS_WAITING_MAX {
+            let busy = RequestError::busy(RETRY_AFTER);
+            return cx.respond_reader(wanted, Err(busy));
+        }
+        let round = self.reads.next_round();
+        self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
+        let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
+        if matches!(asked, Err(Refused::NotLeader { .. })) {
+            let high_water = self.marks().high_water;
+            if self.refused_for_damage().is_some()
+                && self.replica.log().damaged_from(high_water.next()).is_none()
+            {
+                // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
+                return self.proven(cx, wanted, high_water);
+            }
+            if wanted.until.is_some() {
+                asked = self.replica.ask_read_index(round);
+            }
+        }
+        match asked {
+            Ok(()) => {
+                self.reads.await_round(round, Round::Read(wanted));
+                self.settle(cx, Source::None);
+            }
+            Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
+                let why = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
+                cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Late, why)));
+            }
+            Err(Refused::NotLeader { hint }) => {
+                let error = cx.not_leader(self.id, hint);
+                cx.respond_reader(wanted, Err(error));
+            }
+            Err(Refused::Transferring) => cx.respond_reader(wanted, Err(TRANSFERRING)),
+            Err(_) => {
+                let busy = RequestError::busy(RETRY_AFTER);
+                cx.respond_reader(wanted, Err(busy));
+            }
+        }
+    }
+
+    /// Continues the request that waited for a read round. Returns a read that must start a new round.
+    pub(super) fn end_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        round: u64,
+        outcome: ReadOutcome,
+    ) -> Option<PendingRead> {
+        match (self.reads.end_round(round), outcome) {
+            (Some(Round::Read(wanted)), ReadOutcome::At(index)) => {
+                assert!(index <= self.replica.marks().high_water, "a read round ends at the mark or below");
+                self.proven(cx, wanted, index);
+            }
+            // The leader has changed, possibly to this replica, so the read starts a new round.
+            (Some(Round::Read(wanted)), ReadOutcome::NotLeader) if wanted.may_wait(cx.clock.now) => {
+                return Some(wanted);
+            }
+            (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
+            (Some(Round::Operation(origin, awaited)), ReadOutcome::At(_)) => {
+                let response = self.outcome_of(cx.clock, awaited);
+                cx.respond(origin, response);
+            }
+            (Some(request), ReadOutcome::NotLeader) => {
+                let error = cx.not_leader(self.id, self.replica.leader());
+                request.fail(cx, error);
+            }
+            (None, _) => {}
+        }
+        None
+    }
+
+    /// Parks a read until the entry or record with this number meets the condition. A read that may not wait is
+    /// answered now.
+    fn park(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
+        if !wanted.may_wait(cx.clock.now) {
+            self.answer_late(cx, condition, number, wanted);
+        } else if self.reads.make_room(cx.clock.now) {
+            cx.outbox.parked(self.id);
+            self.reads.park(condition, number, wanted);
+        } else {
+            cx.respond_reader(wanted, Err(RequestError::busy(RETRY_AFTER)));
+        }
+    }
+
+    /// Resumes the reads whose entries are now committed or applied.
+    pub(super) fn wake_reads(&mut self, cx: &mut Context<'_>) {
+        if self.reads.parked() == 0 {
+            return;
+        }
+        if self.replica.state().is_deleted() {
+            for wanted in self.reads.take_parked() {
+                cx.respond_reader(wanted, Err(RequestError::LogDeleted));
+            }
+            return;
+        }
+        let marks = self.marks();
+        while let Some(wanted) = self.reads.pop(Condition::Token, marks.high_water.0) {
+            self.read(cx, wanted);
+        }
+        while let Some(wanted) = self.reads.pop(Condition::Applied, marks.applied.0) {
+            self.answer_applied(cx, wanted);
+        }
+        if self.reads.may_ask_again(cx.clock.now, marks.applied) {
+            let mut queries = 0;
+            while let Some(wanted) = self.reads.pop(Condition::Answer, marks.applied.0) {
+                self.answer_applied(cx, wanted);
+                queries += 1;
+            }
+            self.reads.asked_again(cx.clock.now, queries);
+        }
+        while let Some(wanted) = self.reads.pop(Condition::Durable, marks.durable.0) {
+            self.serve(cx, wanted);
+        }
+        let Bounds { end, sealed, .. } = self.bounds();
+        // The record that a reader of a sealed log waits for never comes.
+        let reached = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
+        while let Some(wanted) = reached.and_then(|last| self.reads.pop_merged(Offset(last))) {
+            self.serve(cx, wanted);
+        }
+    }
+
+    /// Answers the reads whose time is up.
+    pub(super) fn end_reads(&mut self, cx: &mut Context<'_>) {
+        while let Some(((condition, number, round), wanted)) = self.reads.pop_expired(cx.clock.now) {
+            if condition == Condition::Round {
+                self.replica.forget_read(round);
+            }
+            self.answer_late(cx, condition, number, wanted);
+        }
+    }
+
+    /// Answers a read whose condition was not met in time.
+    fn answer_late(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
+        let (marks, index) = (self.marks(), Index(number));
+        let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
+        let answer = match condition {
+            Condition::Round => late(format!(
+                "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
+                self.id, marks.high_water
+            )),
+            Condition::Answer => {
+                self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default())
+            }
+            Condition::Applied => late(format!(
+                "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
+                marks.applied
+            )),
+            Condition::Durable => {
+                late(format!("entry {index} is committed, and the disk of this node has not taken it yet"))
+            }
+            Condition::Token => Err(RequestError::Ahead { asked: index, high_water: marks.high_water }),
+            // The log may have begun another era meanwhile, so the position is judged again.
+            Condition::First => return self.reflect(cx, wanted, Index::ZERO),
+        };
+        cx.respond_reader(wanted, answer);
+    }
+
+    /// Forgets the readers that are gone. Returns whether other reads still wait.
+    pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
+        self.reads.forget(gone);
+        self.reads.parked() > 0
+    }
+
+    /// Queues a read that is ready to be answered for its share of a turn.
+    fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if let Err(wanted) = cx.reads.wait(self.id, wanted) {
+            let busy = RequestError::busy(RETRY_AFTER);
+            cx.respond_reader(wanted, Err(busy));
+        }
+    }
+
+    /// Returns a read with the offset from which the log has records for it. Any other read is answered, or waits.
+    fn locate(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) -> Option<(PendingRead, Offset)> {
+        let (bounds, state) = (self.bounds(), self.replica.state());
+        let verdict = match self.unknown_end(&wanted, bounds) {
+            _ if state.is_deleted() => Verdict::Refused(RequestError::LogDeleted),
+            Some(error) => Verdict::Refused(error),
+            None => extent::judge(bounds, |at| state.judge(at), (wanted.from, wanted.least), wanted.to),
+        };
+        let waits = wanted.awaits == Until::FirstRecord;
+        match verdict {
+            Verdict::Records(first) => return Some((wanted, first)),
+            Verdict::NotYet(first) if waits && wanted.may_wait(cx.clock.now) => {
+                if wanted.from == Start::End {
+                    wanted.from = At::new(first, bounds.era).into();
+                }
+                self.park(cx, Condition::First, first.0, wanted);
+            }
+            Verdict::NotYet(asked) if asked > bounds.end && !waits => {
+                cx.respond_reader(wanted, Err(RequestError::BeyondEnd { asked, end: bounds.end }));
+            }
+            Verdict::NotYet(at) | Verdict::Nothing(at) => {
+                self.answer_records(cx, wanted, Offsets::new(at, 0), Vec::new());
+            }
+            Verdict::LaterEra if wanted.fresh.is_none() => self.read_round(cx, wanted),
+            // The log is up to date and has never had that era, so no record is known to be the reader's.
+            Verdict::LaterEra => {
+                cx.respond_reader(wanted, Err(RequestError::Diverged { from: Offset::ZERO }))
+            }
+            Verdict::Refused(error) => cx.respond_reader(wanted, Err(error)),
+        }
+        None
+    }
+
+    /// Returns the error for a read that depends on the end of the log, while damage hides the last committed entries.
+    /// A reader would take the lower bound for the end, and miss acknowledged records. A local read gets what is intact.
+    fn unknown_end(&self, wanted: &PendingRead, bounds: Bounds) -> Option<RequestError> {
+        let (log, high_water) = (self.replica.log(), self.replica.marks().high_water);
+        if !self.is_damaged() || log.end_after(high_water).is_some() {
+            return None;
+        }
+        let has_records = match wanted.from {
+            Start::At(at) => at.offset < bounds.end,
+            Start::First | Start::Time(_) => wanted.least.max(bounds.start) < bounds.end,
+            Start::End => false,
+        };
+        let is_content = wanted.level == Level::Local || wanted.to.is_some_and(|to| to <= bounds.end);
+        let lost = log.damaged_from(log.index_at_or_before(bounds.end).min(high_water)).unwrap_or(high_water);
+        (!has_records || !is_content).then(|| self.repairer.damage_error(self.id, &self.replica, lost))
+    }
+
+    /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
+    /// if it must wait for other disk reads.
+    #[allow(clippy::result_large_err)] // the read itself, given back
+    pub(crate) fn serve_now(
+        &mut self,
+        cx: &mut Context<'_>,
+        wanted: PendingRead,
+    ) -> Result<usize, PendingRead> {
+        let Some((mut wanted, first)) = self.locate(cx, wanted) else { return Ok(0) };
+        let (high_water, sequenced) = (self.replica.marks().high_water, cx.wal.sequenced(self.id));
+        let (seek, needed) = match wanted.from {
+            Start::Time(time) => (Seek::Time(time), high_water),
+            _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
+        };
+        if needed > sequenced {
+            self.park(cx, Condition::Durable, needed.0, wanted);
+            return Ok(0);
+        }
+        let (last, bytes_max) = (high_water.min(sequenced), wanted.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        wanted.least = first;
+        let found = cx.wal.find_cached(self.id, seek).filter(|found| *found <= last);
+        if let Some(run) = found.and_then(|found| cx.wal.cached(self.id, found, last, bytes_max)) {
+            let bytes = run.bytes;
+            self.answer_read(cx, wanted, run);
+            return Ok(bytes);
+        }
+        wanted.search = Search { floor: cx.wal.floor(self.id, seek), end: self.bounds().end };
+        let read = cx.reads.start_for_client(self.id, wanted)?;
+        cx.wal.read_at(cx.io, read, self.id, seek, last, bytes_max);
+        Ok(bytes_max)
+    }
+
+    /// Answers a read with the entries that the WAL has found for it. The read is queued again if they only tell where
+    /// its records begin.
+    fn answer_read(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, mut run: Run) {
+        assert!(
+            run.last <= self.replica.marks().high_water,
+            "nothing above the high-water mark reaches a reader"
+        );
+        let last = self.replica.log().damaged_from(run.first).map_or(run.last, Index::prev);
+        let Some(held) = extent::cut(&mut run.pieces, last, wanted.to) else {
+            let error = self.repairer.damage_error(self.id, &self.replica, run.first);
+            return cx.respond_reader(wanted, Err(error));
+        };
+        if matches!(wanted.from, Start::At(_)) && held.start > wanted.least {
+            let first = held.start.max(self.bounds().start);
+            return cx.respond_reader(wanted, Err(RequestError::Truncated { first }));
+        }
+        let start = held.start.max(wanted.least);
+        let end = wanted.to.map_or(held.end, |to| to.min(held.end));
+        if start < end {
+            return self.answer_records(cx, wanted, Offsets { start, end }, run.pieces);
+        }
+        if matches!(wanted.from, Start::Time(_)) || start > wanted.least {
+            (wanted.from, wanted.least) = (Start::First, start);
+            return self.serve(cx, wanted);
+        }
+        let why = format!("the WAL has not found the record at offset {start} of partition {}", self.id);
+        cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Unreadable, why)));
+    }
+
+    /// Continues a client's read after its disk read.
+    pub(crate) fn read_ended(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut wanted: PendingRead,
+        result: Result<Run, ReadError>,
+    ) {
+        let error = match result {
+            Ok(run) if run.last <= self.replica.marks().high_water => {
+                return self.answer_read(cx, wanted, run);
+            }
+            // The run was read from the log of an earlier replica.
+            Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
+            // Every entry is older than the time.
+            Err(ReadError::NotHere { .. }) if matches!(wanted.from, Start::Time(_)) => {
+                (wanted.from, wanted.least) = (Start::First, wanted.search.end);
+                return self.serve(cx, wanted);
+            }
+            // The records were removed meanwhile.
+            Err(_) if wanted.least < self.bounds().start => return self.serve(cx, wanted),
+            // The removal or the entry is not durable here yet.
+            Err(ReadError::NotHere { .. }) => RequestError::busy(RETRY_AFTER),
+            Err(ReadError::Damaged { index, .. })
+                if self.replica.log().damaged_from(index) == Some(index) =>
+            {
+                self.repairer.damage_error(self.id, &self.replica, index)
+            }
+            Err(error) => {
+                let why = format!("the WAL could not be read: {error}");
+                RequestError::unavailable(UnavailableReason::Unreadable, why)
+            }
+        };
+        cx.respond_reader(wanted, Err(error));
+    }
+}

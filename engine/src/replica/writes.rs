@@ -1,0 +1,382 @@
+//! A leader's side of the requests that write: appends, sessions, and the operations on the partition's state.
+//!
+//! The protocol admits or refuses a proposal by the end of the log. A refusal that depends on the log is sent only when
+//! that part of the log can no longer change ([`Round::Refusal`]). An operation is answered at the same point, from the
+//! committed state. It never waits for a state machine.
+
+use super::fencing::{Standing, standing};
+use super::log_writer::Source;
+use super::read_queue::{Awaited, READS_WAITING_MAX, Round};
+use super::{Asked, Context, PartitionReplica, Waiter};
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::origin::Origin;
+use crate::request::{
+    Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, RequestError,
+    Response, SessionScope, TakenOver,
+};
+use crate::services::Ration;
+use bytes::Bytes;
+use std::time::Duration;
+use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
+use tidelog_metadata::Goal;
+use tidelog_types::limits::CURSORS_MAX;
+use tidelog_types::record::record_bytes;
+use tidelog_types::{Clock, Fence, Index, Offset, Offsets, PartitionId, Position, SessionKey, SessionRef};
+use tidelog_wal::Seek;
+
+/// The retry delay for a writer whose fencing token the consistent core may just have granted.
+const GRANTED_AFTER: Duration = Duration::from_millis(5);
+
+/// A trim that releases this many bytes frees more than its entry takes from the reserve of a full disk.
+const TRIM_PAYS_FROM: u64 = 64 << 10;
+
+/// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
+/// planned transfer.
+pub(super) const TRANSFERRING: RequestError =
+    RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
+
+impl PartitionReplica {
+    // --- appends --------------------------------------------------------------------------------------------
+
+    /// Proposes a batch for which the WAL has room.
+    ///
+    /// A network client's checksum is verified before its batch gets an index. A handle's checksum was just computed
+    /// in this process and is verified only once, when the WAL copies the batch. A mismatch there means faulty memory,
+    /// and stops the node.
+    #[inline]
+    pub(super) fn append(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        (session, Conditions { expected: expect, fence }): (Option<SessionRef>, Conditions),
+        batch: &Batch,
+        payload_crc: u32,
+    ) {
+        let payload = batch.payload();
+        if matches!(origin, Origin::Client(_)) && tidelog_types::checksum(payload) != payload_crc {
+            return cx.respond(origin, Err(RequestError::Checksum));
+        }
+        let largest = match batch.head().check(payload) {
+            Ok(largest) => largest as u64,
+            Err(why) => {
+                return cx.respond(origin, Err(RequestError::invalid(InvalidReason::Batch, why.to_string())));
+            }
+        };
+        let session = session.map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
+        let (log, state) = (self.replica.log(), self.replica.log().newest_state());
+        let limit = u64::from(state.settings().record_bytes_max);
+        // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.
+        let is_new = || session.is_none_or(|request| log.is_next(request));
+        if (fence.is_some() || largest > limit) && is_new() && !state.is_deleted() && state.sealed().is_none()
+        {
+            let too_large = (largest > limit).then_some(RequestError::TooLarge { bytes: largest, limit });
+            if let Some(error) = self.refusal_of_grant(cx, fence).or(too_large) {
+                return self.refuse_with(cx, origin, error);
+            }
+        }
+        let extended = session.is_some() || fence.is_some();
+        let record_bytes = u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX);
+        let proposal =
+            Proposal::Append { batch: batch.head(), session, fence, expect, record_bytes, payload_crc };
+        match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
+            Ok(admitted) => {
+                let receipt = admitted.receipt();
+                let waiter =
+                    Waiter { origin, asked: Asked::Append(Offsets::new(receipt.offset, receipt.count)) };
+                self.await_entry(cx, waiter, &admitted, payload);
+            }
+            Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
+                self.refuse(cx, origin, Refused::FenceRequired, None)
+            }
+            Err(refused) => self.refuse(cx, origin, refused, None),
+        }
+    }
+
+    pub(super) fn open_session(&mut self, cx: &mut Context<'_>, origin: Origin, key: SessionKey) {
+        match self.replica.propose(cx.clock, Proposal::OpenSession { key }, &mut cx.scratch.effects) {
+            Ok(admitted) => {
+                let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
+                self.await_entry(cx, Waiter { origin, asked }, &admitted, &Bytes::new());
+            }
+            Err(refused) => self.refuse(cx, origin, refused, None),
+        }
+    }
+
+    /// Writes an admitted entry if it is new, and keeps the request until the entry is committed and applied.
+    #[inline]
+    fn await_entry(&mut self, cx: &mut Context<'_>, waiter: Waiter, admitted: &Admitted, payload: &Bytes) {
+        match admitted {
+            Admitted::New(meta) => {
+                if matches!(waiter.origin, Origin::Local(_)) {
+                    cx.returning.came(cx.clock.now);
+                }
+                self.applier.await_new(meta.position, waiter);
+                self.settle(cx, Source::Proposal { meta, payload });
+            }
+            Admitted::Known(receipt) => self.await_known(cx, waiter, receipt.position),
+        }
+    }
+
+    fn await_known(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
+        let high_water = self.replica.marks().high_water;
+        self.marks.raise_high_water(high_water);
+        self.applier.committed(high_water);
+        self.applier.await_known(self.replica.generation(), position, waiter);
+        self.applier.answer_unapplied(&self.replica, cx);
+        self.settle(cx, Source::None);
+    }
+
+    /// Checks a fencing token against the consistent core's grants.
+    fn refusal_of_grant(&self, cx: &Context<'_>, fence: Option<Fence>) -> Option<RequestError> {
+        let (fence, log) = (fence?, self.replica.log());
+        match standing(fence, log.newest_token(fence.resource), log.token_floor(), cx.granted) {
+            Standing::Good => None,
+            Standing::Unheard => {
+                Some(RequestError::Busy { retry_after: GRANTED_AFTER, reason: BusyReason::NotGranted })
+            }
+            Standing::Over => Some(RequestError::TokenTooOld { newest: 0 }),
+        }
+    }
+
+    // --- operations -----------------------------------------------------------------------------------------
+
+    /// Proposes the entry of an operation, and answers when the log is committed up to its present end.
+    pub(super) fn operate(&mut self, cx: &mut Context<'_>, origin: Origin, operation: Operation) {
+        if self.reads.rounds() >= READS_WAITING_MAX {
+            return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
+        }
+        let (proposal, asked) = match operation {
+            Operation::Describe => return self.confirm(cx, Round::Operation(origin, Awaited::Description)),
+            Operation::Trim { before, fence } => (
+                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), fence },
+                Some(before),
+            ),
+            Operation::Seal { fence } => (Proposal::Seal { fence }, None),
+            Operation::TakeOver { key, token } => (Proposal::TakeOver { key, token }, None),
+            Operation::SetCursor { name, at, expiry } => {
+                // 0 would mean that the cursor never expires.
+                let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms) }, Some(at))
+            }
+            Operation::DeleteCursor { name } => (Proposal::Cursor { name, at: None, expiry_ms: 0 }, None),
+        };
+        if let Some(error) = self.refusal_of_operation(cx, &operation) {
+            return self.refuse_with(cx, origin, error);
+        }
+        let admitted = match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
+            Ok(admitted) => admitted,
+            Err(refused) => return self.refuse(cx, origin, refused, asked.map(|at| at.offset)),
+        };
+        if !cx.wal.is_full() {
+            *cx.ration = Ration::default();
+        } else if matches!(admitted, Admitted::New(_)) && self.is_rationed(&operation) {
+            cx.ration.take(cx.clock.now);
+        }
+        let receipt = admitted.receipt();
+        let awaited = match operation {
+            Operation::TakeOver { .. } => Awaited::TakeOver(TakenOver {
+                session: self.replica.session_id(receipt.position),
+                token: receipt.token,
+                end: receipt.offset,
+                era: receipt.position.generation.era(),
+            }),
+            _ => Awaited::Bounds,
+        };
+        self.confirm(cx, Round::Operation(origin, awaited));
+    }
+
+    /// Returns the refusal of a change for reasons that the protocol does not know.
+    fn refusal_of_operation(&self, cx: &Context<'_>, operation: &Operation) -> Option<RequestError> {
+        if self.id == PartitionId::CORE {
+            let why = "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
+            return Some(RequestError::invalid(InvalidReason::NotPermitted, why));
+        }
+        if self.replica.log().newest_state().is_deleted() {
+            return None;
+        }
+        if cx.wal.is_full() {
+            let pause = cx.ration.wait(cx.clock.now).filter(|_| self.is_rationed(operation));
+            if let Some(retry_after) = pause.or(self.writer.is_blocked().then_some(RETRY_AFTER)) {
+                return Some(RequestError::Busy { retry_after, reason: BusyReason::DiskFull });
+            }
+        }
+        let first = self.bounds().start;
+        match *operation {
+            Operation::Trim { fence, .. } | Operation::Seal { fence } => self.refusal_of_grant(cx, fence),
+            // A snapshot has removed records above the log start.
+            Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
+                Some(RequestError::Truncated { first })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether an operation counts against the [`Ration`] of a full disk. A partition has one seal, and no more cursors
+    /// to delete than were set.
+    fn is_rationed(&self, operation: &Operation) -> bool {
+        match operation {
+            Operation::Trim { before, .. } => {
+                self.bytes().saturating_sub(self.replica.log().bytes_from_offset(before.offset))
+                    < TRIM_PAYS_FROM
+            }
+            Operation::TakeOver { .. } | Operation::SetCursor { .. } => true,
+            Operation::Seal { .. } | Operation::DeleteCursor { .. } | Operation::Describe => false,
+        }
+    }
+
+    /// Returns a committed entry at or before the one that holds `offset`, without I/O.
+    fn entry_before(&self, cx: &Context<'_>, offset: Offset) -> Index {
+        let seek = Seek::Offset(offset);
+        let found = cx.wal.find_cached(self.id, seek).unwrap_or_else(|| cx.wal.floor(self.id, seek));
+        // The WAL names its first entry also for a record that only other replicas still have.
+        if found > cx.wal.low_water(self.id) {
+            found.min(self.replica.marks().high_water)
+        } else {
+            Index::ZERO
+        }
+    }
+
+    /// Returns the answer to an operation whose entry is committed.
+    pub(super) fn outcome_of(&mut self, clock: Clock, awaited: Awaited) -> Response {
+        let now = self.replica.agreed_time(clock).unwrap_or(self.replica.log().newest_timestamp());
+        let (log, state) = (self.replica.log(), self.replica.state());
+        match awaited {
+            Awaited::Bounds => Ok(Reply::Bounds(self.bounds())),
+            Awaited::TakeOver(taken) => Ok(Reply::TakenOver(taken)),
+            Awaited::Description if state.is_deleted() => Err(RequestError::LogDeleted),
+            Awaited::Description => {
+                let cursors = state.cursors(now).map(|cursor| Cursor {
+                    name: cursor.name,
+                    offset: cursor.offset,
+                    bytes: log.bytes_from_offset(cursor.offset),
+                    expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
+                });
+                Ok(Reply::Described(Box::new(Description {
+                    leader: self.replica.member().node,
+                    bounds: self.bounds(),
+                    bytes: self.bytes(),
+                    settings: state.settings(),
+                    settings_version: state.settings_version().unwrap_or(0),
+                    writer_token: state.writer(),
+                    cursors: cursors.collect(),
+                })))
+            }
+        }
+    }
+
+    // --- the catalog ----------------------------------------------------------------------------------------
+
+    /// On a leader, proposes the deletion or the settings that the catalog wants, unless the log has them. A refusal is
+    /// silent: the caller repeats the call until the goal is [attained](Self::attained).
+    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal) {
+        let state = self.replica.log().newest_state();
+        let proposal = match goal {
+            _ if !self.replica.is_leader() || self.writer.is_blocked() || state.is_deleted() => return,
+            Goal { deleted: true, .. } => Proposal::Delete,
+            Goal { version, .. } if *version <= state.settings_version().unwrap_or(0) => return,
+            &Goal { version, settings, .. } => Proposal::Settings { version, settings },
+        };
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
+        self.resume_early(cx);
+    }
+
+    /// The committed settings and deletion, or `None` while damage hides them.
+    pub(crate) fn attained(&self) -> Option<Goal> {
+        let state = self.replica.state();
+        self.replica.log().unknown_from(Index(1)).is_none().then(|| Goal {
+            version: state.settings_version().unwrap_or(0),
+            settings: state.settings(),
+            deleted: state.is_deleted(),
+        })
+    }
+
+    // --- refusals -------------------------------------------------------------------------------------------
+
+    /// Answers a request that only a leader takes.
+    pub(super) fn turn_to_leader(&mut self, cx: &mut Context<'_>, origin: Origin) {
+        let error = self.error_of(cx, self.replica.not_leading(), None);
+        cx.respond(origin, Err(error));
+    }
+
+    /// Answers a proposal that was not admitted: at once, or when the reason for the refusal can no longer change.
+    /// `asked` is the offset of a trim or a cursor.
+    #[cold]
+    fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused, asked: Option<Offset>) {
+        // A transfer whose time is up may have ended with this request.
+        self.settle(cx, Source::None);
+        let error = self.error_of(cx, refused, asked);
+        if refused.needs_confirmation() {
+            self.confirm(cx, Round::Refusal(origin, error));
+        } else {
+            cx.respond(origin, Err(error));
+        }
+    }
+
+    /// Like [`Self::refuse`], for the refusals that the protocol has no part in.
+    #[cold]
+    fn refuse_with(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
+        match error {
+            RequestError::Busy { .. } | RequestError::Invalid { .. } => cx.respond(origin, Err(error)),
+            _ => self.confirm(cx, Round::Refusal(origin, error)),
+        }
+    }
+
+    fn error_of(&self, cx: &Context<'_>, refused: Refused, asked: Option<Offset>) -> RequestError {
+        match refused {
+            Refused::NotLeader { hint } => {
+                self.refused_for_damage().unwrap_or_else(|| cx.not_leader(self.id, hint))
+            }
+            Refused::Busy => RequestError::busy(RETRY_AFTER),
+            Refused::Transferring => TRANSFERRING,
+            Refused::SessionsFull { until_ms } => RequestError::SessionsFull {
+                scope: SessionScope::Partition,
+                limit: SESSIONS_MAX as u64,
+                retry_after: Duration::from_millis(until_ms),
+            },
+            Refused::FencesFull => RequestError::FencesFull { limit: OWN_FENCES_MAX as u64 },
+            Refused::KeyInUse => {
+                RequestError::invalid(InvalidReason::Other, "another session has this key: draw a new key")
+            }
+            Refused::SessionExpired => RequestError::SessionExpired,
+            Refused::SequenceGap { expected } => RequestError::SequenceGap { expected },
+            Refused::SequenceTooOld => RequestError::SequenceTooOld,
+            Refused::SequenceReused { offset } => RequestError::SequenceReused { offset },
+            Refused::Mismatch { end } => RequestError::Mismatch { end },
+            Refused::Diverged { end } => RequestError::Diverged { from: end },
+            Refused::TokenTooOld { newest } => RequestError::TokenTooOld { newest },
+            Refused::FenceRequired => RequestError::FenceRequired,
+            Refused::Sealed { end } => RequestError::Sealed { end },
+            Refused::Deleted => RequestError::LogDeleted,
+            Refused::QuotaExceeded { quota } => {
+                RequestError::QuotaExceeded { bytes: self.bytes(), limit: quota }
+            }
+            Refused::BeyondEnd { end } => RequestError::BeyondEnd { asked: asked.unwrap_or(end), end },
+            Refused::BelowStart { start } => RequestError::Truncated { first: start },
+            Refused::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
+            Refused::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
+        }
+    }
+
+    /// Keeps a request until the log is committed up to its present end, and a majority has confirmed this leader.
+    fn confirm(&mut self, cx: &mut Context<'_>, request: Round) {
+        let round = self.reads.next_round();
+        self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
+        match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
+            Ok(()) => self.reads.await_round(round, request),
+            Err(refused) => {
+                let error = self.error_of(cx, refused, None);
+                request.fail(cx, error);
+            }
+        }
+        // The effects may include the entry of an operation, or the proof of an expiry.
+        self.settle(cx, Source::None);
+    }
+
+    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
+    pub(super) fn refused_for_damage(&self) -> Option<RequestError> {
+        let first = self.replica.log().damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
+        Some(self.repairer.damage_error(self.id, &self.replica, first))
+    }
+}

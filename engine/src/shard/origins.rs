@@ -1,0 +1,149 @@
+//! The origins of partitions: their names and their initial replicas.
+//!
+//! A replica needs its origin at every start, and must start without the consistent core. The partitions with which the
+//! cluster was bootstrapped have theirs from the identity ([`InitialPlacement`]). For every other partition the shard
+//! copies the origin from the catalog into its WAL, before the replica writes anything.
+
+use super::recovery::InitialPlacement;
+use crate::model::partition_name::PartitionName;
+use std::collections::BTreeMap;
+use tidelog_consensus::{Configuration, JoinedNode};
+use tidelog_metadata::Map;
+use tidelog_protocol::frame::Reader;
+use tidelog_types::limits::VOTERS_MAX;
+use tidelog_types::{Incarnation, LogName, NodeId, PartitionId};
+
+/// The name and the initial replicas of a partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct PartitionOrigin {
+    pub(super) log: LogName,
+    pub(super) number: u32,
+    /// The preferred leader is first. A data directory of the bootstrap has the incarnation 0.
+    initial: Box<[(NodeId, Incarnation)]>,
+}
+
+/// The origins that a WAL holds.
+pub(super) type Origins = BTreeMap<PartitionId, PartitionOrigin>;
+
+impl PartitionOrigin {
+    /// The origin of a partition that has existed since the bootstrap.
+    pub(super) fn seeded(placement: &InitialPlacement, id: PartitionId) -> Option<PartitionOrigin> {
+        let initial = placement.replicas(id)?.iter().map(|node| (*node, Incarnation(0))).collect();
+        Some(PartitionOrigin {
+            log: LogName::default(),
+            number: u32::try_from(id.get()).unwrap_or(0),
+            initial,
+        })
+    }
+
+    /// The origin of a partition in the catalog.
+    pub(super) fn listed(map: &Map, id: PartitionId) -> Option<PartitionOrigin> {
+        let held = map.held(id)?;
+        let log = map.log(held.log)?.name.as_str().parse().ok()?;
+        PartitionOrigin { log, number: held.number, initial: held.initial.iter().copied().collect() }
+            .checked()
+    }
+
+    fn checked(self) -> Option<PartitionOrigin> {
+        let mut nodes: Vec<NodeId> = self.nodes().collect();
+        nodes.sort_unstable();
+        ((1..=VOTERS_MAX).contains(&nodes.len()) && nodes.is_sorted_by(|a, b| a < b)).then_some(self)
+    }
+
+    /// Whether this data directory has an initial replica.
+    pub(super) fn begins_on(&self, own: (NodeId, Incarnation)) -> bool {
+        self.initial.contains(&own)
+    }
+
+    /// The nodes of the initial replicas, the preferred leader first.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.initial.iter().map(|(node, _)| *node)
+    }
+
+    /// Whether the node is to be the first leader.
+    pub(super) fn prefers(&self, node: NodeId) -> bool {
+        self.nodes().next() == Some(node)
+    }
+
+    pub(super) fn name(&self, id: PartitionId) -> PartitionName {
+        PartitionName { id, log: self.log.clone(), number: self.number }
+    }
+
+    /// The configuration that is in force before the first configuration entry.
+    pub(super) fn configuration(&self) -> Configuration {
+        let joined = self.initial.iter().filter(|(_, directory)| *directory != Incarnation(0));
+        Configuration::initial(
+            self.nodes().collect(),
+            joined.map(|&(node, incarnation)| JoinedNode { node, incarnation }).collect(),
+        )
+    }
+
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out
+    }
+
+    /// Appends the encoding (`docs/formats/identity.md`), which never begins with 0.
+    fn encode(&self, out: &mut Vec<u8>) {
+        const _: () = assert!(LogName::BYTES_MAX <= u8::MAX as usize);
+        const _: () = assert!(VOTERS_MAX <= u8::MAX as usize);
+        out.extend([self.initial.len() as u8, self.log.as_str().len() as u8]);
+        out.extend(self.number.to_le_bytes());
+        for (node, directory) in &self.initial {
+            out.extend(node.get().to_le_bytes());
+            out.extend(directory.get().to_le_bytes());
+        }
+        out.extend(self.log.as_str().as_bytes());
+    }
+
+    /// Decodes an origin from untrusted bytes, and returns the bytes after it.
+    pub(super) fn decode(bytes: &[u8]) -> Option<(PartitionOrigin, &[u8])> {
+        let (&[count, name_bytes], rest) = bytes.split_first_chunk()?;
+        let (own, rest) = rest.split_at_checked(4 + 16 * usize::from(count) + usize::from(name_bytes))?;
+        let mut r = Reader::new(own);
+        let number = r.u32().ok()?;
+        let initial = (0..count).map(|_| Some((NodeId(r.u64().ok()?), Incarnation(r.u64().ok()?))));
+        let initial = initial.collect::<Option<_>>()?;
+        let log = r.text(name_bytes.into(), "name of a log").ok()?.parse().ok()?;
+        Some((PartitionOrigin { log, number, initial }.checked()?, rest))
+    }
+
+    /// Begins a partition's state in a checkpoint: with its origin, or with 0 if the WAL holds none.
+    pub(super) fn save(origin: Option<&PartitionOrigin>, out: &mut Vec<u8>) {
+        match origin {
+            Some(origin) => origin.encode(out),
+            None => out.push(0),
+        }
+    }
+
+    /// Splits a partition's state in a checkpoint into the origin and the state of the replica.
+    pub(super) fn load(state: &[u8]) -> Option<(Option<PartitionOrigin>, &[u8])> {
+        match state {
+            [0, rest @ ..] => Some((None, rest)),
+            _ => PartitionOrigin::decode(state).map(|(origin, rest)| (Some(origin), rest)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_origin_names_directories_and_survives_a_checkpoint() {
+        let initial = [(NodeId(4), Incarnation(44)), (NodeId(2), Incarnation(0))].into();
+        let origin = PartitionOrigin { log: "orders".parse().unwrap(), number: 7, initial };
+        assert!(origin.begins_on((NodeId(4), Incarnation(44))) && origin.prefers(NodeId(4)));
+        assert!(!origin.begins_on((NodeId(2), Incarnation(22))), "a directory that replaced the named one");
+        assert_eq!(origin.configuration().voters(), [NodeId(2), NodeId(4)]);
+
+        let mut state = Vec::new();
+        PartitionOrigin::save(Some(&origin), &mut state);
+        assert!((0..state.len()).all(|len| PartitionOrigin::load(&state[..len]).is_none()));
+        state.push(9);
+        assert_eq!(PartitionOrigin::load(&state), Some((Some(origin), &[9][..])));
+        state[6] = 2;
+        assert_eq!(PartitionOrigin::load(&state), None, "one node twice");
+    }
+}

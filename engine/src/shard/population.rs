@@ -1,0 +1,199 @@
+//! Replicas that begin and end while the WAL is open: by the catalog ([`super::catalog`]), and by the members of their
+//! partitions ([`super::members`]).
+
+use super::Shard;
+use super::catalog::{CatalogStep, Presence};
+use super::open_wal::OpenWal;
+use super::origins::PartitionOrigin;
+use super::starter::Starter;
+use crate::model::error::Error;
+use crate::replica::PartitionReplica;
+use tidelog_consensus::{Observation, Restored};
+use tidelog_io::Io;
+use tidelog_metadata::Fate;
+use tidelog_types::{Generation, PartitionId, Position};
+
+/// The maximum number of the catalog's steps in one turn.
+const STEPS_PER_TURN: usize = 256;
+
+impl Shard {
+    /// Begins the replicas of created partitions, and drops deleted partitions.
+    ///
+    /// # Errors
+    /// If a dormant replica cannot be started.
+    pub(super) fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.has_steps_left = false;
+        let Some(open) = self.state.open_mut() else { return Ok(()) };
+        while let Some((_, id)) = open.dropped.pop_front_if(|(batch, _)| *batch <= open.wal.durable_batch()) {
+            // Until now a restart would have needed the snapshot.
+            open.snapshots.forget(id);
+            self.inbox.life_cycle.events.publish(crate::Event::Deleted { partition: id });
+        }
+        if open.catalog.has_followed(self.node.map.as_ref()) || self.stop.refuses_work() {
+            return Ok(());
+        }
+        for _ in 0..STEPS_PER_TURN {
+            let Some(open) = self.state.open_mut() else { return Ok(()) };
+            let (replicas, placement) = (&open.replicas, &open.initial_placement);
+            if let Some(map) = &self.node.map {
+                open.catalog.follow(map, |id| match self.options.is_here(id) {
+                    false => Presence::OtherShard,
+                    true if placement.replicas(id).is_some() => Presence::Present,
+                    true => replicas.presence(id),
+                });
+            }
+            let is_done = match open.catalog.next() {
+                None => false,
+                Some(CatalogStep::Begin(id)) => self.begin_initial(io, id).is_some(),
+                Some(CatalogStep::Wake(id)) => self.wake(io, id)?,
+                Some(CatalogStep::Mark(mark)) => open.wal.append_catalog_mark(mark.into()).is_ok(),
+                Some(CatalogStep::Drop(id)) => self.drop_partition(io, id).is_some(),
+            };
+            // A step for which the WAL has no room is tried again when a write has ended.
+            match self.state.open_mut() {
+                Some(open) if is_done => open.catalog.done(),
+                _ => return Ok(()),
+            }
+        }
+        self.has_steps_left = true;
+        Ok(())
+    }
+
+    fn starter(&mut self) -> Option<Starter<'_>> {
+        let open = self.state.open()?;
+        Some(Starter {
+            options: &self.options,
+            machines: &mut self.machines,
+            table: &self.inbox.life_cycle.replicas,
+            placement: &open.initial_placement,
+            report: self.report.as_ref(),
+            cluster: open.cluster,
+            excluded: open.is_excluded,
+            clock: self.clock,
+        })
+    }
+
+    /// Adds a replica, and tells it of the channels.
+    fn insert(&mut self, mut partition: PartitionReplica) {
+        let (id, Some(open)) = (partition.id(), self.state.open_mut()) else { return };
+        for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
+            partition.peer_up(self.clock, peer.node);
+        }
+        if partition.is_damaged() {
+            open.outbox.damaged(id);
+        }
+        open.replicas.insert(id, partition);
+    }
+
+    /// Begins an initial replica. Its origin precedes its first vote in the WAL. Returns `None` if there is no room.
+    fn begin_initial(&mut self, io: &mut dyn Io, id: PartitionId) -> Option<()> {
+        let open = self.state.open_mut()?;
+        let Some(origin) = PartitionOrigin::listed(open.catalog.map()?, id) else { return Some(()) };
+        let ticket = open.wal.append_created(id, &origin.to_bytes()).ok()?;
+        tracing::debug!(partition = %id, log = %origin.log, number = origin.number, "a replica of a new partition begins");
+        let restored = Restored::joining(Position::ZERO, ticket, (Generation::ZERO, None));
+        let partition = self.starter()?.begin(io, id, &origin, restored);
+        self.insert(partition);
+        let (campaigns, until) = (origin.prefers(self.options.node), self.end_of_wait());
+        self.with_replicas(io, |replicas, cx| {
+            replicas.origins.insert(id, origin);
+            replicas.early.expect(id, until);
+            if campaigns {
+                replicas.campaign(cx, id);
+            }
+        });
+        Some(())
+    }
+
+    /// Starts a dormant replica with the origin from the catalog. Returns `false` if the WAL has no room.
+    fn wake(&mut self, io: &mut dyn Io, id: PartitionId) -> Result<bool, Error> {
+        let Some(open) = self.state.open_mut() else { return Ok(false) };
+        let Some(origin) = open.catalog.map().and_then(|map| PartitionOrigin::listed(map, id)) else {
+            return Ok(true);
+        };
+        if open.wal.append_origin(id, &origin.to_bytes()).is_err() {
+            return Ok(false);
+        }
+        open.replicas.origins.insert(id, origin.clone());
+        let own = (self.options.node, open.replicas.directory());
+        let restored = open.replicas.dormant.remove(&id);
+        let restored =
+            restored.filter(|restored| origin.begins_on(own) || restored.added() != Position::ZERO);
+        if let (Some(restored), Some(mut starter)) = (restored, self.starter()) {
+            let mut others = Vec::new();
+            let partition = starter.resume(io, (id, &origin), restored, &mut others)?;
+            self.insert(partition);
+            self.take_back(io, others);
+        }
+        Ok(true)
+    }
+
+    /// Drops everything of a deleted partition. Returns `None` if the WAL has no room.
+    fn drop_partition(&mut self, io: &mut dyn Io, id: PartitionId) -> Option<()> {
+        let open = self.state.open_mut()?;
+        open.wal.append_forget(id).ok()?;
+        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        if replicas.forget(&mut cx, id) {
+            tracing::debug!(%id, "the partition of a deleted log is dropped");
+            open.dropped.push_back((open.wal.growing_batch(), id));
+        }
+        self.inbox.life_cycle.replicas.forget(id);
+        Some(())
+    }
+
+    /// Ends the replicas that have left their partitions, and begins those that leaders send to.
+    pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
+        let Some(open) = self.state.open_mut() else { return };
+        open.replicas.release_logs(&mut open.wal, self.clock.now);
+        let (removed, mut joining) = (open.outbox.take_removed(), open.outbox.take_added());
+        for id in removed {
+            let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            replicas.end_replica(&mut cx, id, self.options.keep.removed_age);
+        }
+        joining.sort_unstable();
+        joining.dedup();
+        for (id, added) in joining {
+            self.begin_added(io, id, added);
+        }
+    }
+
+    /// Begins the replica that the entry `added` has added. Returns `None` if that is not possible now. The leader then
+    /// sends again.
+    fn begin_added(&mut self, io: &mut dyn Io, id: PartitionId, added: Position) -> Option<()> {
+        let open = self.state.open_mut()?;
+        let origin = open.admit(id)?;
+        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        let restored = replicas.begin_replica(&mut cx, id, added)?;
+        let mut partition = self.starter()?.begin(io, id, &origin, restored);
+        partition.observe(self.clock.now, Observation::EarlierLeasePromises);
+        self.insert(partition);
+        Some(())
+    }
+}
+
+impl OpenWal {
+    /// Whether the shard knows that a partition was deleted.
+    pub(super) fn is_deleted(&self, id: PartitionId) -> bool {
+        self.catalog.mark().seed_deleted && self.initial_placement.is_of_seed(id)
+            || self.catalog.map().is_some_and(|map| map.fate(id) == Fate::Deleted)
+    }
+
+    /// Returns the origin of a partition for which a leader's message may begin a replica, and stores it if it is new.
+    fn admit(&mut self, id: PartitionId) -> Option<PartitionOrigin> {
+        if self.is_deleted(id) || self.replicas.dormant.contains_key(&id) {
+            return None;
+        }
+        let known = self.replicas.origins.get(&id).cloned();
+        let origin = match known.or_else(|| PartitionOrigin::seeded(&self.initial_placement, id)) {
+            Some(origin) => origin,
+            None => {
+                let origin = PartitionOrigin::listed(self.catalog.trusted()?, id)?;
+                self.wal.append_origin(id, &origin.to_bytes()).ok()?;
+                self.replicas.origins.insert(id, origin.clone());
+                origin
+            }
+        };
+        self.catalog.note_joined(id);
+        Some(origin)
+    }
+}

@@ -1,0 +1,130 @@
+//! The assembly of a replica from its origin, its recovered state, its state machine and its snapshot.
+
+use super::machines::Machines;
+use super::origins::PartitionOrigin;
+use super::recovery::{InitialPlacement, is_suspect, place, replica_config};
+use crate::mailbox::replica_table::ReplicaTable;
+use crate::model::error::{Error, RecoveryReason};
+use crate::model::options::Options;
+use crate::replica::{Machine, PartitionReplica, Start, refuse_ahead};
+use crate::snapshot::files;
+use crate::snapshot::format::Header;
+use std::path::Path;
+use tidelog_consensus::{Observation, Replica, Restored};
+use tidelog_io::{Completion, Foreground, Io};
+use tidelog_types::{Clock, PartitionId};
+use tidelog_wal::RecoveryReport;
+
+/// The parts of a shard from which its replicas are made.
+pub(super) struct Starter<'a> {
+    pub(super) options: &'a Options,
+    pub(super) machines: &'a mut Machines,
+    pub(super) table: &'a ReplicaTable,
+    pub(super) placement: &'a InitialPlacement,
+    pub(super) report: Option<&'a RecoveryReport>,
+    pub(super) cluster: u32,
+    /// Whether the node is excluded.
+    pub(super) excluded: bool,
+    pub(super) clock: Clock,
+}
+
+impl Starter<'_> {
+    /// Makes a replica that begins now, with an empty log.
+    pub(super) fn begin(
+        &mut self,
+        io: &mut dyn Io,
+        id: PartitionId,
+        origin: &PartitionOrigin,
+        restored: Restored,
+    ) -> PartitionReplica {
+        let config = replica_config(self.options, id, origin.configuration(), io.random());
+        let replica = Replica::new(config, restored, self.clock);
+        let machine = self.machines.make(self.options, self.placement, &origin.name(id));
+        self.assemble(id, replica, machine)
+    }
+
+    /// Makes a replica from the state that the WAL had. `others` receives the completions that arrive meanwhile.
+    ///
+    /// # Errors
+    /// If its snapshot or its state machine does not fit its log.
+    pub(super) fn resume(
+        &mut self,
+        io: &mut dyn Io,
+        (id, origin): (PartitionId, &PartitionOrigin),
+        mut restored: Restored,
+        others: &mut Vec<Completion>,
+    ) -> Result<PartitionReplica, Error> {
+        if let Some(report) = self.report {
+            restored.interrupted(|index| is_suspect(report, id, index));
+        }
+        let config = replica_config(self.options, id, origin.configuration(), io.random());
+        let header = Header { partition: id, covered: restored.snapshot(), cluster: self.cluster };
+        let mut replica = Replica::new(config, restored, self.clock);
+        replica.observe(self.clock.now, Observation::EarlierLeasePromises);
+        let mut machine = self.machines.take_or_make(self.options, self.placement, &origin.name(id));
+        let mut fg = Foreground::new(io);
+        open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
+        others.extend(fg.finish());
+        let mut partition = self.assemble(id, replica, machine);
+        partition
+            .damage_at_opening(self.clock, &self.report.map_or(String::new(), |report| place(report, id)));
+        Ok(partition)
+    }
+
+    fn assemble(&self, id: PartitionId, replica: Replica, machine: Option<Machine>) -> PartitionReplica {
+        let marks = self.table.hold(id);
+        marks.note_cluster(self.cluster);
+        let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
+        if self.excluded {
+            partition.observe(self.clock.now, Observation::Excluded);
+        }
+        partition
+    }
+}
+
+/// Verifies the snapshot that the WAL's mark names, and restores the state machine from it if that is behind.
+fn open_snapshot(
+    fg: &mut Foreground<'_>,
+    data_dir: &Path,
+    header: Header,
+    replica: &mut Replica,
+    machine: Option<&mut Machine>,
+) -> Result<(), Error> {
+    let Header { partition, covered, .. } = header;
+    let dir = files::dir(data_dir, partition);
+    let damaged = |fault: files::SnapshotFault| {
+        let file = dir.join(files::name(covered));
+        let why = format!(
+            "partition {partition} is damaged: its snapshot {}, which replaces the log up to entry {}, cannot be used: {fault}. Nothing was changed. Restore this file from a backup, or replace this node",
+            file.display(),
+            covered.index
+        );
+        Error::recovery(RecoveryReason::Snapshot, why)
+    };
+    if let Some(base) = files::open(fg, &dir, header).map_err(damaged)?
+        && !replica.recall(&base)
+    {
+        let why = format!(
+            "the snapshot {} contradicts the log of partition {partition}. Nothing was changed. Restore the data directory from a backup, or replace this node",
+            dir.join(files::name(covered)).display()
+        );
+        return Err(Error::recovery(RecoveryReason::Snapshot, why));
+    }
+    let Some(machine) = machine else { return Ok(()) };
+    let start = refuse_ahead(partition, replica, machine.durable())
+        .and_then(|()| Start::of(partition, replica, machine.applied()));
+    // The log has restarted after a base, and the replica goes on fetching a peer's snapshot.
+    let fetches = !replica.is_alone() && replica.log().newest_state().settings_version().is_some();
+    if fetches && let Err(gap @ crate::MachineRefusal::Truncated { .. }) = &start {
+        tracing::warn!(%partition, %gap, "the state machine waits for the snapshot of a peer");
+        return Ok(());
+    }
+    let start = start.map_err(|gap| Error::recovery(RecoveryReason::StateMachine, gap.to_string()))?;
+    if start == Start::Snapshot(covered) {
+        let state =
+            machine.inner().expect("one that is being restored has everything that the snapshot covers");
+        files::restore(fg, &dir, covered, state, &|| false).map_err(damaged)?;
+        machine.restored(covered.index);
+    }
+    Ok(())
+}
