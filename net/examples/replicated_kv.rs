@@ -22,8 +22,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use store::{FILLING, Kv, measured, set, show};
 use tidelog::config::Config;
-use tidelog::{Engine, PartitionStatus};
-use tidelog_client::{Appended, Client, ClientOptions, ClientRequest, Pending};
+use tidelog::{Engine, PartitionStatus, ReplicaRole};
+use tidelog_client::wire::ClientRequest;
+use tidelog_client::{Appended, Client, ClientOptions, Pending};
 use tidelog_types::{NodeId, PartitionId};
 
 const P: PartitionId = PartitionId(0);
@@ -104,6 +105,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         nodes.push(start(&dir, id, &addresses, every, false)?);
     }
     let client = Client::connect(ClientOptions::new(addresses.clone()).cluster("kv"))?;
+    let log = client.partition_by_id(P);
 
     let began = Instant::now();
     let mut pending: VecDeque<Pending<Appended>> = VecDeque::new();
@@ -113,14 +115,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         {
             oldest.wait()?;
         }
-        pending.push_back(client.append(P, set(key, 0, value_bytes)));
+        pending.push_back(log.append(set(key, 0, value_bytes)));
     }
     for append in pending {
         append.wait()?;
     }
     println!("filled with {keys} keys of {value_bytes} bytes in {:.1} s", began.elapsed().as_secs_f64());
     let append = |sent: u64| {
-        let append = client.append(P, set(sent.wrapping_mul(7919) % keys, sent, value_bytes));
+        let append = log.append(set(sent.wrapping_mul(7919) % keys, sent, value_bytes));
         || append.wait().map(drop).map_err(io::Error::other)
     };
     if rate > 0 {
@@ -136,7 +138,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let quiet = measure("no fault")?;
 
     // A follower: node 3, or node 2 if node 3 leads.
-    let leads = |node: &Node| node.status().is_some_and(|now| now.role == "leader");
+    let leads = |node: &Node| node.status().is_some_and(|now| now.role == ReplicaRole::Leader);
     let leader = nodes.iter().position(leads).ok_or("no node leads")?;
     let lost = if leader == 2 { 1 } else { 2 };
     let id = NODES[lost];
@@ -159,7 +161,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         });
         let sent = scope.spawn(|| {
             let is_there = |now: PartitionStatus| {
-                now.snapshot > 0
+                now.snapshot.0 > 0
                     || now.receives_snapshot.is_some_and(|of| of.bytes > 0 && of.received_bytes == of.bytes)
             };
             // A short log is sent without a snapshot.
@@ -192,13 +194,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     );
 
     // The leader answers an append with the result of `apply`.
-    client.append(P, set(0, 41, value_bytes)).wait()?;
-    let done = client.append(P, set(0, 42, value_bytes)).wait()?;
+    log.append(set(0, 41, value_bytes)).wait()?;
+    let done = log.append(set(0, 42, value_bytes)).wait()?;
     let replaced = u64::from_le_bytes(done.result.as_deref().ok_or("no result")?.try_into()?);
     println!("entry {} has replaced the value of round {replaced}", done.index);
     assert_eq!(replaced, 41);
     let last = done.index;
-    while !nodes.iter().all(|node| node.status().is_some_and(|now| now.applied >= Some(last.0))) {
+    while !nodes.iter().all(|node| node.status().is_some_and(|now| now.applied >= Some(last))) {
         std::thread::sleep(LOOK);
     }
     let states: Vec<_> = nodes.iter().map(|node| node.kv.state()).collect();
@@ -208,7 +210,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         );
     }
     assert!(states.iter().all(|state| (state.0, state.1) == (states[0].0, states[0].1)), "all are the same");
-    drop(client);
+    drop((log, client));
     nodes.iter().try_for_each(|node| node.engine.close())?;
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! is therefore refused before anything is opened. The check leaves room for the process's other descriptors, which it
 //! does not know.
 
-use tidelog::Error;
+use tidelog::EngineError;
 use tidelog::config::Config;
 use tidelog::internal::Options;
 use tidelog::internal::transport::connections_max;
@@ -25,7 +25,7 @@ fn log(config: &Config) -> u64 {
 ///
 /// # Errors
 /// If it does not. The error says what to change.
-pub(crate) fn check(config: &Config, limit: Limit) -> Result<(), Error> {
+pub(crate) fn check(config: &Config, limit: Limit) -> Result<(), EngineError> {
     let limits = &config.limits;
     let (clients, unspoken) = (limits.client_connections as u64, limits.unspoken_connections as u64);
     // The shards share the clients equally, and each has its own WAL and its own peers.
@@ -50,7 +50,7 @@ pub(crate) fn check(config: &Config, limit: Limit) -> Result<(), Error> {
         "this configuration needs {need} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {} for refusals and peers, {log} for the WAL, {OTHERS} for others",
         connections - clients - unspoken
     );
-    Err(Error::Host { why })
+    Err(EngineError::Host { why })
 }
 
 #[cfg(test)]

@@ -43,6 +43,6 @@ pub mod internal {
 
 pub use open::{open, open_with};
 pub use tidelog_client as client;
-pub use tidelog_client::{
-    Client, ClientCore, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue, Target,
-};
+#[doc(hidden)]
+pub use tidelog_client::wire::{ClientCore, ClientRequest};
+pub use tidelog_client::{Client, ClientError, ClientOptions, Completed, RequestQueue, Target};

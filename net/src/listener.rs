@@ -9,7 +9,7 @@ use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use tidelog::Error;
+use tidelog::EngineError;
 use tidelog::internal::transport::Queue;
 use tidelog_connection::{Inbound, Key, NetOp, io_tag};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
@@ -156,7 +156,7 @@ fn take_first_frame(inbound: &mut Inbound) -> Result<Option<FirstFrame>, WireErr
 
 /// Listens, and retries for a while if the address is in use. When a killed node restarts at once, the kernel may not
 /// have released its sockets yet.
-pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, SocketAddr), Error> {
+pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, SocketAddr), EngineError> {
     let mut attempts = 0;
     loop {
         let mut foreground = Foreground::new(io);
@@ -181,7 +181,7 @@ pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, 
             }
             Err(error) => error.message,
         };
-        return Err(Error::Listen { address: address.to_string(), why });
+        return Err(EngineError::Listen { address: address.to_string(), why });
     }
 }
 

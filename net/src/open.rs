@@ -6,15 +6,19 @@ use crate::transport::NetTransport;
 use tidelog::MachineFactory;
 use tidelog::config::Config;
 use tidelog::no_machines;
-use tidelog::{Engine, Error};
+use tidelog::{Engine, EngineError, Error};
+use tidelog_client::{Client, ClientOptions};
 use tidelog_io::descriptor_limit;
 
-/// The urgent messages of one partition that may be queued to one peer. The queue must have room for all partitions:
+/// The urgent messages of one partition that may be queued to one peer. The queue must have room for as many as can exist:
 /// one whose messages were always dropped would never keep a leader.
 const MESSAGES_OF_A_PARTITION: usize = 4;
 
 /// Opens a node of the configured cluster and listens. The call does not wait for other nodes. The cluster is
 /// bootstrapped when all initial members are connected, and a partition accepts appends when it has a leader.
+///
+/// The handles of [`Engine::cluster`] reach every log of the cluster. A request that this node cannot serve is
+/// forwarded through a client, whose thread starts with the first such request.
 ///
 /// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
 ///
@@ -30,7 +34,7 @@ const MESSAGES_OF_A_PARTITION: usize = 4;
 /// node.join()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub fn open(config: Config) -> Result<Engine, Error> {
+pub fn open(config: Config) -> Result<Engine, EngineError> {
     open_with(config, no_machines())
 }
 
@@ -41,23 +45,20 @@ pub fn open(config: Config) -> Result<Engine, Error> {
 ///
 /// # Examples
 /// ```
-/// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/../engine/examples/doc/counter.rs")); }
-/// # use doc::Counter;
 /// # let dir = tempfile::tempdir()?;
-/// use tidelog::{StateMachine, config::Config};
-/// let counter = |_partition| Some(Box::new(Counter(0)) as Box<dyn StateMachine>);
-/// let node = tidelog_net::open_with(Config::single(dir.path()), Box::new(counter))?;
-/// let at = node.partition(b"orders").append("two apples").wait()?;
-/// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
+/// # fn orders_machine() -> Option<Box<dyn tidelog::StateMachine>> { None }
+/// use tidelog::{PartitionName, config::Config};
+/// let machines = |partition: &PartitionName| orders_machine().filter(|_| partition.log.as_str() == "orders");
+/// let node = tidelog_net::open_with(Config::single(dir.path()), Box::new(machines))?;
 /// node.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, EngineError> {
     descriptors::check(&config, descriptor_limit())?;
     let defaults = Limits::default();
-    let partitions = usize::try_from(config.cluster.partitions).unwrap_or(usize::MAX);
+    let partitions = usize::try_from(tidelog_types::limits::PARTITIONS_MAX).unwrap_or(usize::MAX);
     let limits = Limits {
-        peer_messages_max: defaults.peer_messages_max.max(partitions.saturating_mul(MESSAGES_OF_A_PARTITION)),
+        peer_messages_max: partitions.saturating_mul(MESSAGES_OF_A_PARTITION),
         client_connections_max: config.limits.client_connections,
         requests_in_flight_max: config.limits.requests_in_flight,
         request_bytes_in_flight_max: config.limits.request_bytes_in_flight,
@@ -69,7 +70,8 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Err
     };
     let channel_timeout = config.replication.channel_timeout;
     let own = config.clone();
-    Engine::start(
+    let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
+    let engine = Engine::start(
         config,
         Box::new(move |options| {
             let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
@@ -84,5 +86,16 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Err
             })))
         }),
         machines,
-    )
+    )?;
+    if let Some(own) = engine.ready().address {
+        // The node's own hello names the other nodes.
+        let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
+            Ok(client) => Ok(client.cluster()),
+            Err(error) => {
+                Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
+            }
+        };
+        engine.forward_through(Box::new(connect), began_alone);
+    }
+    Ok(engine)
 }

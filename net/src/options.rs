@@ -24,7 +24,7 @@ pub struct Limits {
     pub peer_messages_max: usize,
     /// Most connections that have not identified themselves.
     pub fresh_connections_max: usize,
-    /// Most sessions that a connection opens within [`Limits::session_expiry`].
+    /// Most sessions that a connection opens in one partition within [`Limits::session_expiry`].
     pub sessions_per_connection_max: usize,
     /// Time after which an unused session expires.
     pub session_expiry: Duration,

@@ -12,7 +12,7 @@ use crate::options::NetOptions;
 use crate::peers::PeerNetwork;
 use core::time::Duration;
 use std::net::SocketAddr;
-use tidelog::Error;
+use tidelog::EngineError;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
@@ -175,7 +175,7 @@ impl NetTransport {
 impl Transport for NetTransport {
     /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
     /// instead of waiting.
-    fn check_address(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+    fn check_address(&mut self, io: &mut dyn Io) -> Result<(), EngineError> {
         for address in
             std::iter::once(self.address.clone()).chain(self.front_ends.iter().map(|f| f.address()))
         {
@@ -187,7 +187,7 @@ impl Transport for NetTransport {
         Ok(())
     }
 
-    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error> {
+    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, EngineError> {
         let (socket, address) = listen(io, &self.address)?;
         // Listening waits on the ring, so all sockets listen before the first one accepts.
         let sockets: Vec<_> =

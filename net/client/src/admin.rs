@@ -24,13 +24,14 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{Consent, DamagedEntry, PartitionPlan, Prospect, RecoveryPlan};
+pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, Prospect, RecoveryPlan};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
 
-use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Reply, Steps, Target};
+use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Pending, Reply, Target};
 use core::time::Duration;
 use std::collections::BTreeSet;
+use tidelog_metadata::ITEMS_MAX;
 
 /// Time that a node has for one answer.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -41,6 +42,10 @@ pub type Nodes = BTreeSet<u64>;
 /// The ids, with commas between them.
 pub fn names(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn numbers<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Nodes {
+    nodes.into_iter().map(|node| node.get()).collect()
 }
 
 /// The reason why a recovery cannot start or continue.
@@ -73,14 +78,14 @@ impl Admin {
     }
 
     /// The whole status of each of these nodes that answers.
-    pub fn statuses(&self, nodes: impl IntoIterator<Item = u64>) -> Steps<Vec<NodeStatus>> {
+    pub fn statuses(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Vec<NodeStatus>> {
         let (client, nodes) = (self.client.clone(), Vec::from_iter(nodes));
-        Steps::new(async move {
+        Pending::from_future(async move {
             let ask = |node, first| {
-                let request = ClientRequest::status_from(Target::Node(NodeId(node)), PartitionId(first));
+                let request = ClientRequest::status_from(Target::Node(NodeId(node)), first);
                 client.request(request.within(ANSWER))
             };
-            let asked: Vec<_> = nodes.into_iter().map(|node| (node, ask(node, 0))).collect();
+            let asked: Vec<_> = nodes.into_iter().map(|node| (node, ask(node, PartitionId(0)))).collect();
             let mut all = Vec::new();
             'nodes: for (node, answer) in asked {
                 let Ok(Reply::Status(mut status)) = answer.await else { continue };
@@ -98,26 +103,32 @@ impl Admin {
 
     /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may have
     /// survived.
-    pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Steps<Survey> {
+    pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Survey> {
         let (admin, mut silent) = (self.clone(), Nodes::from_iter(nodes));
-        Steps::new(async move {
+        Pending::from_future(async move {
             let answered = admin.statuses(silent.clone()).await?;
-            let mut survey = Survey::default();
+            let (mut survey, core) = (Survey::default(), admin.client.consistent_core());
             for node in &answered {
-                silent.remove(&node.node);
+                silent.remove(&node.node.get());
                 if node.partitions.iter().any(|p| Some(p.partition) == node.core_partition) {
-                    let map = admin.client.consistent_core().partitions_known_by(NodeId(node.node));
-                    survey.add_map(map.await?);
+                    survey.add_map(core.partitions_known_by(node.node).await?);
                 }
             }
-            Ok(Survey { answered, silent, ..survey })
+            let mut survey = Survey { answered, silent, ..survey };
+            if let Some((node, doubtful)) = survey.question() {
+                for ids in doubtful.chunks(ITEMS_MAX) {
+                    let fates = core.fates_known_by(node, ids.to_vec()).await?;
+                    survey.fates.extend(ids.iter().map(|id| id.get()).zip(fates));
+                }
+            }
+            Ok(survey)
         })
     }
 
     /// Sends the requests of a step, and waits for their answers. Returns what the recovery waits for, with the reason of a refusal.
-    pub fn perform(&self, step: RecoveryStep) -> Steps<String> {
+    pub fn perform(&self, step: RecoveryStep) -> Pending<String> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             let send = |request: ClientRequest| client.request(request.within(ANSWER));
             let asked: Vec<_> = step.requests.into_iter().map(send).collect();
             let mut refusal = None;

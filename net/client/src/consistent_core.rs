@@ -1,12 +1,8 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
 use crate::handle::appended;
-use crate::{Client, ClientError, ClientRequest, Target};
-use core::future::Future;
-use core::pin::Pin;
-use core::task::{Context, Poll};
+use crate::{Client, ClientError, ClientRequest, Pending, Target};
 use core::time::Duration;
-use tidelog_io::wait_on_this_thread;
 use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query};
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
 use tidelog_types::{Index, NodeId, PartitionId};
@@ -16,39 +12,6 @@ const TRIES: usize = 4;
 /// The longest wait of one query at a node. The node must reach the leader for each query, so the client leaves an
 /// isolated node after twice this time.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
-
-/// The pending result of a sequence of requests. It is a future for any executor; [`Steps::wait`] blocks without one.
-/// The next request is sent only while the future is polled.
-#[must_use = "nothing happens before somebody waits"]
-pub struct Steps<T>(Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>);
-
-impl<T> core::fmt::Debug for Steps<T> {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str("Steps")
-    }
-}
-
-impl<T> Steps<T> {
-    pub(crate) fn new(steps: impl Future<Output = Result<T, ClientError>> + Send + 'static) -> Steps<T> {
-        Steps(Box::pin(steps))
-    }
-
-    /// Blocks this thread until the result is available.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub fn wait(mut self) -> Result<T, ClientError> {
-        wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx))
-            .unwrap_or_else(|| Err(crate::handle::stopped()))
-    }
-}
-
-impl<T> Future for Steps<T> {
-    type Output = Result<T, ClientError>;
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(cx)
-    }
-}
 
 /// The consistent core of a cluster: see [`Client::consistent_core`].
 #[derive(Clone, Debug)]
@@ -62,22 +25,34 @@ impl ConsistentCore {
     }
 
     /// Returns every partition, with the nodes that hold it and any move in progress.
-    pub fn partitions(&self) -> Steps<Vec<PartitionView>> {
+    pub fn partitions(&self) -> Pending<Vec<PartitionView>> {
         self.partitions_at(Level::Linearizable, Target::Leader)
     }
 
     /// Returns all partitions from one node's copy of the map, which may be stale. Works while the core has no
     /// majority.
-    pub fn partitions_known(&self) -> Steps<Vec<PartitionView>> {
+    pub fn partitions_known(&self) -> Pending<Vec<PartitionView>> {
         self.partitions_at(Level::Local, Target::Leader)
     }
 
     /// All partitions, from this node's copy of the map. The copy may be old.
-    pub fn partitions_known_by(&self, node: NodeId) -> Steps<Vec<PartitionView>> {
+    pub fn partitions_known_by(&self, node: NodeId) -> Pending<Vec<PartitionView>> {
         self.partitions_at(Level::Local, Target::Node(node))
     }
 
-    fn partitions_at(&self, level: Level, target: Target) -> Steps<Vec<PartitionView>> {
+    /// The fates of up to 1,024 partitions in this node's copy of the catalog.
+    pub(crate) fn fates_known_by(
+        &self,
+        node: NodeId,
+        ids: Vec<PartitionId>,
+    ) -> Pending<Vec<tidelog_metadata::Fate>> {
+        self.all_at((Level::Local, Target::Node(node)), Query::Fates(ids), |answer| match answer {
+            Answer::Fates(fates) => Some((fates, None)),
+            _ => None,
+        })
+    }
+
+    fn partitions_at(&self, level: Level, target: Target) -> Pending<Vec<PartitionView>> {
         self.all_at((level, target), Query::Partitions(PartitionId(0)), |answer| match answer {
             Answer::Partitions { partitions, next, .. } => Some((partitions, next.map(Query::Partitions))),
             _ => None,
@@ -85,9 +60,9 @@ impl ConsistentCore {
     }
 
     /// Returns whether partitions move to balance the load: see [`ConsistentCore::set_balancing`].
-    pub fn is_balancing(&self) -> Steps<bool> {
+    pub fn is_balancing(&self) -> Pending<bool> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask_at(&client, &Query::Partitions(PartitionId(0)), Level::Linearizable).await? {
                 Answer::Partitions { frozen, .. } => Ok(!frozen),
                 _ => Err(mismatched()),
@@ -96,7 +71,7 @@ impl ConsistentCore {
     }
 
     /// Returns the settings that operators have made for nodes. Nodes without such settings are omitted.
-    pub fn nodes(&self) -> Steps<Vec<NodeView>> {
+    pub fn nodes(&self) -> Pending<Vec<NodeView>> {
         self.all(Query::Nodes(NodeId(0)), |answer| match answer {
             Answer::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
             _ => None,
@@ -104,9 +79,9 @@ impl ConsistentCore {
     }
 
     /// Returns the nodes whose disks are full, from one node's local state. They get no new replicas.
-    pub fn full_nodes(&self) -> Steps<Vec<NodeId>> {
+    pub fn full_nodes(&self) -> Pending<Vec<NodeId>> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask_at(&client, &Query::FullNodes, Level::Local).await? {
                 Answer::FullNodes(nodes) => Ok(nodes),
                 _ => Err(mismatched()),
@@ -116,24 +91,24 @@ impl ConsistentCore {
 
     /// Drains a node, or ends its drain. A drained node gives up its replicas and leaderships as far as other nodes can
     /// take them. Returns the version of the partition map.
-    pub fn drain(&self, node: NodeId, drained: bool) -> Steps<u64> {
+    pub fn drain(&self, node: NodeId, drained: bool) -> Pending<u64> {
         self.command(Command::Drain { node, drained })
     }
 
     /// Removes a node from the cluster as soon as it holds no replicas.
-    pub fn remove(&self, node: NodeId) -> Steps<u64> {
+    pub fn remove(&self, node: NodeId) -> Pending<u64> {
         self.command(Command::Remove { node, force: false })
     }
 
     /// Removes a node even if that leaves partitions with too few replicas.
-    pub fn remove_by_force(&self, node: NodeId) -> Steps<u64> {
+    pub fn remove_by_force(&self, node: NodeId) -> Pending<u64> {
         self.command(Command::Remove { node, force: true })
     }
 
     /// Returns how many replicas a node holds, and how many of them must still be replaced.
-    pub fn progress(&self, node: NodeId) -> Steps<NodeProgress> {
+    pub fn progress(&self, node: NodeId) -> Pending<NodeProgress> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask(&client, Query::Progress(node)).await? {
                 Answer::Progress(progress) => Ok(progress),
                 _ => Err(mismatched()),
@@ -143,18 +118,18 @@ impl ConsistentCore {
 
     /// Moves the replica of a partition from one node to another. The cluster may move it again to balance the load:
     /// see [`ConsistentCore::set_balancing`].
-    pub fn move_replica(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Steps<u64> {
+    pub fn move_replica(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Pending<u64> {
         self.command(Command::Move { partition, from, to })
     }
 
     /// Cancels the move of a partition.
-    pub fn cancel_move(&self, partition: PartitionId) -> Steps<u64> {
+    pub fn cancel_move(&self, partition: PartitionId) -> Pending<u64> {
         self.command(Command::Cancel(partition))
     }
 
     /// Sets whether partitions get missing replicas and move to balance the load. With balancing off, they only leave
     /// drained nodes.
-    pub fn set_balancing(&self, balances: bool) -> Steps<u64> {
+    pub fn set_balancing(&self, balances: bool) -> Pending<u64> {
         self.command(Command::Freeze(!balances))
     }
 
@@ -164,7 +139,7 @@ impl ConsistentCore {
     ///
     /// Use it only if no node has applied the entry. A node that has applied it replaces its state with that of the
     /// others.
-    pub fn skip_entry(&self, entry: Index) -> Steps<u64> {
+    pub fn skip_entry(&self, entry: Index) -> Pending<u64> {
         self.command(Command::Skip(entry))
     }
 
@@ -174,7 +149,7 @@ impl ConsistentCore {
         &self,
         first: Query,
         part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
-    ) -> Steps<Vec<T>> {
+    ) -> Pending<Vec<T>> {
         self.all_at((Level::Linearizable, Target::Leader), first, part)
     }
 
@@ -183,9 +158,9 @@ impl ConsistentCore {
         (level, target): (Level, Target),
         first: Query,
         part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
-    ) -> Steps<Vec<T>> {
+    ) -> Pending<Vec<T>> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             let (mut all, mut next) = (Vec::new(), Some(first));
             while let Some(query) = next {
                 let answer = ask_of(&client, &query, level, target.clone()).await?;
@@ -198,9 +173,9 @@ impl ConsistentCore {
     }
 
     /// Runs a command that is safe to apply twice.
-    pub(crate) fn command(&self, command: Command) -> Steps<u64> {
+    pub(crate) fn command(&self, command: Command) -> Pending<u64> {
         let core = self.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             match core.outcome(command).await? {
                 Outcome::Done { version } => Ok(version),
                 _ => Err(mismatched()),
@@ -233,9 +208,9 @@ impl ConsistentCore {
     }
 
     /// Sends a command once. Returns `None` if the command is in the log but the node does not know its outcome.
-    pub(crate) fn once(&self, command: Command) -> Steps<Option<Outcome>> {
+    pub(crate) fn once(&self, command: Command) -> Pending<Option<Outcome>> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             let done = appended(client.request(ClientRequest::command(&command)).await?)?;
             done.result.map(|result| Outcome::decode(&result).ok_or_else(mismatched)).transpose()
         })
@@ -280,7 +255,5 @@ pub(crate) fn unknown() -> ClientError {
 }
 
 pub(crate) fn mismatched() -> ClientError {
-    ClientError::Unknown {
-        why: "the node's answer is of another kind than the request: is it of this version?".into(),
-    }
+    ClientError::mismatched()
 }

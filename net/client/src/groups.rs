@@ -1,6 +1,7 @@
 //! [`Membership`]: a program's membership in a group, with the tasks that it holds.
 
-use crate::consistent_core::{ConsistentCore, Steps, ask, await_answer, mismatched};
+use crate::Pending;
+use crate::consistent_core::{ConsistentCore, ask, await_answer, mismatched};
 use crate::leases::{Lease, milliseconds};
 use crate::{ClientError, Held};
 use core::time::Duration;
@@ -66,10 +67,10 @@ impl ConsistentCore {
     /// }
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn join(&self, group: impl Into<String>, tasks: u32, time: Duration) -> Steps<Membership> {
+    pub fn join(&self, group: impl Into<String>, tasks: u32, time: Duration) -> Pending<Membership> {
         let (core, group) = (self.clone(), group.into());
-        Steps::new(async move {
-            let (holder, time_ms) = (core.client.shared.host.random_name(), milliseconds(time));
+        Pending::from_future(async move {
+            let (holder, time_ms) = (core.client.shared.random_name(), milliseconds(time));
             let join = Command::Join { group: group.clone(), tasks, holder, time_ms };
             match core.hold(join, time).await? {
                 Ok(lease) => Ok(Membership {
@@ -88,9 +89,9 @@ impl ConsistentCore {
     }
 
     /// Returns a group with the holders of its tasks, or `None` if there is no such group.
-    pub fn group(&self, name: impl Into<String>) -> Steps<Option<GroupView>> {
+    pub fn group(&self, name: impl Into<String>) -> Pending<Option<GroupView>> {
         let (core, name) = (self.clone(), name.into());
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask(&core.client, Query::Group { name, seen: 0 }).await? {
                 Answer::Group(group) => Ok(group),
                 _ => Err(mismatched()),
@@ -111,7 +112,7 @@ impl Membership {
     }
 
     /// Leaves the group: others get the tasks.
-    pub fn leave(self) -> Steps<()> {
+    pub fn leave(self) -> Pending<()> {
         self.lease.release()
     }
 
@@ -156,7 +157,7 @@ impl Membership {
     pub fn wait_next(&mut self) -> Result<TaskEvent, ClientError> {
         let mut next = core::pin::pin!(self.next_event());
         tidelog_io::wait_on_this_thread(None, |cx| next.as_mut().poll(cx))
-            .unwrap_or_else(|| Err(crate::handle::stopped()))
+            .unwrap_or_else(|| Err(mismatched()))
     }
 
     /// Turns a new state of the group into events.
@@ -185,14 +186,14 @@ impl Membership {
 
     /// Gives back a task that the program has stopped working on. The command is retried until the core acknowledges it
     /// or the lease ends.
-    pub fn give_back(&mut self, task: HeldTask) -> Steps<()> {
+    pub fn give_back(&mut self, task: HeldTask) -> Pending<()> {
         if self.tasks.remove(&task.number).is_some() {
             self.given_back.insert(task.number, task);
         }
         let (core, group) = (self.core.clone(), self.group.clone());
         let command = Command::GiveBack { group, task: task.number, token: task.fence.token };
         let left = self.lease.watch_left();
-        Steps::new(async move {
+        Pending::from_future(async move {
             loop {
                 match core.command(command.clone()).await {
                     Err(error) if error.is_passing() && !left().is_zero() => {}

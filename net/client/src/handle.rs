@@ -4,55 +4,79 @@
 //! channel, with one wake-up for each batch. Results come back as futures, or in batches for callers with
 //! many requests in flight.
 
-use crate::consistent_core::{ConsistentCore, Steps};
-use crate::driver::Host;
+use crate::consistent_core::ConsistentCore;
 use crate::leases::Keeper;
-use crate::request_queue::RequestQueue;
-use crate::reserve::Reserving;
 use crate::route::ABANDONED_ALL_MAX;
-use crate::tail::Tail;
-use crate::worker::{Command, Outcome, Shared, Worker};
-use crate::{ClientError, ClientOptions, ClientRequest, Target};
-use bytes::Bytes;
-use core::future::Future;
-use core::ops::RangeBounds;
-use core::pin::Pin;
-use core::task::{Context, Poll};
+use crate::worker::{Command, Shared, Worker};
+use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Target};
+use core::time::Duration;
 use crossbeam_channel::{Sender, bounded, unbounded};
-use futures_channel::oneshot;
 use std::collections::BTreeMap;
-use std::num::NonZeroU64;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use tidelog_cluster::{key_hash, share_of};
-use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end, wait_on_this_thread};
-use tidelog_protocol::tail::From;
-use tidelog_protocol::{Appended, Level, NodeStatus, Read, ReadToken, Reply};
-use tidelog_types::{
-    Address, AppendOptions, Index, NodeId, PartitionId, Position, SessionId, SessionKey, SessionRef, filled,
-};
+use tidelog_api::backend::{Clock, send};
+use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end};
+use tidelog_protocol::{Appended, InvalidReason, NodeStatus, Reply, RequestError};
+use tidelog_types::{Address, NodeId, PartitionId, filled};
+
+/// Returns the cluster that has nodes at these addresses, each as `host:port`. One is enough: the nodes name each
+/// other. The client connects on the first request. [`Client::connect`] takes more options.
+///
+/// # Errors
+/// If there is no address, if one is not valid, or if the client's thread cannot be started.
+///
+/// # Examples
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
+/// # let address = node.ready().address.expect("it listens").to_string();
+/// use tidelog_client::LogOptions;
+/// let cluster = tidelog_client::connect([address])?;
+/// let orders = cluster.create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0); // a task: .await
+/// let at = orders.append("two apples").wait()?;
+/// assert_eq!(orders.read(at.offsets).wait()?[0].payload, "two apples");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Cluster, Error> {
+    let invalid = |why: String| RequestError::invalid(InvalidReason::Other, why);
+    let parsed: Result<Vec<Address>, _> =
+        addresses.into_iter().map(|address| address.as_ref().parse()).collect();
+    let addresses = parsed.map_err(|error| invalid(error.to_string()))?;
+    if addresses.is_empty() {
+        return Err(invalid("there is no address: name at least one node of the cluster".into()).into());
+    }
+    let client = Client::connect(ClientOptions::at(addresses));
+    Ok(client.map_err(|error| Error::Unavailable { why: error.to_string() })?.cluster())
+}
 
 /// A handle to a client. Clones share the client.
 ///
 /// A request waits for the partition to have a leader, up to its time-out, so callers need not wait for one first.
-/// Dropping the last handle waits for the requests in flight. The long polls of tails and watches end at once.
+/// The client lives until the last of its logs, partitions and streams is dropped. If a `Client` is the last handle,
+/// dropping it waits for the requests in flight. The long polls of tails and watches end at once.
 ///
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
 /// # let address = node.ready().address.expect("it listens");
-/// use tidelog_client::{Client, ClientOptions, PartitionId};
+/// use tidelog_client::{Client, ClientOptions};
 /// let client = Client::connect(ClientOptions::new(vec![address]))?;
-/// let at = client.append(PartitionId(0), "two apples").wait()?; // a task: .await
-/// println!("durable on a majority at index {}", at.index);
+/// let orders = client.cluster().open_log("default").wait()?.partition_for("orders"); // a task: .await
+/// println!("durable on a majority at offsets {}", orders.append("two apples").wait()?.offsets);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     in_flight_max: usize,
+    timeout: Duration,
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        Arc::get_mut(&mut self.shared).into_iter().for_each(Shared::join);
+    }
 }
 
 impl core::fmt::Debug for Client {
@@ -82,7 +106,7 @@ impl Client {
             connections_max: u16::try_from(connections).unwrap_or(u16::MAX),
             ..IoOptions::small()
         });
-        let in_flight_max = options.in_flight_max;
+        let own = options.clone();
         let (commands, inbox) = unbounded();
         let (opened, ready) = bounded(1);
         let system = |what, message: String| BackEndError::System { what, message };
@@ -91,27 +115,26 @@ impl Client {
             .spawn(move || match open_back_end(back_end, &io_options) {
                 Ok(io) => {
                     drop(opened.send(Ok(io.waker())));
-                    Worker::new(io, options, inbox).run();
+                    Worker::new(io, own, inbox).run();
                 }
                 Err(error) => drop(opened.send(Err(error))),
             })
             .map_err(|e| system("starting the client's thread", e.to_string()))?;
         let waker =
             ready.recv().unwrap_or_else(|e| Err(system("starting the client's thread", e.to_string())))?;
-        Ok(Client::new(commands, waker, Some(thread), Host::System, in_flight_max))
+        Ok(Client::new(commands, waker, Some(thread), Clock::default(), &options))
     }
 
     pub(crate) fn new(
         commands: Sender<Command>,
         waker: Waker,
         thread: Option<JoinHandle<()>>,
-        host: Host,
-        in_flight_max: usize,
+        clock: Clock,
+        options: &ClientOptions,
     ) -> Client {
-        let (commands, cluster, partitions) = (Some(commands), OnceLock::new(), OnceLock::new());
-        let (queues, keeper) = (AtomicU64::new(0), Mutex::default());
-        let shared = Arc::new(Shared { commands, waker, queues, cluster, partitions, thread, keeper, host });
-        Client { shared, in_flight_max }
+        let (commands, cluster, keeper) = (Some(commands), OnceLock::new(), Mutex::default());
+        let shared = Arc::new(Shared { commands, waker, cluster, thread, keeper, clock });
+        Client { shared, in_flight_max: options.in_flight_max, timeout: options.timeout }
     }
 
     /// Locks the reference to this client's lease keeper.
@@ -119,209 +142,29 @@ impl Client {
         self.shared.keeper.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a request. The other methods are short forms of this one.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use std::time::Duration;
-    /// use tidelog_client::{ClientRequest, PartitionId};
-    /// let append = ClientRequest::append(PartitionId(0), "two apples");
-    /// let reply = client.request(append.within(Duration::from_secs(30))).wait()?;
-    /// println!("{reply:?}");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
+    /// The logs of the cluster.
+    pub fn cluster(&self) -> Cluster {
+        Cluster::new(self.shared.clone(), self.timeout)
+    }
+
+    /// Short for [`Cluster::partition_by_id`].
+    pub fn partition_by_id(&self, id: PartitionId) -> Partition {
+        self.cluster().partition_by_id(id)
+    }
+
+    /// Short for [`Cluster::request_queue`].
+    pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
+        self.cluster().request_queue(in_flight_max)
+    }
+
+    /// Sends any request of the [protocol](crate::wire).
     pub fn request(&self, request: ClientRequest) -> Pending<Reply> {
         self.pending(request, Ok)
     }
 
-    /// Appends a record. The answer comes once the record is durable on a majority and, on a partition with a
-    /// state machine, applied by the leader: then it holds the state machine's result ([`Appended::result`]).
-    pub fn append(&self, partition: PartitionId, payload: impl Into<Bytes>) -> Pending<Appended> {
-        self.pending(ClientRequest::append(partition, payload), appended)
-    }
-
-    /// Appends a record if conditions hold, such as the end of the log or the token of a resource. Otherwise
-    /// nothing is appended, and the error names the end of the log or the highest token.
-    ///
-    /// An append with an expected end is retried when its outcome is unknown, because only one record can follow that
-    /// end. The outcome stays unknown if a record is there already, because it may be this one.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{AppendOptions, ClientError, PartitionId, RequestError};
-    /// let read = client.append(PartitionId(0), "two apples").wait()?;
-    /// let behind_it = AppendOptions::new().expect(read.position);
-    /// let first = client.append_with(PartitionId(0), behind_it, "three apples").wait()?;
-    /// let second = client.append_with(PartitionId(0), behind_it, "no apples").wait();
-    /// assert_eq!(second, Err(ClientError::Refused(RequestError::Mismatch { end: first.position })));
-    /// # drop(client);
-    /// # node.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn append_with(
-        &self,
-        partition: PartitionId,
-        options: AppendOptions,
-        payload: impl Into<Bytes>,
-    ) -> Pending<Appended> {
-        self.pending(ClientRequest::append_with(partition, options, payload), appended)
-    }
-
-    /// Appends a record at most once, whatever fails meanwhile. A second call with the same session and
-    /// sequence finds the record. It gets the result only if the record has not been applied yet.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{PartitionId, Sequence, SessionKey, SessionRef};
-    /// let session = client.open_session(PartitionId(0), SessionKey(7)).wait()?;
-    /// let first = SessionRef { session, sequence: Sequence(1) };
-    /// let at = client.append_once(PartitionId(0), first, "two apples").wait()?;
-    /// let again = client.append_once(PartitionId(0), first, "two apples").wait()?;
-    /// assert_eq!(again.index, at.index);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn append_once(
-        &self,
-        partition: PartitionId,
-        session: SessionRef,
-        payload: impl Into<Bytes>,
-    ) -> Pending<Appended> {
-        self.pending(ClientRequest::append_once(partition, session, payload), appended)
-    }
-
-    /// Waits for room for one append of up to `bytes`, so that the append does not fail with [`ClientError::Full`].
-    /// Each [`Permit`](crate::Permit) is for one record, and callers get them in order of arrival. While callers wait,
-    /// appends without a permit fail with [`ClientError::Full`]. The limits are [`ClientOptions::in_flight_bytes_max`]
-    /// and [`ClientOptions::in_flight_max`].
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::PartitionId;
-    /// let payload = "two apples";
-    /// let permit = client.reserve(payload.len()).wait()?; // a task: .await
-    /// permit.append(PartitionId(0), payload).wait()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn reserve(&self, bytes: usize) -> Reserving {
-        Reserving::new(Arc::clone(&self.shared), bytes)
-    }
-
-    /// Opens a session, or finds the one that is open under `key`: see [`Self::append_once`].
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{PartitionId, SessionKey};
-    /// let session = client.open_session(PartitionId(0), SessionKey(7)).wait()?;
-    /// assert_eq!(client.open_session(PartitionId(0), SessionKey(7)).wait()?, session);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn open_session(&self, partition: PartitionId, key: SessionKey) -> Pending<SessionId> {
-        self.pending(ClientRequest::open_session(partition, key), |reply| match reply {
-            Reply::SessionOpened { session, .. } => Ok(session),
-            _ => Err(mismatched()),
-        })
-    }
-
-    /// Reads committed records of a range of indexes, at most about 1 MiB at a time: go on at [`Read::next`]
-    /// while it is at or below [`Read::high_water`].
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{Level, PartitionId, Target};
-    /// let at = client.append(PartitionId(0), "two apples").wait()?;
-    /// let read = client.read(PartitionId(0), at.index.., Level::Linearizable, Target::Leader).wait()?;
-    /// assert_eq!(read.records[0].payload, "two apples");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn read(
-        &self,
-        partition: PartitionId,
-        range: impl RangeBounds<Index>,
-        level: Level,
-        target: Target,
-    ) -> Pending<Read> {
-        self.pending(ClientRequest::read(partition, range, level).at(target), |reply| match reply {
-            Reply::Records(records) => Read::try_from(&records).map_err(ClientError::Refused),
-            _ => Err(mismatched()),
-        })
-    }
-
-    /// Changes the members of a partition: see [`ClientRequest::change_members`]. Returns the entry of the
-    /// new configuration.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{Index, NodeId, PartitionId, Target};
-    /// let replica = &client.status(Target::Address(address.into())).wait()?.partitions[0];
-    /// let follows = Index(replica.configuration);
-    /// match client.change_members(PartitionId(0), follows, [NodeId(1)], [NodeId(4)]).wait() {
-    ///     Ok(entry) => println!("node 4 is a learner since entry {}", entry.index),
-    ///     Err(error) => println!("{error}"), // the members of a single node's partitions cannot change
-    /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn change_members(
-        &self,
-        partition: PartitionId,
-        expect: Index,
-        voters: impl Into<Vec<NodeId>>,
-        learners: impl Into<Vec<NodeId>>,
-    ) -> Pending<Position> {
-        let request = ClientRequest::change_members(partition, expect, voters, learners);
-        self.pending(request, |reply| match reply {
-            Reply::Reconfigured { position } => Ok(position),
-            _ => Err(mismatched()),
-        })
-    }
-
-    /// Transfers the leadership of a partition to `to`, or to the best-placed voter if `to` is `None`: see
-    /// [`ClientRequest::transfer_leadership`]. Returns the new leader.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// match client.transfer_leadership(tidelog_client::PartitionId(0), None).wait() {
-    ///     Ok(leader) => println!("node {leader} leads now"),
-    ///     Err(error) => println!("{error}"), // a single node has no other voter
-    /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn transfer_leadership(&self, partition: PartitionId, to: Option<NodeId>) -> Pending<NodeId> {
-        self.pending(ClientRequest::transfer_leadership(partition, to), |reply| match reply {
-            Reply::Transferred { leader, .. } => Ok(leader),
-            _ => Err(mismatched()),
-        })
+    /// A queue for any requests of the [protocol](crate::wire), as many at a time as the client's options allow.
+    pub fn raw_queue(&self) -> RequestQueue<Reply> {
+        RequestQueue::new(self.shared.clone(), self.in_flight_max, Ok)
     }
 
     /// The state of a node and of its first partitions: see [`ClientRequest::status`].
@@ -341,48 +184,14 @@ impl Client {
     pub fn status(&self, target: Target) -> Pending<NodeStatus> {
         self.pending(ClientRequest::status(target), |reply| match reply {
             Reply::Status(status) => Ok(*status),
-            _ => Err(mismatched()),
+            _ => Err(Error::mismatched()),
         })
+        .without_effect()
     }
 
-    fn pending<T>(&self, request: ClientRequest, map: Map<T>) -> Pending<T> {
-        let (reply, result) = oneshot::channel();
-        self.shared.send(Command::One(request, reply));
-        Pending::new(result, map)
-    }
-
-    /// The partition that a key belongs to: the same one for all programs, embedding ones included. Only the first call may
-    /// have to wait, until a node has said how many partitions the cluster has.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// let partition = client.partition_of("orders").wait()?;
-    /// client.append(partition, "two apples").wait()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn partition_of(&self, key: impl AsRef<[u8]>) -> Steps<PartitionId> {
-        let (client, hash) = (self.clone(), key_hash(key.as_ref()));
-        Steps::new(async move {
-            let mut error = None;
-            if client.partitions().is_none() {
-                // A node reports the number of partitions in its hello, even if it then refuses the read for lack of a
-                // replica.
-                error = client.read(PartitionId(0), ..Index(1), Level::Local, Target::Leader).await.err();
-            }
-            let count = client.partitions().ok_or_else(|| error.unwrap_or_else(stopped))?;
-            Ok(share_of(hash, count.get()))
-        })
-    }
-
-    fn partitions(&self) -> Option<NonZeroU64> {
-        let known = &self.shared.partitions;
-        known.get().copied().or_else(|| {
-            self.shared.ask(Command::Partitions).flatten().map(|partitions| *known.get_or_init(|| partitions))
-        })
+    fn pending<T>(&self, request: ClientRequest, map: fn(Reply) -> Result<T, Error>) -> Pending<T> {
+        let (request, via) = request.into();
+        send(&*self.shared, request, &via, map)
     }
 
     /// Returns the routing statistics so far.
@@ -393,41 +202,6 @@ impl Client {
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
         self.shared.ask(Command::Nodes).unwrap_or_default()
-    }
-
-    /// Streams the committed records of a partition from a given start, and then each new record when it is committed.
-    ///
-    /// The tail continues through fail-overs, restarts and membership changes, without gaps or duplicates. Any replica
-    /// can serve it; [`Target::Node`] chooses one. `.await` [`Tail::next`], or iterate: the iterator blocks its thread.
-    /// The tail reports once that it has caught up.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{From, PartitionId, TailEvent, Target};
-    /// client.append(PartitionId(0), "two apples").wait()?;
-    /// for next in client.tail(PartitionId(0), From::First, Target::Leader) { // a task: tail.next().await
-    ///     match next? {
-    ///         TailEvent::Record(record) => println!("{}: {:?}", record.index, record.payload),
-    ///         _ => break, // it has caught up, and would wait for the next record now
-    ///     }
-    /// }
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn tail(&self, partition: PartitionId, from: From, target: Target) -> Tail {
-        Tail::new(self.clone(), partition, from, target)
-    }
-
-    /// Sends a query to the state machine of a partition, in that machine's own format. Any replica can answer, from a
-    /// state that is as fresh as `level` requires.
-    pub fn query(&self, partition: PartitionId, query: impl Into<Bytes>, level: Level) -> Pending<Bytes> {
-        self.pending(ClientRequest::query(partition, query, level), |reply| match reply {
-            Reply::Answer { answer } => Ok(answer),
-            _ => Err(mismatched()),
-        })
     }
 
     /// The consistent core of the cluster: its nodes, and where its partitions are.
@@ -446,93 +220,12 @@ impl Client {
     pub fn consistent_core(&self) -> ConsistentCore {
         ConsistentCore::new(self.clone())
     }
-
-    /// Returns the token of an acknowledged record, or `None` if the client has reached no node yet. A read at
-    /// [`Level::Session`] with the token reflects that record, whichever node serves the read.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let address = node.ready().address.expect("it listens");
-    /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{Level, NodeId, PartitionId, Target, ReadToken};
-    /// let at = client.append(PartitionId(0), "two apples").wait()?;
-    /// let token = client.token(PartitionId(0), at.position).expect("it has met a node").to_string();
-    /// // Later, perhaps in another program, and on any node:
-    /// let level = Level::Session(token.parse::<ReadToken>()?);
-    /// let read = client.read(PartitionId(0), at.index.., level, Target::Node(NodeId(1))).wait()?;
-    /// assert_eq!(read.records[0].payload, "two apples");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn token(&self, partition: PartitionId, at: Position) -> Option<ReadToken> {
-        let known = self.shared.cluster.get().copied();
-        let cluster = known.or_else(|| {
-            self.shared
-                .ask(Command::Cluster)
-                .flatten()
-                .map(|cluster| *self.shared.cluster.get_or_init(|| cluster))
-        });
-        cluster.map(|cluster| ReadToken::new(cluster, partition, at))
-    }
-
-    /// A queue for many requests of one thread or task: they leave in batches, and their results come back in
-    /// batches.
-    pub fn request_queue(&self) -> RequestQueue {
-        RequestQueue::new(Arc::clone(&self.shared), self.in_flight_max)
-    }
 }
 
 /// The result of an append.
-pub(crate) fn appended(reply: Reply) -> Result<Appended, ClientError> {
+pub(crate) fn appended(reply: Reply) -> Result<Appended, Error> {
     match reply {
-        Reply::Appended { position, result } => Ok(Appended::new(position, result)),
-        _ => Err(mismatched()),
+        Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
+        _ => Err(Error::mismatched()),
     }
-}
-
-type Map<T> = fn(Reply) -> Result<T, ClientError>;
-
-/// The pending result of a request. It is a future for any executor; [`Pending::wait`] blocks without one.
-#[must_use = "a request's outcome is known only by waiting for it"]
-pub struct Pending<T> {
-    result: oneshot::Receiver<Outcome>,
-    map: Map<T>,
-}
-
-impl<T> core::fmt::Debug for Pending<T> {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str("Pending")
-    }
-}
-
-impl<T> Pending<T> {
-    pub(crate) fn new(result: oneshot::Receiver<Outcome>, map: Map<T>) -> Pending<T> {
-        Pending { result, map }
-    }
-
-    /// Blocks this thread until the result is available.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub fn wait(mut self) -> Result<T, ClientError> {
-        wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| Err(stopped()))
-    }
-}
-
-impl<T> Future for Pending<T> {
-    type Output = Result<T, ClientError>;
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let map = self.map;
-        let outcome = Pin::new(&mut self.result).poll(cx);
-        outcome.map(|outcome| outcome.unwrap_or_else(|_| Err(stopped())).and_then(map))
-    }
-}
-
-pub(crate) fn stopped() -> ClientError {
-    ClientError::Unknown { why: "the client's thread has ended".into() }
-}
-
-fn mismatched() -> ClientError {
-    ClientError::Unknown { why: "the node's answer is of another kind than the request".into() }
 }

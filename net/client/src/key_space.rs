@@ -1,6 +1,7 @@
 //! The key space of the consistent core: small values that the programs of a cluster agree on.
 
-use crate::consistent_core::{ConsistentCore, Steps, ask, mismatched, unknown};
+use crate::Pending;
+use crate::consistent_core::{ConsistentCore, ask, mismatched, unknown};
 use tidelog_metadata::{Answer, Command, KeyView, Outcome, Query};
 
 /// A conditional change failed, because the key does not have the expected version.
@@ -15,9 +16,9 @@ pub struct Conflict {
 impl ConsistentCore {
     /// Returns a key with its value and version, or `None` if it does not exist. The answer reflects every change that
     /// was acknowledged before.
-    pub fn get(&self, key: impl Into<Vec<u8>>) -> Steps<Option<KeyView>> {
+    pub fn get(&self, key: impl Into<Vec<u8>>) -> Pending<Option<KeyView>> {
         let (client, query) = (self.client.clone(), Query::Get(key.into()));
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask(&client, query).await? {
                 Answer::Keys { keys, .. } => Ok(keys.into_iter().next()),
                 _ => Err(mismatched()),
@@ -27,7 +28,7 @@ impl ConsistentCore {
 
     /// Returns every key with this prefix, in byte order. A long list is fetched in pages, so a key that changes
     /// meanwhile may appear in its old or its new state.
-    pub fn list(&self, prefix: impl Into<Vec<u8>>) -> Steps<Vec<KeyView>> {
+    pub fn list(&self, prefix: impl Into<Vec<u8>>) -> Pending<Vec<KeyView>> {
         let prefix = prefix.into();
         self.all(Query::List { prefix: prefix.clone(), behind: None }, move |answer| match answer {
             Answer::Keys { keys, more, .. } => {
@@ -41,9 +42,9 @@ impl ConsistentCore {
 
     /// Returns the version of the last change of any key. The answer reflects every change that was acknowledged
     /// before.
-    pub fn version(&self) -> Steps<u64> {
+    pub fn version(&self) -> Pending<u64> {
         let client = self.client.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             match ask(&client, Query::Get(Vec::new())).await? {
                 Answer::Keys { version, .. } => Ok(version),
                 _ => Err(mismatched()),
@@ -55,12 +56,12 @@ impl ConsistentCore {
     ///
     /// A change with an unknown outcome is retried, so it may take effect twice and overwrite what others wrote in
     /// between. Use [`ConsistentCore::put_if`] for keys that several programs change.
-    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Steps<u64> {
+    pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pending<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
     }
 
     /// Sets a key that is deleted when the lease with the token `lease` ends. See [`ConsistentCore::put`].
-    pub fn put_leased(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: u64) -> Steps<u64> {
+    pub fn put_leased(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: u64) -> Pending<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease })
     }
 
@@ -89,7 +90,7 @@ impl ConsistentCore {
         key: impl Into<Vec<u8>>,
         value: impl Into<Vec<u8>>,
         expected: u64,
-    ) -> Steps<Result<u64, Conflict>> {
+    ) -> Pending<Result<u64, Conflict>> {
         self.change_if(Command::Put {
             key: key.into(),
             value: value.into(),
@@ -99,18 +100,18 @@ impl ConsistentCore {
     }
 
     /// Deletes a key unconditionally. Returns the version of the last change of the key space.
-    pub fn delete(&self, key: impl Into<Vec<u8>>) -> Steps<u64> {
+    pub fn delete(&self, key: impl Into<Vec<u8>>) -> Pending<u64> {
         self.command(Command::Delete { key: key.into(), expected: None })
     }
 
     /// Deletes a key if it has the `expected` version. See [`ConsistentCore::put_if`].
-    pub fn delete_if(&self, key: impl Into<Vec<u8>>, expected: u64) -> Steps<Result<u64, Conflict>> {
+    pub fn delete_if(&self, key: impl Into<Vec<u8>>, expected: u64) -> Pending<Result<u64, Conflict>> {
         self.change_if(Command::Delete { key: key.into(), expected: Some(expected) })
     }
 
-    fn change_if(&self, command: Command) -> Steps<Result<u64, Conflict>> {
+    fn change_if(&self, command: Command) -> Pending<Result<u64, Conflict>> {
         let once = self.once(command);
-        Steps::new(async move {
+        Pending::from_future(async move {
             match once.await? {
                 Some(Outcome::Done { version }) => Ok(Ok(version)),
                 Some(Outcome::Conflict { version }) => Ok(Err(Conflict { version })),

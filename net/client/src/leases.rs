@@ -3,8 +3,7 @@
 //! One thread renews all leases of a program. It renews a lease after a third of its time, and includes the other
 //! leases that are due soon in the same request.
 
-use crate::consistent_core::{ConsistentCore, Steps, ask_at, await_answer, mismatched};
-use crate::driver::Host;
+use crate::consistent_core::{ConsistentCore, ask_at, await_answer, mismatched};
 use crate::{ClientError, ClientRequest, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::{Pin, pin};
@@ -14,6 +13,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
+use tidelog_api::backend::Clock;
 use tidelog_io::wait_on_this_thread;
 use tidelog_metadata::{Answer, Command, ITEMS_MAX, LeaseView, Outcome, Query};
 use tidelog_protocol::{Level, Reply};
@@ -62,7 +62,7 @@ pub(crate) struct Keeper {
     thread: OnceLock<Thread>,
     /// Tells the thread to check the leases again.
     changed: AtomicBool,
-    host: Host,
+    clock: Clock,
 }
 
 /// A renewal or revocation in flight.
@@ -73,8 +73,8 @@ pub(crate) struct PendingRenewal {
 }
 
 impl Keeper {
-    pub(crate) fn new(host: Host) -> Keeper {
-        Keeper { host, ..Keeper::default() }
+    pub(crate) fn new(clock: Clock) -> Keeper {
+        Keeper { clock, ..Keeper::default() }
     }
 
     pub(crate) fn has_changed(&self) -> bool {
@@ -87,7 +87,7 @@ impl Keeper {
 
     /// Returns the minimum time for which a lease is still held, or zero if it has ended.
     fn left(&self, token: u64) -> Duration {
-        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(self.host.now()))
+        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(self.clock.now()))
     }
 
     fn wake(&self) {
@@ -138,7 +138,7 @@ impl Keeper {
     /// leases.
     pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<PendingRenewal>) -> Option<Duration> {
         let mut leases = self.lock();
-        let now = self.host.now();
+        let now = self.clock.now();
         // The holder learns of the expiry before another program can get the lease.
         leases.retain(|_, lease| lease.until > now);
         for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
@@ -203,7 +203,7 @@ impl Keeper {
 /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
 /// let lease = client.consistent_core().lease("printer", Duration::from_secs(10)).wait()??;
 /// let options = AppendOptions::new().fence(lease.fence());
-/// client.append_with(PartitionId(0), options, "page 1").wait()?;
+/// client.partition_by_id(PartitionId(0)).append_with(options, "page 1").wait()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -216,18 +216,18 @@ pub struct Lease {
 impl ConsistentCore {
     /// Acquires a lease on a resource, unless another program holds it. The lease expires when this program has been
     /// silent for `time`, which is 1 second to 1 hour.
-    pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Steps<Result<Lease, Held>> {
+    pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Pending<Result<Lease, Held>> {
         let (core, resource) = (self.clone(), resource.into());
-        Steps::new(async move {
-            let (holder, time_ms) = (core.client.shared.host.random_name(), milliseconds(time));
+        Pending::from_future(async move {
+            let (holder, time_ms) = (core.client.shared.random_name(), milliseconds(time));
             core.hold(Command::Grant { resource, holder, time_ms }, time).await
         })
     }
 
     /// Acquires a lease as soon as the resource is free. Keeps waiting while others hold it, and while no node answers.
-    pub fn lease_when_free(&self, resource: impl Into<String>, time: Duration) -> Steps<Lease> {
+    pub fn lease_when_free(&self, resource: impl Into<String>, time: Duration) -> Pending<Lease> {
         let (core, resource) = (self.clone(), resource.into());
-        Steps::new(async move {
+        Pending::from_future(async move {
             let mut has_waited = false;
             loop {
                 match core.lease(resource.clone(), time).await {
@@ -243,9 +243,9 @@ impl ConsistentCore {
     }
 
     /// Waits until a resource is free, even while no node answers. Another program may still acquire it first.
-    pub fn wait_until_free(&self, resource: impl Into<String>) -> Steps<()> {
+    pub fn wait_until_free(&self, resource: impl Into<String>) -> Pending<()> {
         let (core, resource) = (self.clone(), resource.into());
-        Steps::new(async move {
+        Pending::from_future(async move {
             loop {
                 match await_answer(&core.client, Query::Free(resource.clone())).await {
                     Ok(Some(_)) => return Ok(()),
@@ -263,7 +263,7 @@ impl ConsistentCore {
         command: Command,
         time: Duration,
     ) -> Result<Result<Lease, Held>, ClientError> {
-        let sent = self.client.shared.host.now();
+        let sent = self.client.shared.clock.now();
         let fence = match self.granted(command).await? {
             Ok((resource, token)) => Fence { resource, token },
             Err(held) => return Ok(Err(held)),
@@ -296,19 +296,19 @@ impl ConsistentCore {
         resource: impl Into<String>,
         holder: impl Into<String>,
         time: Duration,
-    ) -> Steps<Result<Fence, Held>> {
+    ) -> Pending<Result<Fence, Held>> {
         let (resource, holder, time_ms) = (resource.into(), holder.into(), milliseconds(time));
         let core = self.clone();
-        Steps::new(async move {
+        Pending::from_future(async move {
             let granted = core.granted(Command::Grant { resource, holder, time_ms }).await?;
             Ok(granted.map(|(resource, token)| Fence { resource, token }))
         })
     }
 
     /// Renews the leases with these tokens for their full time. Returns the tokens of those that have ended.
-    pub fn keep(&self, tokens: impl Into<Vec<u64>>) -> Steps<Vec<u64>> {
+    pub fn keep(&self, tokens: impl Into<Vec<u64>>) -> Pending<Vec<u64>> {
         let (core, tokens) = (self.clone(), tokens.into());
-        Steps::new(async move {
+        Pending::from_future(async move {
             let mut ended = Vec::new();
             for tokens in tokens.chunks(ITEMS_MAX) {
                 match core.outcome(Command::Keep(tokens.to_vec())).await? {
@@ -321,12 +321,12 @@ impl ConsistentCore {
     }
 
     /// Ends the lease with this token, and deletes the keys attached to it. Does nothing if the lease has ended.
-    pub fn revoke(&self, token: u64) -> Steps<u64> {
+    pub fn revoke(&self, token: u64) -> Pending<u64> {
         self.command(Command::Revoke(token))
     }
 
     /// Every lease that has not ended.
-    pub fn leases(&self) -> Steps<Vec<LeaseView>> {
+    pub fn leases(&self) -> Pending<Vec<LeaseView>> {
         self.all(Query::Leases(0), |answer| match answer {
             Answer::Leases { leases, more } => {
                 let last = leases.last().filter(|_| more).map(|last| Query::Leases(last.lease));
@@ -340,9 +340,9 @@ impl ConsistentCore {
     /// task 3 of the group `jobs`.
     ///
     /// Numbers never change, so a node that knows the name answers locally, even while the core has no leader.
-    pub fn resource(&self, name: impl Into<String>) -> Steps<Option<ResourceId>> {
+    pub fn resource(&self, name: impl Into<String>) -> Pending<Option<ResourceId>> {
         let (client, query) = (self.client.clone(), Query::Resource(name.into()));
-        Steps::new(async move {
+        Pending::from_future(async move {
             for level in [Level::Local, Level::Linearizable] {
                 match ask_at(&client, &query, level).await? {
                     Answer::Resource { number: None, .. } => {}
@@ -360,7 +360,7 @@ impl ConsistentCore {
         if let Some(keeper) = known.upgrade() {
             return Ok(keeper);
         }
-        let keeper = Arc::new(Keeper::new(self.client.shared.host.clone()));
+        let keeper = Arc::new(Keeper::new(self.client.shared.clock.clone()));
         let (own, core) = (Arc::clone(&keeper), self.clone());
         *known = Arc::downgrade(&keeper);
         std::thread::Builder::new()
@@ -401,10 +401,10 @@ impl Lease {
     }
 
     /// Ends the lease now. Without this it ends when it is dropped, in the background.
-    pub fn release(self) -> Steps<()> {
+    pub fn release(self) -> Pending<()> {
         let (core, token) = (self.core.clone(), self.token());
         self.keeper.lock().remove(&token);
-        Steps::new(async move { core.revoke(token).await.map(|_| ()) })
+        Pending::from_future(async move { core.revoke(token).await.map(|_| ()) })
     }
 
     /// Awaits `what`. Returns `None` if the lease ends first.
@@ -418,14 +418,14 @@ impl Lease {
     }
 
     /// Resolves when the lease is over, before another program can have the resource.
-    pub fn ended(&self) -> Steps<()> {
+    pub fn ended(&self) -> Pending<()> {
         let (sender, over) = futures_channel::oneshot::channel();
         if let Some(lease) = self.keeper.lock().get_mut(&self.fence.token) {
             lease.ended.retain(|sender| !sender.is_canceled());
             lease.ended.push(sender);
         }
         // The sender is dropped when the lease ends.
-        Steps::new(async move {
+        Pending::from_future(async move {
             _ = over.await;
             Ok(())
         })

@@ -1,29 +1,30 @@
 //! The client of a Tidelog cluster. It finds leaders, keeps many requests in flight, and never reports an
 //! append as failed that may be in the log.
 //!
-//! [`Client`] runs on a thread of its own and works over blocking calls: a program that depends on this crate
-//! links neither the engine nor io_uring. [`ClientCore`] is the same client without a thread, for programs
-//! that drive a back-end of `tidelog-io` themselves.
+//! [`connect`] returns a [`Cluster`], with the same handles as an embedded node has. The [`Client`] behind it runs on
+//! a thread of its own and works over blocking calls: a program that depends on this crate links neither the engine
+//! nor io_uring. [`wire`] has the same client without a thread.
 //!
 //! # Examples
 //! ```no_run
-//! use tidelog_client::{Client, ClientOptions, Level, Outcome, PartitionId, Target};
-//! let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
-//! match client.append(PartitionId(0), "hello").wait() {
-//!     Ok(done) => println!("durable on a majority at index {}", done.index),
+//! use tidelog_client::{LogOptions, Outcome};
+//! let cluster = tidelog_client::connect(["db1:7101", "db2:7101"])?;
+//! let orders = cluster.create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
+//! match orders.append("hello").wait() {
+//!     Ok(done) => println!("durable on a majority at offset {}", done.offsets.start),
 //!     Err(error) if error.outcome() == Outcome::Unknown => println!("it may be in the log: {error}"),
 //!     Err(error) => println!("it is not in the log: {error}"),
 //! }
-//! let read = client.read(PartitionId(0), .., Level::Linearizable, Target::Leader).wait()?;
-//! for record in read {
-//!     println!("{}: {} bytes", record.index, record.payload.len());
+//! for record in orders.read(..) {
+//!     let record = record?;
+//!     println!("{}: {} bytes", record.offset, record.payload.len());
 //! }
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # Guarantees (R4)
 //! - A plain append is sent again only if the node said that nothing was appended. If its connection breaks
-//!   or its time is up after it was sent, the result is [`ClientError::Unknown`].
+//!   or its time is up after it was sent, the result is [`Error::Unknown`].
 //! - An append within a session is sent again under the same session and sequence until its time is up. It is
 //!   in the log at most once.
 //! - Requests of one partition on one lane are sent in the order in which they were submitted, and repeated
@@ -38,7 +39,6 @@ pub mod admin;
 mod consistent_core;
 mod core;
 mod driver;
-mod error;
 mod groups;
 mod handle;
 mod key_space;
@@ -46,10 +46,8 @@ mod leases;
 mod link;
 mod options;
 mod request;
-mod request_queue;
 mod reserve;
 mod route;
-mod tail;
 mod watch;
 mod worker;
 
@@ -59,32 +57,31 @@ pub mod internal {
     pub use crate::driver::Driver;
 }
 
-pub use self::core::{ClientCore, Done, Routing};
+/// The low level: the requests and replies of the protocol, and a client without a thread. It is for tools, and for
+/// programs that drive a back-end of `tidelog-io` themselves.
+pub mod wire {
+    pub use crate::core::{ClientCore, Done};
+    pub use crate::request::ClientRequest;
+    pub use tidelog_protocol::{Operation, Records, Reply, Request, TakenOver, Until, WaitPolicy};
+}
+
+use wire::{ClientCore, ClientRequest, Done, Reply};
+
+pub use self::core::Routing;
 pub use admin::Admin;
-pub use consistent_core::{ConsistentCore, Steps};
-pub use error::ClientError;
+pub use consistent_core::ConsistentCore;
 pub use groups::{HeldTask, Membership, TaskEvent};
-pub use handle::{Client, Pending};
+pub use handle::{Client, connect};
 pub use key_space::Conflict;
 pub use leases::{Held, Lease};
 pub use options::ClientOptions;
-pub use request::{ClientRequest, Target};
-pub use request_queue::{Completed, RequestQueue};
-pub use reserve::{Permit, Reserving};
-pub use tail::{BlockingTail, Tail};
+/// [`Error`] under a second name, for programs that have an `Error` of their own.
+pub use tidelog_api::Error as ClientError;
+#[doc(inline)]
+pub use tidelog_api::public::*;
 pub use tidelog_io::{BackEnd, BackEndError};
 pub use tidelog_metadata::{
     Change, Claim, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView,
     Reason, Task,
-};
-pub use tidelog_protocol::tail::{From, TailError, TailEvent};
-pub use tidelog_protocol::{
-    Appended, BusyReason, DamageStatus, InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome,
-    PartitionStatus, Read, ReadToken, Record, Records, Reply, Request, RequestError, TransferReason,
-    UnavailableReason, Until, WaitPolicy, WaitStatus,
-};
-pub use tidelog_types::{
-    Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,
-    ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 pub use watch::{Watch, WatchError};

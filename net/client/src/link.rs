@@ -29,6 +29,8 @@ pub(super) struct Link {
     pub(super) pipe: Option<Pipe>,
     /// Requests that wait to be sent.
     pub(super) queue: VecDeque<Key>,
+    /// Reads that were sent, and whose cancellation waits to be sent.
+    pub(super) cancelled: Vec<Key>,
     /// Number of requests that were sent and not answered.
     pub(super) in_flight: usize,
     /// A lower bound of the send time of the oldest unanswered request. Earlier silence does not count against the
@@ -53,6 +55,7 @@ impl Link {
             since: now,
             pipe: None,
             queue: VecDeque::new(),
+            cancelled: Vec::new(),
             in_flight: 0,
             asked_since: now,
             in_flight_max: usize::MAX,
@@ -65,8 +68,7 @@ impl Link {
     /// Whether a request waits and can be sent.
     pub(super) fn is_ready(&self) -> bool {
         self.state == State::Up
-            && !self.queue.is_empty()
-            && self.in_flight < self.in_flight_max
+            && (!self.queue.is_empty() && self.in_flight < self.in_flight_max || !self.cancelled.is_empty())
             && self.pipe.as_ref().is_some_and(|p| !p.is_sending() && !p.is_closing())
     }
 }

@@ -1,13 +1,15 @@
 //! Requests, each with its target, lane and time-out.
 
+use crate::Target;
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
+use tidelog_api::backend::Via;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
-use tidelog_protocol::{Level, Request, Until, WaitPolicy, index_bounds};
+use tidelog_protocol::{Batch, Level, Request, Start, Until, WaitPolicy, read_bounds};
 use tidelog_types::{
-    Address, AppendOptions, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
+    Address, AppendOptions, Generation, Index, NodeId, Offset, PartitionId, Position, SessionKey, SessionRef,
 };
 
 /// Most bytes of records in the answer to [`ClientRequest::read`].
@@ -16,25 +18,12 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 /// The time-out of a waiting query, in addition to its wait at the node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
-/// The node that a request is sent to.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-#[non_exhaustive]
-pub enum Target {
-    /// The leader of the partition, wherever it is.
-    #[default]
-    Leader,
-    /// The node with this id.
-    Node(NodeId),
-    /// The node that listens on this address.
-    Address(Address),
-}
-
 /// A request with its target, lane and time-out.
 ///
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use tidelog_client::{ClientRequest, Target};
+/// use tidelog_client::{Target, wire::ClientRequest};
 /// use tidelog_types::{NodeId, PartitionId};
 /// let append = ClientRequest::append(PartitionId(3), "hello");
 /// let append = append.within(Duration::from_secs(1));
@@ -53,6 +42,14 @@ pub struct ClientRequest {
     pub lane: Option<u32>,
     /// The time-out, including retries. `None` uses the one in the client's options.
     pub timeout: Option<Duration>,
+    /// Whether an append is not repeated after an unknown outcome, even if that would be safe.
+    pub once: bool,
+}
+
+impl From<ClientRequest> for (Request, Via) {
+    fn from(ClientRequest { request, target, lane, timeout, once }: ClientRequest) -> (Request, Via) {
+        (request, Via { target, lane, timeout, once })
+    }
 }
 
 /// See [`ClientRequest::awaits_news`].
@@ -68,30 +65,35 @@ pub(crate) fn awaits_news(request: &Request) -> bool {
 impl ClientRequest {
     /// A request to the partition's leader.
     pub fn new(request: Request) -> ClientRequest {
-        ClientRequest { request, target: Target::Leader, lane: None, timeout: None }
+        ClientRequest { request, target: Target::Leader, lane: None, timeout: None, once: false }
+    }
+
+    pub(crate) fn via(request: Request, via: &Via) -> ClientRequest {
+        let Via { target, lane, timeout, once } = via.clone();
+        ClientRequest { request, target, lane, timeout, once }
     }
 
     /// A plain append.
-    pub fn append(partition: PartitionId, payload: impl Into<Bytes>) -> ClientRequest {
-        ClientRequest::append_with(partition, AppendOptions::new(), payload)
+    pub fn append(partition: PartitionId, batch: impl Into<Batch>) -> ClientRequest {
+        ClientRequest::append_with(partition, AppendOptions::new(), batch)
     }
 
     /// An append that enters the log at most once.
     pub fn append_once(
         partition: PartitionId,
         session: SessionRef,
-        payload: impl Into<Bytes>,
+        batch: impl Into<Batch>,
     ) -> ClientRequest {
-        ClientRequest::append_with(partition, AppendOptions::new().session(session), payload)
+        ClientRequest::append_with(partition, AppendOptions::new().session(session), batch)
     }
 
     /// An append under conditions.
     pub fn append_with(
         partition: PartitionId,
         options: AppendOptions,
-        payload: impl Into<Bytes>,
+        batch: impl Into<Batch>,
     ) -> ClientRequest {
-        ClientRequest::new(Request::append(partition, options, payload.into()))
+        ClientRequest::new(Request::append(partition, options, batch.into()))
     }
 
     /// A command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each of them.
@@ -104,14 +106,18 @@ impl ClientRequest {
         ClientRequest::new(Request::OpenSession { partition, key })
     }
 
-    /// Reads the records in a range of indexes. A range without a lower bound begins at the first index.
+    /// Reads the records in a range of offsets. A range without a lower bound begins at the first record that is kept.
     ///
     /// An explicitly targeted node ([`Self::at`]) serves every [`Level`], whether or not it leads. It may wait for that
     /// level until the request times out.
-    pub fn read(partition: PartitionId, range: impl RangeBounds<Index>, level: Level) -> ClientRequest {
-        let (from, to) = index_bounds(&range);
-        let (from, bytes_max) = (from.unwrap_or(Index(1)), READ_BYTES_MAX);
-        let wait_policy = WaitPolicy::default();
+    pub fn read(partition: PartitionId, range: impl RangeBounds<Offset>, level: Level) -> ClientRequest {
+        let (from, to) = read_bounds(&range);
+        ClientRequest::read_from(partition, from, to, level)
+    }
+
+    /// Reads the records from `from` on and before `to`, as [`Self::read`] does.
+    pub fn read_from(partition: PartitionId, from: Start, to: Option<Offset>, level: Level) -> ClientRequest {
+        let (bytes_max, wait_policy) = (READ_BYTES_MAX, WaitPolicy::default());
         ClientRequest::new(Request::Read { partition, from, to, bytes_max, level, wait_policy })
     }
 
@@ -281,9 +287,15 @@ impl ClientRequest {
 
     /// Returns the size of the payload in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        match &self.request {
-            Request::Append { payload, .. } | Request::Command { command: payload } => payload.len(),
-            _ => 0,
-        }
+        payload_bytes(&self.request)
+    }
+}
+
+/// The bytes with which a request counts against the client's limit.
+pub(crate) fn payload_bytes(request: &Request) -> usize {
+    match request {
+        Request::Append { batch, .. } => batch.payload().len(),
+        Request::Command { command } => command.len(),
+        _ => 0,
     }
 }

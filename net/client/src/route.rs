@@ -59,6 +59,8 @@ pub(super) struct Route {
     /// The end of the back-off of the waiting requests.
     pub(super) hold_until: Monotonic,
     attempts: u32,
+    /// The time of the last request, or of the last news of the leader.
+    pub(super) used_at: Monotonic,
     /// The append that was given to a connection last.
     pub(super) newest_append: Option<Key>,
     /// Set when the node that has `newest_append` turns out not to lead. Requests wait for its answer until this time,

@@ -1,7 +1,10 @@
 //! [`Watch`]: the changes of the key space, one after the other.
 
-use crate::ClientError;
 use crate::consistent_core::{ConsistentCore, await_answer, mismatched};
+use crate::{Blocking, ClientError, Pending, Stream};
+use core::future::{Future, poll_fn};
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
 use std::collections::VecDeque;
 use tidelog_metadata::{Answer, Change, Query};
 
@@ -23,13 +26,15 @@ pub enum WatchError {
     Failed(#[from] ClientError),
 }
 
-/// A stream of the changes of keys with a given prefix: see [`ConsistentCore::watch`].
+/// A stream of the changes of keys with a given prefix: see [`ConsistentCore::watch`]. It never ends.
+/// Dropping it cancels its request at the node.
 #[derive(Debug)]
 pub struct Watch {
     core: ConsistentCore,
     prefix: Vec<u8>,
     from: u64,
     came: VecDeque<Change>,
+    asked: Option<Pending<Option<Answer>>>,
 }
 
 impl ConsistentCore {
@@ -53,7 +58,13 @@ impl ConsistentCore {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn watch(&self, prefix: impl Into<Vec<u8>>, from: u64) -> Watch {
-        Watch { core: self.clone(), prefix: prefix.into(), from: from.max(1), came: VecDeque::new() }
+        Watch {
+            core: self.clone(),
+            prefix: prefix.into(),
+            from: from.max(1),
+            came: VecDeque::new(),
+            asked: None,
+        }
     }
 }
 
@@ -63,21 +74,7 @@ impl Watch {
     /// # Errors
     /// See [`WatchError`].
     pub async fn next(&mut self) -> Result<Change, WatchError> {
-        loop {
-            if let Some(change) = self.came.pop_front() {
-                return Ok(change);
-            }
-            let query = Query::Changes { prefix: self.prefix.clone(), from: self.from };
-            match await_answer(&self.core.client, query).await? {
-                Some(Answer::Changes { changes, next }) => {
-                    self.came = changes.into();
-                    self.from = next;
-                }
-                Some(Answer::Compacted { first }) => return Err(WatchError::Compacted { first }),
-                Some(_) => return Err(mismatched().into()),
-                None => {}
-            }
-        }
+        poll_fn(|cx| self.poll_change(cx)).await
     }
 
     /// Blocks this thread until the next change.
@@ -85,8 +82,38 @@ impl Watch {
     /// # Errors
     /// See [`WatchError`].
     pub fn wait_next(&mut self) -> Result<Change, WatchError> {
-        let mut next = core::pin::pin!(self.next());
-        tidelog_io::wait_on_this_thread(None, |cx| next.as_mut().poll(cx))
-            .unwrap_or_else(|| Err(crate::handle::stopped().into()))
+        Blocking(self).next().expect("a watch never ends")
+    }
+
+    fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Result<Change, WatchError>> {
+        loop {
+            if let Some(change) = self.came.pop_front() {
+                return Poll::Ready(Ok(change));
+            }
+            let asked = self.asked.get_or_insert_with(|| {
+                let (client, prefix, from) = (self.core.client.clone(), self.prefix.clone(), self.from);
+                Pending::from_future(
+                    async move { await_answer(&client, Query::Changes { prefix, from }).await },
+                )
+            });
+            let answer = ready!(Pin::new(asked).poll(cx));
+            self.asked = None;
+            match answer? {
+                Some(Answer::Changes { changes, next }) => (self.came, self.from) = (changes.into(), next),
+                Some(Answer::Compacted { first }) => {
+                    return Poll::Ready(Err(WatchError::Compacted { first }));
+                }
+                Some(_) => return Poll::Ready(Err(mismatched().into())),
+                None => {}
+            }
+        }
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Change, WatchError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_change(cx).map(Some)
     }
 }

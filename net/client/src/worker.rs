@@ -1,102 +1,154 @@
 //! The client's thread, and the commands that handles send to it.
 
-use crate::driver::Host;
 use crate::leases::Keeper;
-use crate::request_queue::Completed;
-use crate::reserve::{Ask, Waiting};
+use crate::reserve::Waiting;
 use crate::{ClientCore, ClientError, ClientOptions, ClientRequest, Done};
 use core::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
-use futures_channel::mpsc::UnboundedSender;
-use futures_channel::oneshot;
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
+use tidelog_api::backend::{Backend, Clock, Grant, Responder, Via};
 use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
-use tidelog_protocol::Reply;
-use tidelog_types::{Address, Monotonic, NodeId};
+use tidelog_protocol::Request;
+use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// The shortest interval between two scans for dropped long polls, unless their limit is reached.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
-pub(crate) type Outcome = Result<Reply, ClientError>;
-
 pub(crate) enum Command {
-    One(ClientRequest, oneshot::Sender<Outcome>),
-    Many(u64, Vec<(u64, ClientRequest)>),
-    /// A caller waits for room.
-    Reserve(Ask),
-    /// An append with a reservation of `bytes`.
-    Reserved {
-        bytes: usize,
-        request: ClientRequest,
-        reply: oneshot::Sender<Outcome>,
-    },
+    Request(ClientRequest, Responder),
+    /// A caller waits for room for this many bytes.
+    Reserve(usize, Grant),
+    /// An append with a reservation of this many bytes.
+    Reserved(usize, ClientRequest, Responder),
     /// Releases an unused reservation.
     GiveBack(usize),
-    Open(u64, UnboundedSender<Vec<Completed>>),
-    Shut(u64),
+    /// A caller has dropped a read, or its place in the line for room.
+    Dropped,
     Nodes(Sender<BTreeMap<NodeId, Address>>),
     Routing(Sender<crate::Routing>),
     Cluster(Sender<Option<u32>>),
-    Partitions(Sender<Option<NonZeroU64>>),
-}
-
-enum Sink {
-    One(oneshot::Sender<Outcome>),
-    Queue { queue: u64, tag: u64 },
 }
 
 /// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
 /// done, except long polls.
+#[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) commands: Option<Sender<Command>>,
     pub(crate) waker: Waker,
-    /// The number of queues opened so far.
-    pub(crate) queues: AtomicU64,
     /// The cluster's tag, cached on first use.
     pub(crate) cluster: OnceLock<u32>,
-    /// The cluster's number of partitions, cached on first use.
-    pub(crate) partitions: OnceLock<NonZeroU64>,
     pub(crate) thread: Option<JoinHandle<()>>,
     /// Keeps the leases, if there are any.
     pub(crate) keeper: Mutex<Weak<Keeper>>,
-    pub(crate) host: Host,
+    pub(crate) clock: Clock,
+}
+
+/// A name that no other program has.
+pub(crate) fn random_name(clock: &Clock) -> String {
+    // Without the letter, all digits could be decimal, and the core refuses a number as a name.
+    format!("h{:032x}", clock.unique())
 }
 
 impl Shared {
-    pub(crate) fn send(&self, command: Command) {
-        // The thread outlives every handle. If it panics, results do not come, and waiters see that.
+    fn queue(&self, command: Command) {
+        // The thread outlives every handle. If it panics, the command is dropped, and its waiter sees that.
         if let Some(commands) = &self.commands {
             drop(commands.send(command));
         }
-        self.wake();
     }
 
-    /// Asks the client's thread and blocks until it answers. None if there is no such thread.
+    fn send(&self, command: Command) {
+        self.queue(command);
+        self.waker.wake();
+    }
+
+    /// Asks the client's thread and blocks until it answers. None if there is no such thread, or if this is it.
     pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> Command) -> Option<T> {
-        self.thread.as_ref()?;
+        self.thread.as_ref().filter(|thread| !is_current(thread))?;
         let (reply, answer) = bounded(1);
         self.send(command(reply));
         answer.recv().ok()
     }
 
-    pub(crate) fn wake(&self) {
+    pub(crate) fn random_name(&self) -> String {
+        random_name(&self.clock)
+    }
+
+    /// Tells the thread to end when its requests are done.
+    fn close(&mut self) {
+        self.commands = None;
         self.waker.wake();
     }
+
+    /// Waits for the requests in flight, and for the end of the thread.
+    pub(crate) fn join(&mut self) {
+        self.close();
+        if let Some(thread) = self.thread.take().filter(|thread| !is_current(thread)) {
+            drop(thread.join());
+        }
+    }
+}
+
+fn is_current(thread: &JoinHandle<()>) -> bool {
+    thread.thread().id() == std::thread::current().id()
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.commands = None;
-        self.waker.wake();
-        if let Some(thread) = self.thread.take() {
-            drop(thread.join());
-        }
+        self.close();
     }
+}
+
+impl Backend for Shared {
+    fn for_partition(self: Arc<Self>, _: PartitionId) -> Arc<dyn Backend> {
+        self
+    }
+
+    fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
+        self.queue(Command::Request(ClientRequest::via(request, via), responder));
+        Some(&self.waker)
+    }
+
+    fn reserve(&self, _: PartitionId, bytes: usize, grant: Grant) {
+        self.send(Command::Reserve(bytes, grant));
+    }
+
+    fn send_reserved(&self, bytes: usize, request: Request, via: &Via, responder: Responder) {
+        self.send(Command::Reserved(bytes, ClientRequest::via(request, via), responder));
+    }
+
+    fn give_back(&self, _: PartitionId, bytes: usize) {
+        self.send(Command::GiveBack(bytes));
+    }
+
+    fn note_dropped(&self, _: PartitionId) {
+        self.send(Command::Dropped);
+    }
+
+    fn reads_locally(&self) -> bool {
+        false
+    }
+
+    fn cluster_tag(&self) -> Option<u32> {
+        let asked = || self.ask(Command::Cluster).flatten().map(|tag| *self.cluster.get_or_init(|| tag));
+        self.cluster.get().copied().or_else(asked)
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.clock
+    }
+}
+
+/// The destination of a request's result.
+struct Sink {
+    responder: Responder,
+    /// Whether the request is a long poll, for which the thread does not wait at its end.
+    awaits_news: bool,
+    /// Whether the request is a read or a query, which is cancelled when nobody waits for it.
+    is_read: bool,
 }
 
 /// The client's thread.
@@ -104,16 +156,17 @@ pub(crate) struct Worker {
     io: Box<dyn Io>,
     core: ClientCore,
     inbox: Receiver<Command>,
-    /// The destination of each request's result, and whether the request is a long poll.
-    sinks: Slab<(Sink, bool)>,
-    queues: BTreeMap<u64, UnboundedSender<Vec<Completed>>>,
-    batches: BTreeMap<u64, Vec<Completed>>,
+    sinks: Slab<Sink>,
+    /// The tasks to wake after the results of a turn are stored.
+    woken: Vec<std::task::Waker>,
     completions: Vec<Completion>,
     done: Vec<Done>,
     /// Callers who wait for room.
     waiting: Waiting,
     /// The time of the last search for long polls that were dropped.
     cancelled_at: Monotonic,
+    /// Whether a read was dropped since then.
+    has_dropped: bool,
     /// Whether all handles were dropped.
     closed: bool,
 }
@@ -125,12 +178,12 @@ impl Worker {
             core: ClientCore::new(options),
             inbox,
             sinks: Slab::new(),
-            queues: BTreeMap::new(),
-            batches: BTreeMap::new(),
+            woken: Vec::new(),
             completions: Vec::new(),
             done: Vec::new(),
             waiting: Waiting::default(),
             cancelled_at: Monotonic(0),
+            has_dropped: false,
             closed: false,
         }
     }
@@ -138,7 +191,7 @@ impl Worker {
     pub(crate) fn run(mut self) {
         loop {
             self.send();
-            if self.closed && self.sinks.iter().all(|(_, (_, awaits_news))| *awaits_news) {
+            if self.closed && self.sinks.iter().all(|(_, sink)| sink.awaits_news) {
                 return;
             }
             self.receive(self.deadline().map_or(Wait::Forever, Wait::Until));
@@ -148,7 +201,9 @@ impl Worker {
     /// Sends new requests to the nodes, and results to the callers.
     pub(crate) fn send(&mut self) {
         self.take_commands();
-        if self.core.has_long_polls() && self.now().since(self.cancelled_at) >= CANCEL_EVERY {
+        if (self.has_dropped || self.core.has_long_polls())
+            && self.now().since(self.cancelled_at) >= CANCEL_EVERY
+        {
             self.cancel_dropped();
         }
         self.core.flush(self.io.as_mut());
@@ -184,36 +239,29 @@ impl Worker {
         if let Some(cluster) = self.core.cluster() {
             shared.cluster.get_or_init(|| cluster);
         }
-        if let Some(partitions) = self.core.partitions() {
-            shared.partitions.get_or_init(|| partitions);
-        }
     }
 
     fn take_commands(&mut self) {
         loop {
             match self.inbox.try_recv() {
-                Ok(Command::One(request, reply)) => self.submit(request, Sink::One(reply), false),
-                Ok(Command::Many(queue, requests)) => {
-                    for (tag, request) in requests {
-                        self.submit(request, Sink::Queue { queue, tag }, false);
-                    }
-                }
-                Ok(Command::Reserve(ask)) => {
-                    self.waiting.push(ask);
+                Ok(Command::Request(request, responder)) => self.submit(request, responder, false),
+                Ok(Command::Reserve(bytes, grant)) => {
+                    self.waiting.push(bytes, grant);
                     self.waiting.grant(&mut self.core);
                 }
-                Ok(Command::Reserved { bytes, request, reply }) => {
+                Ok(Command::Reserved(bytes, request, responder)) => {
                     self.core.give_back(bytes);
-                    self.submit(request, Sink::One(reply), true);
+                    self.submit(request, responder, true);
                 }
                 Ok(Command::GiveBack(bytes)) => {
                     self.core.give_back(bytes);
                     self.waiting.grant(&mut self.core);
                 }
-                Ok(Command::Open(queue, sink)) => drop(self.queues.insert(queue, sink)),
-                Ok(Command::Shut(queue)) => drop(self.queues.remove(&queue)),
+                Ok(Command::Dropped) => {
+                    self.has_dropped = true;
+                    self.waiting.grant(&mut self.core);
+                }
                 Ok(Command::Cluster(reply)) => drop(reply.send(self.core.cluster())),
-                Ok(Command::Partitions(reply)) => drop(reply.send(self.core.partitions())),
                 Ok(Command::Routing(reply)) => drop(reply.send(self.core.routing())),
                 Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes())),
                 Err(TryRecvError::Empty) => return,
@@ -227,29 +275,26 @@ impl Worker {
 
     /// Submits a request to the core. Freed room belongs to the waiting reservations, so appends without a permit are
     /// refused while any wait.
-    fn submit(&mut self, request: ClientRequest, sink: Sink, has_permit: bool) {
+    fn submit(&mut self, request: ClientRequest, responder: Responder, has_permit: bool) {
         let awaits_news = request.awaits_news();
         if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
             self.cancel_dropped();
         }
-        let key = self.sinks.insert((sink, awaits_news));
+        let is_read = matches!(request.request, Request::Read { .. } | Request::Query { .. });
+        let key = self.sinks.insert(Sink { responder, awaits_news, is_read });
         let kept_out = !has_permit && !self.waiting.is_empty() && request.bytes() > 0;
         if kept_out || self.core.submit(self.io.as_mut(), request, key.0).is_err() {
             self.done.push(Done { tag: key.0, result: Err(ClientError::Full) });
         }
     }
 
-    /// Cancels the long polls whose tails, watches or queues were dropped.
+    /// Cancels the reads and queries whose readers, tails, watches or queues were dropped.
     fn cancel_dropped(&mut self) {
-        self.cancelled_at = self.now();
-        let is_dropped = |sink: &Sink| match sink {
-            Sink::One(reply) => reply.is_canceled(),
-            Sink::Queue { queue, .. } => !self.queues.contains_key(queue),
-        };
-        let dropped = self.sinks.iter().filter(|(_, (sink, awaits_news))| *awaits_news && is_dropped(sink));
+        (self.cancelled_at, self.has_dropped) = (self.now(), false);
+        let dropped = self.sinks.iter().filter(|(_, sink)| sink.is_read && !sink.responder.is_awaited());
         let tags: BTreeSet<u64> = dropped.map(|(key, _)| key.0).collect();
         if !tags.is_empty() {
-            self.core.cancel_long_polls(self.io.as_mut(), &tags);
+            self.core.cancel_reads(&tags);
         }
     }
 
@@ -257,19 +302,18 @@ impl Worker {
         self.core.drain(&mut self.done);
         let at = self.io.clock().now;
         for done in self.done.drain(..) {
-            match self.sinks.remove(Key(done.tag)).map(|(sink, _)| sink) {
-                // The caller may have dropped its future.
-                Some(Sink::One(reply)) => drop(reply.send(done.result)),
-                Some(Sink::Queue { queue, tag }) => {
-                    self.batches.entry(queue).or_default().push(Completed { tag, outcome: done.result, at });
-                }
-                None => {}
-            }
+            let sink = self.sinks.remove(Key(done.tag));
+            self.woken.extend(sink.and_then(|sink| sink.responder.finish_at(done.result, at)));
         }
-        for (queue, batch) in std::mem::take(&mut self.batches) {
-            if let Some(sink) = self.queues.get(&queue) {
-                drop(sink.unbounded_send(batch));
-            }
+        self.woken.drain(..).for_each(std::task::Waker::wake);
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        for key in self.sinks.keys() {
+            let error = ClientError::Unknown { why: "the client's thread has ended".into() };
+            self.sinks.remove(key).into_iter().for_each(|sink| sink.responder.fail(error.clone()));
         }
     }
 }

@@ -1,8 +1,6 @@
 //! A job in parts, done by any number of processes. Stop, kill and start some of them: every part is done once.
 //!
 //! `cargo run --release -p tidelog-net --example worker_pool -- 127.0.0.1:7101 JOB [PARTS]`
-//!
-//! The cluster must have a consistent core, which it has if it was bootstrapped with a replication of two or more.
 
 mod worker;
 

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_client::{
-    AppendOptions, Client, ClientError, HeldTask, Index, Level, Outcome, PartitionId, RequestError, Sequence,
-    SessionKey, SessionRef, Target, TaskEvent,
+    AppendOptions, Client, ClientError, HeldTask, Offset, Outcome, Partition, PartitionId, RequestError,
+    Sequence, SessionKey, SessionRef, TaskEvent,
 };
 
 /// A job, and the partition that its results go to.
@@ -39,35 +39,31 @@ impl Job {
 #[derive(Debug, Default)]
 struct Done {
     parts: BTreeSet<u32>,
-    read: Index,
+    read: Offset,
 }
 
 impl Done {
-    /// Reads the log up to this entry.
-    fn read_to(&mut self, client: &Client, job: &Job, to: Index) -> Result<(), ClientError> {
-        while self.read < to {
-            let (range, level) = (self.read.next()..=to, Level::Linearizable);
-            let read = client.read(job.partition, range, level, Target::Leader).wait()?;
-            self.read = read.next.prev();
-            self.parts.extend(read.into_iter().filter_map(|record| job.part_of(&record.payload)));
-        }
+    /// Reads the records below this offset.
+    fn read_to(&mut self, log: &Partition, job: &Job, to: Offset) -> Result<(), ClientError> {
+        let records = log.read(self.read..to).wait()?;
+        self.parts.extend(records.iter().filter_map(|record| job.part_of(&record.payload)));
+        self.read = self.read.max(to);
         Ok(())
     }
 }
 
 /// Appends records, each of them once.
 struct Writer<'a> {
-    client: &'a Client,
-    job: &'a Job,
+    log: &'a Partition,
     next: SessionRef,
 }
 
 impl Writer<'_> {
-    /// Appends a record. Returns `None` if another worker holds the part by now.
-    fn append(&mut self, task: HeldTask, record: String) -> Result<Option<Index>, ClientError> {
+    /// Appends a record, and returns the offset after it. Returns `None` if another worker holds the part by now.
+    fn append(&mut self, task: HeldTask, record: String) -> Result<Option<Offset>, ClientError> {
         let options = AppendOptions::new().fence(task.fence).session(self.next);
         loop {
-            match self.client.append_with(self.job.partition, options, record.clone()).wait() {
+            match self.log.append_with(options, record.clone()).wait() {
                 // Retry with the same sequence number. If the record is in the log already, the retry returns its
                 // position.
                 Err(error) if error.outcome() == Outcome::Unknown => {}
@@ -75,7 +71,7 @@ impl Writer<'_> {
                 Err(error) => return Err(error),
                 Ok(done) => {
                     self.next.sequence = Sequence(self.next.sequence.0 + 1);
-                    return Ok(Some(done.index));
+                    return Ok(Some(done.offsets.end));
                 }
             }
         }
@@ -89,8 +85,9 @@ pub(crate) fn work(
     mut part: impl FnMut(u32),
 ) -> Result<Vec<u32>, Box<dyn std::error::Error>> {
     let key = SessionKey(u128::from(std::process::id()) << 64 | u128::from(tidelog_io::random()));
-    let session = client.open_session(job.partition, key).wait()?;
-    let mut writer = Writer { client, job, next: SessionRef { session, sequence: Sequence(1) } };
+    let log = &client.partition_by_id(job.partition);
+    let session = log.open_session(key).wait()?;
+    let mut writer = Writer { log, next: SessionRef { session, sequence: Sequence(1) } };
     let (mut done, mut own) = (Done::default(), Vec::new());
     loop {
         let core = client.consistent_core();
@@ -100,13 +97,13 @@ pub(crate) fn work(
                 TaskEvent::Got(task) => {
                     let begins = format!("{}: part {} begins", job.name, task.number);
                     let Some(begun) = writer.append(task, begins)? else { continue };
-                    done.read_to(client, job, begun)?;
+                    done.read_to(log, job, begun)?;
                     if !done.parts.contains(&task.number) {
                         part(task.number);
-                        if let Some(index) = writer.append(task, job.result(task.number))? {
+                        if let Some(end) = writer.append(task, job.result(task.number))? {
                             own.push(task.number);
                             // The worker that appends the last result sees all results.
-                            done.read_to(client, job, index)?;
+                            done.read_to(log, job, end)?;
                         }
                     }
                 }

@@ -44,13 +44,13 @@ pub(crate) enum Share {
 /// The share of a request, and the bytes that it counts for until its answer was sent.
 pub(crate) fn cost(header: &FrameHeader) -> (Share, usize) {
     match header.kind {
-        FrameKind::PatientRead if waits_long(header) => (Share::Others, ANSWER_BYTES),
-        FrameKind::Read | FrameKind::PatientRead => {
+        FrameKind::Read if waits_long(header) => (Share::Others, ANSWER_BYTES),
+        FrameKind::Read => {
             let wanted = usize::try_from(header.fields[4] & 0xffff_ffff).unwrap_or(usize::MAX);
             (Share::Reads, ANSWER_BYTES + wanted.clamp(1, APPEND_BYTES_MAX))
         }
         FrameKind::Status => (Share::Reads, ANSWER_BYTES + STATUS_CHARGE),
-        FrameKind::Query | FrameKind::Routes => {
+        FrameKind::Query | FrameKind::Routes | FrameKind::Operate => {
             (Share::Others, ANSWER_BYTES + header.payload_len as usize + RESULT_BYTES_MAX)
         }
         _ => (Share::Others, ANSWER_BYTES + header.payload_len as usize),

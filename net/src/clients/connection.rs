@@ -7,35 +7,37 @@
 use super::budget::{ANSWER_BYTES, Held, STATUS_CHARGE};
 use crate::wire::{
     ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_status,
-    is_patient, records_fields,
+    records_head,
 };
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
-use tidelog_protocol::{Reply, Request, RequestError, Response, UnavailableReason, Until};
+use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, UnavailableReason, Until};
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
+
+/// The most sessions that a connection remembers, unless the limit of one partition is higher.
+const OPENED_MAX: usize = 4096;
 
 #[derive(Debug)]
 struct Asked {
     number: u64,
     charge: usize,
     reads: bool,
-    /// Whether the request is a `PatientRead`. Only its answer carries the staleness; other clients would refuse that.
-    patient: bool,
+    may_wait: bool,
 }
 
 #[derive(Debug)]
 enum Large {
-    Records { fields: [u64; 5], records: Vec<Bytes>, bytes: usize },
+    Records { fields: [u64; 5], meta: [[u8; 8]; 4], records: Vec<Bytes>, bytes: usize },
     Status { number: u64, json: Vec<u8> },
 }
 
 impl Large {
     fn bytes(&self) -> usize {
         match self {
-            Large::Records { bytes, .. } => HEADER_BYTES + bytes,
+            Large::Records { bytes, .. } => 2 * HEADER_BYTES + bytes,
             Large::Status { json, .. } => HEADER_BYTES + json.len(),
         }
     }
@@ -48,6 +50,8 @@ pub(crate) struct ClientConnection {
     /// Reads that wait for memory, in order. Later requests do not wait for them. Each is in `asked` with the
     /// least size of its answer.
     aside: VecDeque<(Key, Request)>,
+    /// The reads and queries that may wait, and so can be cancelled, by the client's numbers.
+    waiting: BTreeMap<u64, Key>,
     /// Small answers, encoded back to back, and the end of each.
     small: Vec<u8>,
     ends: VecDeque<usize>,
@@ -72,6 +76,7 @@ impl ClientConnection {
         ClientConnection {
             asked: Slab::new(),
             aside: VecDeque::new(),
+            waiting: BTreeMap::new(),
             small: Vec::new(),
             ends: VecDeque::new(),
             large: VecDeque::new(),
@@ -113,8 +118,8 @@ impl ClientConnection {
         (self.in_flight() == 0).then_some(self.asked_at)
     }
 
-    /// Whether the client may open another session. An opened one counts for the time `within`, after which
-    /// an unused session expires.
+    /// Whether the client may open another session in this partition. An opened one counts for the time `within`,
+    /// after which an unused session expires. The sessions of other partitions never cause a refusal.
     ///
     /// # Errors
     /// If the limit is reached. The error is the time until the oldest session no longer counts.
@@ -126,14 +131,24 @@ impl ClientConnection {
         max: usize,
         within: Duration,
     ) -> Result<(), Duration> {
-        if self.opened.len() >= max && !self.opened.contains_key(&(partition, key)) {
-            self.opened.retain(|_, at| now.since(*at) < within);
-            let first = self.opened.values().min().copied();
-            if let Some(first) = first.filter(|_| self.opened.len() >= max) {
-                return Err(within.saturating_sub(now.since(first)));
+        if self.opened.contains_key(&(partition, key)) {
+            return Ok(());
+        }
+        let own = (partition, SessionKey(0))..=(partition, SessionKey(u128::MAX));
+        self.opened.extract_if(own.clone(), |_, at| now.since(*at) >= within).for_each(drop);
+        let times = self.opened.range(own).map(|(_, at)| *at);
+        if let Some(first) = times.clone().min().filter(|_| times.count() >= max) {
+            return Err(within.saturating_sub(now.since(first)));
+        }
+        if self.opened.len() >= OPENED_MAX.max(max) {
+            // This partition has fewer than `max` entries, so one end of the map belongs to another one.
+            if self.opened.first_key_value().is_some_and(|((first, _), _)| *first != partition) {
+                self.opened.pop_first();
+            } else {
+                self.opened.pop_last();
             }
         }
-        self.opened.entry((partition, key)).or_insert(now);
+        self.opened.insert((partition, key), now);
         Ok(())
     }
 
@@ -141,8 +156,11 @@ impl ClientConnection {
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES
             + match request {
-                Request::Append { payload, .. } | Request::Command { command: payload } => payload.len(),
+                Request::Append { batch, .. } => batch.payload().len(),
+                Request::Command { command } => command.len(),
+                Request::Operate { operation: Operation::Describe, .. } => RESULT_BYTES_MAX,
                 Request::OpenSession { .. }
+                | Request::Operate { .. }
                 | Request::Snapshot { .. }
                 | Request::Reconfigure { .. }
                 | Request::Admit { .. }
@@ -172,16 +190,27 @@ impl ClientConnection {
         self.asked_bytes += charge;
         self.read_bytes += if reads { charge } else { 0 };
         self.asked_at = now;
-        let patient = is_patient(&call.request);
-        self.asked.insert(Asked { number: call.number, charge, reads, patient }).0
+        let may_wait = matches!(
+            &call.request,
+            Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero()
+        );
+        let key = self.asked.insert(Asked { number: call.number, charge, reads, may_wait });
+        if may_wait {
+            self.waiting.insert(call.number, key);
+        }
+        key.0
+    }
+
+    /// Returns this node's number of the read that the client cancels, unless it is answered or cancelled.
+    pub(crate) fn cancel(&mut self, number: u64) -> Option<u64> {
+        self.waiting.remove(&number).map(|key| key.0)
     }
 
     /// Accepts a read that has to wait for memory.
     pub(crate) fn put_aside(&mut self, call: ClientCall, now: Monotonic) {
         self.asked_bytes += ANSWER_BYTES;
         self.asked_at = now;
-        let patient = is_patient(&call.request);
-        let asked = Asked { number: call.number, charge: ANSWER_BYTES, reads: false, patient };
+        let asked = Asked { number: call.number, charge: ANSWER_BYTES, reads: false, may_wait: false };
         let key = self.asked.insert(asked);
         self.aside.push_back((key, call.request));
     }
@@ -213,6 +242,9 @@ impl ClientConnection {
         self.asked_bytes -= asked.charge;
         self.read_bytes -= if asked.reads { asked.charge } else { 0 };
         let number = asked.number;
+        if asked.may_wait {
+            self.waiting.remove(&number);
+        }
         let bytes = match response {
             Ok(Reply::Records(r)) => {
                 let bytes = r.records.iter().map(Bytes::len).sum();
@@ -220,10 +252,12 @@ impl ClientConnection {
                     let why = format!("an answer of {bytes} bytes is over the limit of {APPEND_BYTES_MAX}");
                     self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
                 } else {
-                    let fields = records_fields(number, &r, asked.patient);
-                    self.large.push_back(Large::Records { fields, records: r.records, bytes });
-                    self.read_bytes += HEADER_BYTES + bytes;
-                    HEADER_BYTES + bytes
+                    let (fields, meta) = records_head(number, &r);
+                    let large = Large::Records { fields, meta, records: r.records, bytes };
+                    let bytes = large.bytes();
+                    self.large.push_back(large);
+                    self.read_bytes += bytes;
+                    bytes
                 }
             }
             Ok(Reply::Status(status)) => match encode_status(&status) {
@@ -238,10 +272,10 @@ impl ClientConnection {
                     self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
                 }
             },
-            Ok(Reply::Appended { position, result: Some(result) })
+            Ok(Reply::Appended { offsets, position, result: Some(result) })
                 if HEADER_BYTES + result.len() > asked.charge + room =>
             {
-                self.small(number, &Ok(Reply::Appended { position, result: None }))
+                self.small(number, &Ok(Reply::Appended { offsets, position, result: None }))
             }
             small => self.small(number, &small),
         };
@@ -293,8 +327,8 @@ impl ClientConnection {
             self.sending_bytes += large.bytes();
             self.sending_read_bytes += large.bytes();
             match large {
-                Large::Records { fields, records, .. } => {
-                    gather.frame_with(FrameKind::Records, fields, &[], &records);
+                Large::Records { fields, meta, records, .. } => {
+                    gather.frame_with(FrameKind::Records, fields, meta.as_flattened(), &records);
                 }
                 Large::Status { number, json } => {
                     gather.frame(FrameKind::StatusAnswer, [number, 0, 0, 0, 0], &json);
@@ -320,18 +354,15 @@ mod tests {
     use crate::wire::{self, Answer};
     use tidelog_connection::Inbound;
     use tidelog_io::BufferPool;
-    use tidelog_protocol::{Level, Records};
-    use tidelog_types::{Generation, Index, Position};
+    use tidelog_protocol::{Level, Records, Start};
+    use tidelog_types::{AppendOptions, Generation, Index, Offset, Offsets, Position};
+
+    fn appended(position: Position, result: Option<Bytes>) -> Response {
+        Ok(Reply::Appended { offsets: Offsets::new(Offset(position.index.0), 1), position, result })
+    }
 
     fn append(number: u64) -> ClientCall {
-        let payload = Bytes::from_static(b"abc");
-        let request = Request::Append {
-            partition: PartitionId(0),
-            session: None,
-            conditions: None,
-            payload,
-            payload_crc: 0,
-        };
+        let request = Request::append(PartitionId(0), AppendOptions::new(), "abc".into());
         ClientCall { number, request }
     }
 
@@ -346,7 +377,10 @@ mod tests {
             kinds.push(header.kind);
             match header.kind {
                 FrameKind::Answers => out.extend(wire::answers(inbound.meta()).map(Result::unwrap)),
-                FrameKind::Records => out.push(wire::decode_records(&header, inbound.payload()).unwrap()),
+                FrameKind::Records => {
+                    let payload = inbound.payload();
+                    out.push(wire::decode_records(&header, inbound.meta(), payload).unwrap());
+                }
                 _ => out.push(wire::decode_status(&header, inbound.meta()).unwrap()),
             }
             inbound.advance();
@@ -360,18 +394,18 @@ mod tests {
         let asked: Vec<u64> = (0..5000).map(|n| connection.ask(&append(n), Monotonic(0))).collect();
         for (i, request) in asked.iter().enumerate().rev() {
             let position = Position::new(Index(i as u64), Generation(1));
-            connection.answer(*request, Ok(Reply::Appended { position, result: None }), 0);
+            connection.answer(*request, appended(position, None), 0);
         }
         assert_eq!((connection.unanswered(), connection.in_flight()), (0, 5000));
         let (kinds, answers) = receive(connection.take());
-        assert_eq!(kinds.len(), 5000 * 32 / (64 << 10) + 1);
+        assert_eq!(kinds.len(), 5000 * 40 / (64 << 10) + 1);
         assert_eq!(connection.in_flight(), 5000);
         connection.sent();
         assert_eq!((connection.in_flight(), connection.in_flight_bytes()), (0, 0));
         assert_eq!(answers.len(), 5000);
         for answer in answers {
             let position = Position::new(Index(answer.number), Generation(1));
-            assert_eq!(answer.response, Ok(Reply::Appended { position, result: None }));
+            assert_eq!(answer.response, appended(position, None));
         }
     }
 
@@ -382,12 +416,12 @@ mod tests {
         let mut told = |len: usize, room: usize| {
             let request = connection.ask(&append(7), Monotonic(0));
             let result = Some(Bytes::from(vec![1; len]));
-            connection.answer(request, Ok(Reply::Appended { position, result }), room);
+            connection.answer(request, appended(position, result), room);
             assert!(connection.in_flight_bytes() <= ANSWER_BYTES + 3 + room);
             let (_, mut answers) = receive(connection.take());
             connection.sent();
             match answers.remove(0).response {
-                Ok(Reply::Appended { position: at, result }) if at == position => {
+                Ok(Reply::Appended { position: at, result, .. }) if at == position => {
                     result.map(|bytes| bytes.len())
                 }
                 other => panic!("{other:?}"),
@@ -414,6 +448,18 @@ mod tests {
         assert_eq!(open(4, 60), Err(Duration::from_secs(60)));
     }
 
+    /// Regression: a database with 1,000 logs could not open a writer for each.
+    #[test]
+    fn the_sessions_of_other_partitions_refuse_none_and_take_bounded_memory() {
+        let (mut connection, hour) = (ClientConnection::new(Monotonic(0)), Duration::from_secs(3600));
+        let mut open = |id, key| connection.may_open(PartitionId(id), SessionKey(key), Monotonic(0), 2, hour);
+        assert!((1..10_000).all(|id| open(id, 0).is_ok()));
+        for id in [0, 10_000] {
+            assert_eq!([0, 1, 2].map(|key| open(id, key)), [Ok(()), Ok(()), Err(hour)]);
+        }
+        assert_eq!(connection.opened.len(), OPENED_MAX);
+    }
+
     #[test]
     fn sends_are_bounded_and_reads_charged_by_what_they_may_bring() {
         let mut connection = ClientConnection::new(Monotonic(0));
@@ -422,7 +468,7 @@ mod tests {
         for number in 0..4 {
             let request = Request::Read {
                 partition: PartitionId(0),
-                from: Index(1),
+                from: Start::First,
                 to: None,
                 bytes_max,
                 level: Level::Local,
@@ -436,12 +482,7 @@ mod tests {
             let records = vec![Bytes::from(vec![7u8; 300 << 10])];
             connection.answer(
                 request,
-                Ok(Reply::Records(tidelog_types::filled!(Records {
-                    next: Index(2),
-                    high_water: Index(3),
-                    first_readable: Index(1),
-                    records,
-                }))),
+                Ok(Reply::Records(Box::new(tidelog_types::filled!(Records { records })))),
                 0,
             );
         }

@@ -19,7 +19,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
-use tidelog_protocol::{Request, RequestError, Response, SessionScope};
+use tidelog_protocol::{Operation, Request, RequestError, Response, SessionScope};
 use tidelog_types::{Address, Monotonic};
 
 /// The owner of the clients' connections.
@@ -159,7 +159,7 @@ impl ClientServer {
         ServerHello {
             node: own.node,
             cluster: own.bootstrapped.as_ref().map(|f| f.cluster.tag()),
-            partitions: own.partitions,
+            partitions: own.seed.partitions,
             shard: own.shard,
             shard_count: own.shard_count,
             in_flight_max: u32::try_from(self.limits.requests_in_flight_max).unwrap_or(u32::MAX),
@@ -250,13 +250,26 @@ impl ClientServer {
                 pipe.inbound.advance();
                 continue;
             }
+            if header.kind == FrameKind::Cancel {
+                let [number, 0, 0, 0, 0] = header.fields else {
+                    return Err(WireError::Field("unused fields of a cancel"));
+                };
+                pipe.inbound.advance();
+                let read =
+                    client.requests.cancel(number).map(|request| ClientRef { connection: key.0, request });
+                cx.events.extend(read.map(|client| Event::Cancelled { client }));
+                continue;
+            }
             if !is_request(header.kind) {
                 return Err(WireError::Unexpected(header.kind));
             }
             let call = wire::decode_request(&header, pipe.inbound.payload())?;
             pipe.inbound.advance();
             let request = client.requests.ask(&call, now);
-            if let Request::OpenSession { partition, key: name } = call.request {
+            if let Request::OpenSession { partition, key: name }
+            | Request::Operate { partition, operation: Operation::TakeOver { key: name, .. } } =
+                call.request
+            {
                 let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
                 if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
                     let (scope, limit) = (SessionScope::Connection, max as u64);
@@ -458,7 +471,7 @@ fn is_request(kind: FrameKind) -> bool {
             | FrameKind::OpenSession
             | FrameKind::Command
             | FrameKind::Read
-            | FrameKind::PatientRead
+            | FrameKind::Operate
             | FrameKind::Status
             | FrameKind::Snapshot
             | FrameKind::Reconfigure

@@ -221,7 +221,7 @@ impl PeerNetwork {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
                         for message in wire::decode_messages(inbound.meta()) {
                             let (partition, ends, message) = message?;
-                            channel.speaks_as(ends)?;
+                            channel.speaks_as(partition, ends)?;
                             let message = PeerMessage { partition, ends, message, records: Vec::new() };
                             cx.events.push(Event::Peer { from, message });
                         }
@@ -239,7 +239,7 @@ impl PeerNetwork {
                         FrameKind::Append => wire::decode_append(inbound.meta())?,
                         _ => wire::decode_fetched(inbound.meta())?,
                     };
-                    channel.speaks_as(ends)?;
+                    channel.speaks_as(partition, ends)?;
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
                         let records = vec![inbound.payload()];
@@ -391,8 +391,7 @@ impl PeerNetwork {
         };
         let this = (ShardId(own.shard), own.shard_count);
         let shared = (u32::from(own.shard == 0)..host.shards).map(ShardId);
-        // The consistent core is one more partition.
-        let shared = shared.filter(|shard| share_partition(this, (*shard, host.shards), own.partitions + 1));
+        let shared = shared.filter(|shard| share_partition(this, (*shard, host.shards)));
         first
             .into_iter()
             .chain(shared.filter_map(|shard| Some(((node, shard), vec![host.address(base, shard)?]))))

@@ -1,6 +1,7 @@
 //! The first frame between peers: a node's identity, process and settings.
 
 use tidelog::config::SHARDS_MAX;
+use tidelog::internal::Seed;
 use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::{OPENINGS_MAX, Opening};
@@ -47,15 +48,15 @@ impl PeerHello {
         let h = &self.hello;
         let members = h.bootstrapped.as_ref().map_or(&[][..], |f| &f.members);
         assert!(members.len() <= NODES_MAX, "the configuration bounds the number of nodes");
-        let mut meta = Vec::with_capacity(80 + 16 * members.len() + h.cluster_name.len());
-        for word in [h.node.0, h.incarnation.0, h.process, h.partitions] {
+        let mut meta = Vec::with_capacity(96 + 16 * members.len() + h.cluster_name.len());
+        for word in [h.node.0, h.incarnation.0, h.process, h.seed.partitions] {
             meta.extend_from_slice(&word.to_le_bytes());
         }
         let name_len = u32::try_from(h.cluster_name.len()).unwrap_or(u32::MAX);
         for word in [
             h.shard,
             h.shard_count,
-            h.replication,
+            h.seed.replication,
             h.key_hash,
             h.payload_bytes_max,
             h.feature_level & LEVEL_MAX | h.feature_level_used << LEVEL_SHIFT,
@@ -67,6 +68,9 @@ impl PeerHello {
         meta.extend_from_slice(&h.bootstrapped.as_ref().map_or(0, |f| f.cluster.0).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(members.len()).unwrap_or(u32::MAX).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(h.openings.len()).unwrap_or(u32::MAX).to_le_bytes());
+        for word in [h.seed.retention_age_ms, h.seed.retention_bytes] {
+            meta.extend_from_slice(&word.to_le_bytes());
+        }
         for member in members {
             meta.extend_from_slice(&member.node.0.to_le_bytes());
             meta.extend_from_slice(&member.incarnation.0.to_le_bytes());
@@ -124,6 +128,7 @@ impl PeerHello {
         let cluster = ClusterId(r.u64()?);
         let member_count = r.len()?;
         let opening_count = r.len()?;
+        let seed = Seed { partitions, replication, retention_age_ms: r.u64()?, retention_bytes: r.u64()? };
         if member_count > NODES_MAX {
             return Err(WireError::Field("number of members"));
         }
@@ -189,8 +194,7 @@ impl PeerHello {
             shard,
             shard_count,
             ports,
-            partitions,
-            replication,
+            seed,
             key_hash,
             payload_bytes_max,
             feature_level: levels & LEVEL_MAX,

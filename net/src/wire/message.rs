@@ -205,7 +205,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     if code == ENDS {
         let (from, to) = (Position::new(Index(a), generation), Position::new(Index(b), Generation(c)));
         let ends = Ends { from, to, directory: Incarnation(d) };
-        // The replica of a joined node was added by an entry, so its position is never zero.
+        // A directory is named only for a replica that an entry has added.
         if e != 0 || d != 0 && to == Position::ZERO || ends == Ends::default() {
             return Err(WireError::Field("replicas of a message"));
         }

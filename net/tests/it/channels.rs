@@ -113,7 +113,7 @@ fn a_node_with_a_wrong_identity_is_refused_and_the_others_do_not_mind() {
     let wrong: [fn(&mut tidelog::internal::bootstrap::Hello); 5] = [
         |h| h.cluster_name = "other".into(),
         |h| h.incarnation = Incarnation(999),
-        |h| h.partitions = 9,
+        |h| h.key_hash = 9,
         |h| h.bootstrapped.as_mut().unwrap().cluster = tidelog_types::ClusterId(78),
         |h| h.shard = 1,
     ];

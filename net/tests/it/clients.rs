@@ -3,9 +3,10 @@
 use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_net::client::{ClientError, ClientOptions, ClientRequest, Target};
-use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, Request, RequestError, Routes};
-use tidelog_types::{Index, NodeId, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
+use tidelog_net::client::wire::ClientRequest;
+use tidelog_net::client::{ClientError, ClientOptions, Target};
+use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, Request, RequestError, Routes, Start};
+use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
 const CLIENT: u64 = 8;
 const P: PartitionId = PartitionId(0);
@@ -255,7 +256,7 @@ fn a_refusal_says_nothing_of_an_earlier_try_without_an_answer() {
         RequestError::TokenTooOld { newest: 7 },
         RequestError::NoSuchPartition(PartitionId(8)),
         RequestError::invalid(InvalidReason::Other, "a reason"),
-        RequestError::SequenceReused { index: Index(7) },
+        RequestError::SequenceReused { offset: Offset(7) },
     ];
     for (seed, error) in (20..).zip(refusals) {
         for ambiguous in [false, true] {
@@ -308,7 +309,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
     cluster.run(SECOND);
     cluster.ask(CLIENT, 3, ClientRequest::append(P, payload(3)).within(short));
     cluster.ask(CLIENT, 4, once(2).within(short));
-    cluster.ask(CLIENT, 5, ClientRequest::read(P, Index(1).., Level::Linearizable).within(short));
+    cluster.ask(CLIENT, 5, ClientRequest::read(P, Offset(0).., Level::Linearizable).within(short));
     all_done(&mut cluster, 5, 2 * SECOND);
     for done in &cluster.done(CLIENT)[2..] {
         assert!(matches!(done.result, Err(ClientError::Unavailable { .. })), "{done:?}");
@@ -347,7 +348,7 @@ fn a_slow_quorum_is_not_a_dead_node() {
 #[test]
 fn named_nodes_answer_for_themselves() {
     let mut cluster = cluster(9, 1);
-    let read = |level, target| ClientRequest::read(P, Index(3).., level).at(target);
+    let read = |level, target| ClientRequest::read(P, Offset(3).., level).at(target);
     cluster.ask(CLIENT, 1, read(Level::Local, Target::Node(NodeId(3))));
     cluster.ask(CLIENT, 2, ClientRequest::status(Target::Node(NodeId(2))));
     let address = cluster.address(3);
@@ -359,9 +360,12 @@ fn named_nodes_answer_for_themselves() {
     all_done(&mut cluster, 5, 3 * SECOND);
     let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
     let Ok(Reply::Records(records)) = of(1) else { panic!("{:?}", of(1)) };
-    assert_eq!((records.next, records.records.len(), records.records[0].len()), (Index(4), 1, 1 << 20));
+    assert_eq!(
+        (records.offsets.end, records.records.len(), records.records[0].len()),
+        (Offset(4), 1, 1 << 20)
+    );
     let node = |reply| match reply {
-        Ok(Reply::Status(status)) => status.node,
+        Ok(Reply::Status(status)) => status.node.get(),
         other => panic!("{other:?}"),
     };
     assert_eq!((node(of(2)), node(of(3))), (2, 3));
@@ -385,7 +389,7 @@ fn a_named_node_is_found_behind_dead_ones() {
     cluster.kill(2);
     let options = ClientOptions::new((1..=3).map(|n| cluster.world.address(n, PORT)).collect());
     cluster.client(CLIENT + 1, options.cluster("test"));
-    let read = ClientRequest::read(P, Index(1).., Level::Local).at(Target::Node(NodeId(3)));
+    let read = ClientRequest::read(P, Offset(0).., Level::Local).at(Target::Node(NodeId(3)));
     cluster.ask(CLIENT + 1, 1, read.within(Duration::from_millis(1500)));
     assert!(cluster.run_until(2 * SECOND, |c| !c.done(CLIENT + 1).is_empty()));
     assert!(cluster.done(CLIENT + 1)[0].result.is_ok(), "{:?}", cluster.done(CLIENT + 1));
@@ -483,7 +487,7 @@ fn every_request_ends_exactly_once_whatever_breaks() {
                 let request = match next % 3 {
                     0 => ClientRequest::new(Request::Read {
                         partition: P,
-                        from: Index(1),
+                        from: Start::First,
                         to: None,
                         bytes_max: 3000,
                         level: Level::Linearizable,

@@ -82,7 +82,7 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
     let others = [open(2, &dirs[1], &addresses), open(3, &dirs[2], &addresses)];
     for node in others.iter().chain([&first]) {
         node.wait_serving(|why| println!("{why}")).wait_timeout(PATIENCE).unwrap();
-        node.partition(b"k").wait_for_leader().wait_timeout(PATIENCE).unwrap();
+        node.replica(tidelog_types::PartitionId(0)).wait_for_leader().wait_timeout(PATIENCE).unwrap();
     }
     drop(strangers);
     others.iter().chain([&first]).for_each(|node| node.close().unwrap());

@@ -39,8 +39,13 @@ impl FrontEnd for OneAppend {
             Output::Received { buffer, bytes } => {
                 let payload = Bytes::copy_from_slice(&buffer[..bytes]);
                 let (partition, payload_crc) = (PartitionId(0), crc32c::crc32c(&payload));
-                let request =
-                    Request::Append { partition, session: None, conditions: None, payload, payload_crc };
+                let request = Request::Append {
+                    partition,
+                    session: None,
+                    conditions: None,
+                    batch: payload.into(),
+                    payload_crc,
+                };
                 let client = ClientRef { connection: class.connection(number), request: 0 };
                 events.push(Event::Request { client, request });
             }

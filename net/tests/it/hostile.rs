@@ -6,11 +6,13 @@ use crate::common::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
-use tidelog_net::client::{ClientOptions, ClientRequest};
+use tidelog_net::client::ClientOptions;
+use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, Refusal, RefusalCode};
 use tidelog_protocol::Request;
+use tidelog_protocol::Start;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog_types::{NodeId, PartitionId};
 
 /// Asserts that connection `n` ends within `within`, with the refusal `code` or without a refusal.
 fn is_ended(cluster: &mut Cluster, n: u64, within: Duration, code: Option<RefusalCode>) {
@@ -48,7 +50,7 @@ fn garbage_is_told_so_and_closed() {
         .say(1, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nUser-Agent: x\r\n\r\n");
     is_ended(&mut cluster, 1, Duration::from_secs(1), Some(RefusalCode::Protocol));
     let mut later = client_hello();
-    later[8] = 2;
+    later[8] += 1;
     cluster.stranger_mut(STRANGER).say(2, &later);
     is_ended(&mut cluster, 2, Duration::from_secs(1), Some(RefusalCode::Protocol));
     // The format is still enforced after the client's hello.
@@ -352,7 +354,7 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     };
     let mut cluster = cluster_with(12, limits.clone());
     cluster.stranger_mut(STRANGER).reads = false;
-    let (partition, from) = (PartitionId(0), Index(1));
+    let (partition, from) = (PartitionId(0), Start::First);
     let read = Request::Read {
         partition,
         from,
@@ -370,7 +372,7 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     assert!(cluster.nodes[&1].net.client_bytes() <= limits.client_bytes_max);
     // A client that reads its answers gets its turn.
     let wait_policy = Duration::from_secs(30);
-    let wanted = ClientRequest::read(partition, from.., Default::default()).within(wait_policy);
+    let wanted = ClientRequest::read(partition, .., Default::default()).within(wait_policy);
     let before = cluster.done(CLIENT).len();
     cluster.ask(CLIENT, 7, wanted);
     let rounds = 5 * limits.pressed_send_timeout.as_nanos() as u64;
@@ -458,7 +460,7 @@ fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
     cluster.stranger_mut(STRANGER).reads = false;
     let mut requests = client_hello();
     for number in 0..20_000 {
-        let (partition, from) = (PartitionId(0), Index(1));
+        let (partition, from) = (PartitionId(0), Start::First);
         let request = Request::Read {
             partition,
             from,

@@ -5,10 +5,9 @@ use crate::waiting::wait_for;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
-use tidelog_client::{
-    ClientError, ClientRequest, From, InvalidReason, Level, ReadToken, Request, RequestError, TailEvent,
-    Target, Until, WaitPolicy,
-};
+use tidelog_client::wire::ClientRequest;
+use tidelog_client::{ClientError, TailEvent, Target};
+use tidelog_protocol::{InvalidReason, Level, ReadToken, Request, RequestError, Start, Until, WaitPolicy};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
 #[test]
@@ -17,16 +16,20 @@ fn every_replica_reflects_what_was_acknowledged_before() {
     let client = nodes.client();
     for round in 0..40 {
         let payload = format!("record {round}");
-        let at = client.append(P, payload.clone()).wait().unwrap();
+        let at = client.partition_by_id(P).append(payload.clone()).wait().unwrap();
         for id in 1..=3 {
-            let read = client.read(P, at.index.., Level::Linearizable, Target::Node(NodeId(id))).wait();
+            let read = client
+                .partition_by_id(P)
+                .at(Target::Node(NodeId(id)))
+                .read_page(at.offsets.start.., Level::Linearizable)
+                .wait();
             assert_eq!(read.unwrap().records[0].payload, payload, "node {id}");
             let applied = nodes.partition(id).read_barrier(Own::Linearizable).wait().unwrap();
-            assert!(applied >= at.index, "node {id}: {applied}");
+            assert!(applied >= at.offsets.end, "node {id}: {applied}");
         }
     }
     // A read that targets the leader still finds it.
-    let read = client.read(P, Index(1).., Level::Linearizable, Target::Leader).wait().unwrap();
+    let read = client.partition_by_id(P).read_page(.., Level::Linearizable).wait().unwrap();
     assert_eq!(read.records[0].payload, "record 0");
     nodes.close();
 }
@@ -35,22 +38,33 @@ fn every_replica_reflects_what_was_acknowledged_before() {
 fn a_follower_asks_the_next_leader_when_one_is_gone() {
     let mut nodes = Nodes::start(3);
     let client = nodes.client();
-    let at = client.append(P, "before").wait().unwrap();
+    let at = client.partition_by_id(P).append("before").wait().unwrap();
     let leader = nodes.leader();
     let follower = leader % 3 + 1;
     nodes.stop(leader);
     // This read arrives while there is no leader, or while it changes.
-    let read = nodes.partition(follower).read(at.index.., Own::Linearizable).wait().unwrap();
+    let read = nodes.partition(follower).read_page(at.offsets.start.., Own::Linearizable).wait().unwrap();
     assert_eq!(read.records[0].payload, "before");
     // With two of three nodes gone, the log's freshness cannot be confirmed, and the read times out.
     nodes.stop(6 - leader - follower);
-    let read = ClientRequest::read(P, at.index.., Level::Linearizable).at(Target::Node(NodeId(follower)));
+    let read =
+        ClientRequest::read(P, at.offsets.start.., Level::Linearizable).at(Target::Node(NodeId(follower)));
     let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
     assert!(matches!(late, ClientError::Unavailable { .. }), "{late:?}");
-    let local = client.read(P, at.index.., Level::Local, Target::Node(NodeId(follower))).wait().unwrap();
+    let local = client
+        .partition_by_id(P)
+        .at(Target::Node(NodeId(follower)))
+        .read_page(at.offsets.start.., Level::Local)
+        .wait()
+        .unwrap();
     assert_eq!(local.records[0].payload, "before");
     let stale = Level::Stale(Duration::from_secs(3600));
-    let old = client.read(P, at.index.., stale, Target::Node(NodeId(follower))).wait().unwrap();
+    let old = client
+        .partition_by_id(P)
+        .at(Target::Node(NodeId(follower)))
+        .read_page(at.offsets.start.., stale)
+        .wait()
+        .unwrap();
     assert!(old.staleness.is_some_and(|staleness| staleness >= Duration::from_millis(400)), "{old:?}");
     nodes.close();
 }
@@ -61,11 +75,15 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     let client = nodes.client();
     let read = |level, id| client.request(ClientRequest::read(P, .., level).at(Target::Node(NodeId(id))));
     for round in 0..40 {
-        let at = client.append(P, format!("{round}")).wait().unwrap();
-        let token = client.token(P, at.position).unwrap();
+        let at = client.partition_by_id(P).append(format!("{round}")).wait().unwrap();
+        let token = client.partition_by_id(P).token(at.position).unwrap();
         assert_eq!(nodes.partition(1).token(at.position), Some(token));
         for id in 1..=3 {
-            let read = client.read(P, at.index.., Level::Session(token), Target::Node(NodeId(id))).wait();
+            let read = client
+                .partition_by_id(P)
+                .at(Target::Node(NodeId(id)))
+                .read_page(at.offsets.start.., Level::Session(token))
+                .wait();
             assert_eq!(read.unwrap().records[0].index, at.index);
         }
         let wrong = [
@@ -83,10 +101,10 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
         }
     }
     // For a token beyond the end of the log, the error says how far the log reaches.
-    let at = client.append(P, "last").wait().unwrap();
+    let at = client.partition_by_id(P).append("last").wait().unwrap();
     let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
-    let token = client.token(P, ahead).unwrap();
-    read(Level::Session(client.token(P, at.position).unwrap()), 2).wait().unwrap();
+    let token = client.partition_by_id(P).token(ahead).unwrap();
+    read(Level::Session(client.partition_by_id(P).token(at.position).unwrap()), 2).wait().unwrap();
     let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
     let Request::Read { wait_policy, .. } = &mut request.request else { panic!("a read") };
     wait_policy.time = Duration::from_millis(300);
@@ -103,13 +121,21 @@ fn a_bound_on_the_staleness_is_kept() {
     let nodes = Nodes::start(3);
     let client = nodes.client();
     for round in 0..40 {
-        let at = client.append(P, format!("{round}")).wait().unwrap();
+        let at = client.partition_by_id(P).append(format!("{round}")).wait().unwrap();
         for id in 1..=3 {
             // With a staleness bound of zero, the node has to ask the leader.
-            let strict = client.read(P, at.index.., Level::Stale(Duration::ZERO), Target::Node(NodeId(id)));
+            let strict = client
+                .partition_by_id(P)
+                .at(Target::Node(NodeId(id)))
+                .read_page(at.offsets.start.., Level::Stale(Duration::ZERO));
             assert_eq!(strict.wait().unwrap().records[0].index, at.index, "node {id}");
             let most = Duration::from_secs(5);
-            let read = client.read(P, .., Level::Stale(most), Target::Node(NodeId(id))).wait().unwrap();
+            let read = client
+                .partition_by_id(P)
+                .at(Target::Node(NodeId(id)))
+                .read_page(.., Level::Stale(most))
+                .wait()
+                .unwrap();
             assert!(read.staleness.is_some_and(|staleness| staleness <= most), "{:?}", read.staleness);
         }
     }
@@ -146,16 +172,16 @@ fn tails_go_on_when_the_leader_changes() {
     let mut nodes = Nodes::start(3);
     let client = nodes.client();
     let leader = nodes.leader();
-    let first = client.append(P, "first").wait().unwrap();
+    let first = client.partition_by_id(P).append("first").wait().unwrap();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let mut tails = Vec::new();
     for target in [Target::Leader, Target::Node(NodeId(others[0])), Target::Node(NodeId(others[1]))] {
-        let tail = nodes.client().tail(P, From::First, target);
+        let tail = nodes.client().partition_by_id(P).at(target).tail(Start::First);
         tails.push(std::thread::spawn(move || follow(tail.into_iter(), "last")));
     }
-    let own = nodes.partition(others[0]).tail(From::Index(first.index));
+    let own = nodes.partition(others[0]).tail(first.offsets.start);
     tails.push(std::thread::spawn(move || follow(own.into_iter(), "last")));
-    let now = nodes.partition(others[1]).tail(From::Now).into_iter();
+    let now = nodes.partition(others[1]).tail(Start::End).into_iter();
     let now = std::thread::spawn(move || follow(now, "last"));
 
     let mut acknowledged = vec![(first.index.get(), "first".to_owned())];
@@ -164,11 +190,11 @@ fn tails_go_on_when_the_leader_changes() {
             nodes.stop(leader);
         }
         let payload = format!("{round}");
-        if let Ok(at) = client.append(P, payload.clone()).wait() {
+        if let Ok(at) = client.partition_by_id(P).append(payload.clone()).wait() {
             acknowledged.push((at.index.get(), payload));
         }
     }
-    let last = client.append(P, "last").wait().unwrap();
+    let last = client.partition_by_id(P).append("last").wait().unwrap();
     acknowledged.push((last.index.get(), "last".into()));
     let log = tails.pop().unwrap().join().unwrap();
     assert!(log.is_sorted_by(|one, next| one.0 < next.0), "in order, and none twice");
@@ -189,14 +215,14 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let nodes = Nodes::start(3);
     let client = nodes.client();
     let leader = nodes.leader();
-    let first = client.append(P, "first").wait().unwrap();
-    let mut tail = client.tail(P, From::Index(first.index), Target::Leader).into_iter();
+    let first = client.partition_by_id(P).append("first").wait().unwrap();
+    let mut tail = client.partition_by_id(P).tail(first.offsets.start).into_iter();
     assert!(matches!(tail.next(), Some(Ok(TailEvent::Record(_)))));
     assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { .. }))));
     let reader = std::thread::spawn(move || follow(tail, "last"));
     let next = Request::Read {
         partition: P,
-        from: Index(first.index.get() + 2), // the entry that removes the replica
+        from: first.offsets.end.into(),
         to: None,
         bytes_max: 1,
         level: Level::Local,
@@ -212,7 +238,7 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
         }
     });
     // The outcome of an append that meets the end of the leadership is unknown.
-    while client.append(P, "last").wait().is_err() {}
+    while client.partition_by_id(P).append("last").wait().is_err() {}
     let read = reader.join().unwrap();
     assert!(matches!(&read[..], [(index, _)] if *index > first.index.get()), "{read:?}");
     let answer = waits.wait();
@@ -225,16 +251,13 @@ fn a_thousand_tails_wait_for_one_record() {
     let nodes = Nodes::start(1);
     let partition = nodes.partition(1);
     let at = partition.append("before").wait().unwrap();
-    let mut tails: Vec<_> =
-        (0..1000).map(|_| partition.tail(From::Index(at.index.next())).into_iter()).collect();
+    let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(at.offsets.end).into_iter()).collect();
     for tail in &mut tails {
-        assert!(
-            matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { high_water })) if high_water == at.index)
-        );
+        assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { end })) if end == at.offsets.end));
     }
     // Each tail asks for its next record, and waits.
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-    let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(From::Index(at.index.next()))).collect();
+    let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(at.offsets.end)).collect();
     wait_for("all of them to wait", || {
         for tail in &mut tails {
             while tail.poll_next(&mut cx).is_ready() {}
@@ -264,13 +287,13 @@ fn a_tail_begins_at_a_time() {
     let times: Vec<_> = (0..200)
         .map(|round| {
             let at = partition.append(format!("{round}")).wait().unwrap();
-            let read = partition.read(at.index..=at.index, Own::Local).wait().unwrap();
+            let read = partition.read_page(at.offsets.start..at.offsets.end, Own::Local).wait().unwrap();
             (read.records[0].timestamp, at.index)
         })
         .collect();
     for (time, _) in times.iter().step_by(7) {
         let expected = times.iter().find(|(at, _)| at >= time).unwrap().1;
-        let first = partition.tail(From::Time(*time)).into_iter().next().unwrap().unwrap();
+        let first = partition.tail(Start::Time(*time)).into_iter().next().unwrap().unwrap();
         assert!(matches!(first, TailEvent::Record(record) if record.index == expected), "{time}");
     }
     nodes.close();
@@ -283,9 +306,9 @@ fn a_read_by_token_leaves_a_node_that_is_cut_off() {
     let mut nodes = Nodes::start(3);
     nodes.stop(1);
     let writer = nodes.client();
-    let at = writer.append(P, "without node 1").wait().unwrap();
-    let level = Level::Session(writer.token(P, at.position).unwrap());
-    let read = nodes.open_cut_off(1).read(P, at.index.., level, Target::Leader).wait().unwrap();
+    let at = writer.partition_by_id(P).append("without node 1").wait().unwrap();
+    let level = Level::Session(writer.partition_by_id(P).token(at.position).unwrap());
+    let read = nodes.open_cut_off(1).partition_by_id(P).read_page(at.offsets.start.., level).wait().unwrap();
     assert_eq!(read.records[0].payload, "without node 1");
     nodes.close();
 }

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
+use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
-use tidelog_net::client::{Client, ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::client::wire::ClientRequest;
+use tidelog_net::client::{Client, ClientError, ClientOptions, Target};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, Request, RequestError};
-use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, filled};
+use tidelog_types::{ClusterId, Incarnation, Index, NodeId, PartitionId, filled};
 
 const P: PartitionId = PartitionId(0);
 
@@ -44,8 +46,7 @@ impl Server {
                 incarnation: Incarnation(1),
                 process: io.random(),
                 shard_count: 1,
-                partitions: 1,
-                replication: 1,
+                seed: Seed { partitions: 1, replication: 1, ..Seed::default() },
                 key_hash: 1,
                 payload_bytes_max: 2 << 20,
                 feature_level: 1,
@@ -70,11 +71,10 @@ impl Server {
                 for event in events.drain(..) {
                     if let Event::Request { client, request } = event {
                         let response = match request {
-                            Request::Append { payload, payload_crc, .. } => {
-                                if crc32c::crc32c(&payload) == payload_crc {
+                            Request::Append { batch, payload_crc, .. } => {
+                                if crc32c::crc32c(batch.payload()) == payload_crc {
                                     index += 1;
-                                    let position = Position::new(Index(index), Generation(1));
-                                    Ok(Reply::Appended { position, result: None })
+                                    Ok(crate::common::appended(index - 1))
                                 } else {
                                     Err(RequestError::Checksum)
                                 }
@@ -87,7 +87,7 @@ impl Server {
                                 Err(RequestError::invalid(InvalidReason::Other, "a plain log"))
                             }
                             Request::Status { .. } => {
-                                Ok(Reply::Status(Box::new(filled!(NodeStatus { node: 1 }))))
+                                Ok(Reply::Status(Box::new(filled!(NodeStatus { node: NodeId(1) }))))
                             }
                             _ => Err(RequestError::invalid(InvalidReason::Other, "not here")),
                         };
@@ -119,12 +119,13 @@ fn one_at_a_time() {
     each(|back_end, server| {
         let client = Client::connect_over(back_end, ClientOptions::new(vec![server.address])).unwrap();
         for n in 1..=200 {
-            let position = client.append(P, Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
+            let position =
+                client.partition_by_id(P).append(Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
             assert_eq!(position.index, Index(n as u64));
         }
-        assert_eq!(client.status(Target::Address(server.address.into())).wait().unwrap().node, 1);
-        assert_eq!(client.status(Target::Node(NodeId(1))).wait().unwrap().node, 1);
-        let large = client.append(P, Bytes::from(vec![1; 2 << 20])).wait().unwrap();
+        assert_eq!(client.status(Target::Address(server.address.into())).wait().unwrap().node, NodeId(1));
+        assert_eq!(client.status(Target::Node(NodeId(1))).wait().unwrap().node, NodeId(1));
+        let large = client.partition_by_id(P).append(Bytes::from(vec![1; 2 << 20])).wait().unwrap();
         assert_eq!(large.index, Index(201));
         drop(client);
         assert_eq!(server.stop(), 201);
@@ -136,7 +137,7 @@ fn in_bulk_over_several_connections() {
     each(|back_end, server| {
         let options = ClientOptions::new(vec![server.address]).connections_per_node(4).in_flight_max(2000);
         let client = Client::connect_over(back_end, options).unwrap();
-        let mut bulk = client.request_queue();
+        let mut bulk = client.raw_queue();
         let (mut next, mut done, mut indexes, mut results) = (0, 0, BTreeSet::new(), Vec::new());
         while done < 50_000u64 {
             while next < 50_000 {
@@ -166,7 +167,7 @@ fn one_in_flight_on_each_of_many_connections() {
     each(|back_end, server| {
         let options = ClientOptions::new(vec![server.address]).connections_per_node(100);
         let client = Client::connect_over(back_end, options).unwrap();
-        let mut bulk = client.request_queue();
+        let mut bulk = client.raw_queue();
         let ask = |lane: u64| ClientRequest::append(P, Bytes::from(vec![3; 1024])).on_lane(lane as u32);
         for lane in 0..100 {
             bulk.request(lane, ask(lane)).unwrap();
@@ -200,7 +201,7 @@ impl Wake for Unpark {
 fn answers_are_futures_on_any_executor() {
     let server = Server::start(BackEnd::Blocking);
     let client = Client::connect(ClientOptions::new(vec![server.address])).unwrap();
-    let mut future = std::pin::pin!(client.append(P, Bytes::from_static(b"x")));
+    let mut future = std::pin::pin!(client.partition_by_id(P).append(Bytes::from_static(b"x")));
     let waker = Arc::new(Unpark(std::thread::current())).into();
     let position = loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -219,13 +220,13 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
     let options = ClientOptions::new(vec![address]).timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
     client
-        .request(tidelog_client::ClientRequest::append(P, "x").within(Duration::from_secs(60)))
+        .request(tidelog_client::wire::ClientRequest::append(P, "x").within(Duration::from_secs(60)))
         .wait()
         .unwrap();
     server.stop();
-    let error = client.append(P, Bytes::from_static(b"x")).wait().unwrap_err();
+    let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. } | ClientError::Unknown { .. }), "{error}");
-    let error = client.append(P, Bytes::from_static(b"x")).wait().unwrap_err();
+    let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
 }
 
@@ -240,8 +241,7 @@ fn an_address_in_use_is_said() {
         incarnation: Incarnation(1),
         process: 1,
         shard_count: 1,
-        partitions: 1,
-        replication: 1,
+        seed: Seed { partitions: 1, replication: 1, ..Seed::default() },
         key_hash: 1,
         payload_bytes_max: 2 << 20,
         feature_level: 1,

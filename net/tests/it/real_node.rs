@@ -7,11 +7,10 @@ use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{Engine, MachineFactory};
-use tidelog_client::{
-    Client, ClientError, ClientOptions, ClientRequest, Level, Outcome, RequestError, Target,
-};
+use tidelog_client::wire::ClientRequest;
+use tidelog_client::{Client, ClientError, ClientOptions, Level, Outcome, RequestError};
 use tidelog_protocol::{Request, Until, WaitPolicy};
-use tidelog_types::{Index, PartitionId, Sequence, SessionKey, SessionRef};
+use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
 
@@ -46,22 +45,24 @@ impl StateMachine for Previous {
 #[test]
 fn a_client_gets_the_results_of_a_state_machine() {
     let data = tempfile::tempdir().unwrap();
-    let machines = |id| (id == P).then(|| Box::new(Previous(Vec::new())) as Box<dyn StateMachine>);
+    let machines = |name: &tidelog::PartitionName| {
+        (name.id == P).then(|| Box::new(Previous(Vec::new())) as Box<dyn StateMachine>)
+    };
     let (node, client) = served(data.path(), 2, Box::new(machines));
-    let result = |payload: &'static [u8]| client.append(P, payload).wait().unwrap().result;
+    let result = |payload: &'static [u8]| client.partition_by_id(P).append(payload).wait().unwrap().result;
     assert_eq!(result(b"first").as_deref(), Some(&b""[..]), "an empty result is not none");
     assert_eq!(result(b"second").as_deref(), Some(&b"first"[..]));
-    let session = client.open_session(P, SessionKey(7)).wait().unwrap();
+    let session = client.partition_by_id(P).open_session(SessionKey(7)).wait().unwrap();
     let once = SessionRef { session, sequence: Sequence(1) };
-    let third = client.append_once(P, once, "third").wait().unwrap();
-    let again = client.append_once(P, once, "third").wait().unwrap();
+    let third = client.partition_by_id(P).append_once(once, "third").wait().unwrap();
+    let again = client.partition_by_id(P).append_once(once, "third").wait().unwrap();
     assert_eq!(third.result.as_deref(), Some(&b"second"[..]));
     assert_eq!(
         (again.position, again.result),
         (third.position, None),
         "the retry came after the entry was applied"
     );
-    let plain = client.append(PartitionId(1), "a").wait().unwrap();
+    let plain = client.partition_by_id(PartitionId(1)).append("a").wait().unwrap();
     assert_eq!(plain.result, None);
     drop(client);
     node.close().unwrap();
@@ -72,13 +73,17 @@ fn a_client_gets_the_results_of_a_state_machine() {
 fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
     let data = tempfile::tempdir().unwrap();
     let (node, client) = served(data.path(), 1, Box::new(|_| None));
-    let mut read = ClientRequest::read(P, Index(1000).., Level::Local).within(Duration::from_secs(60));
+    let mut read = ClientRequest::read(P, Offset(1000).., Level::Local).within(Duration::from_secs(60));
     let Request::Read { wait_policy, .. } = &mut read.request else { panic!("a read") };
     *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
-    let (news, append) = (client.request(read), client.append(P, "last"));
+    let (news, append) = (client.request(read), client.partition_by_id(P).append("last"));
     drop(client);
     append.wait().unwrap();
-    assert!(matches!(news.wait(), Err(ClientError::Unknown { why }) if why.contains("thread has ended")));
+    let news = news.wait();
+    assert!(
+        matches!(&news, Err(ClientError::Unknown { why }) if why.contains("thread has ended")),
+        "{news:?}"
+    );
     node.close().unwrap();
 }
 
@@ -87,21 +92,21 @@ fn a_client_appends_and_reads_through_a_node() {
     let data = tempfile::tempdir().unwrap();
     let (node, client) = served(data.path(), 1, Box::new(|_| None));
 
-    let first = client.append(P, "first").wait().unwrap();
-    let session = client.open_session(P, SessionKey(7)).wait().unwrap();
+    let first = client.partition_by_id(P).append("first").wait().unwrap();
+    let session = client.partition_by_id(P).open_session(SessionKey(7)).wait().unwrap();
     let once = SessionRef { session, sequence: Sequence(1) };
-    let second = client.append_once(P, once, "second").wait().unwrap();
-    let again = client.append_once(P, once, "second").wait().unwrap();
+    let second = client.partition_by_id(P).append_once(once, "second").wait().unwrap();
+    let again = client.partition_by_id(P).append_once(once, "second").wait().unwrap();
     assert_eq!(again, second, "a retry finds the record that is there");
 
     for level in [Level::Linearizable, Level::Local] {
-        let read = client.read(P, .., level, Target::Leader).wait().unwrap();
+        let read = client.partition_by_id(P).read_page(.., level).wait().unwrap();
         let found: Vec<_> = read.records.iter().map(|r| (r.index, &r.payload[..])).collect();
         assert_eq!(found, [(first.index, &b"first"[..]), (second.index, b"second")]);
     }
 
-    let other = client.append_once(P, once, "another").wait().unwrap_err();
-    assert_eq!(other, ClientError::Refused(RequestError::SequenceReused { index: second.index }));
+    let other = client.partition_by_id(P).append_once(once, "another").wait().unwrap_err();
+    assert_eq!(other, ClientError::Refused(RequestError::SequenceReused { offset: second.offsets.start }));
     assert_eq!(other.outcome(), Outcome::NotDone);
     drop(client);
     node.close().unwrap();

@@ -8,9 +8,10 @@ use std::path::Path;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, NodeStatus, PartitionId};
-use tidelog_client::{Client, ClientOptions, ClientRequest, Level, Reply, Target};
-use tidelog_protocol::{Request, Until, WaitPolicy};
-use tidelog_types::{Index, NodeId};
+use tidelog_client::wire::ClientRequest;
+use tidelog_client::{Client, ClientOptions, Level, Target};
+use tidelog_protocol::{Reply, Request, Until, WaitPolicy};
+use tidelog_types::{Index, NodeId, Offset};
 
 const PARTITIONS: u64 = 12;
 
@@ -41,7 +42,7 @@ fn config(dir: &Path, initial_members: &[InitialMember], id: u64) -> Config {
 fn append(client: &Client, round: u64, kept: &mut BTreeMap<u64, Vec<String>>) {
     for partition in 0..PARTITIONS {
         let payload = format!("{round}/{partition}");
-        let appended = client.append(PartitionId(partition), payload.clone()).wait();
+        let appended = client.partition_by_id(PartitionId(partition)).append(payload.clone()).wait();
         // A leader that was killed leaves some outcomes unknown.
         if appended.is_ok() {
             kept.entry(partition).or_default().push(payload);
@@ -60,7 +61,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     for node in nodes.values() {
         node.wait_serving(|_| {}).wait_timeout(LONG).unwrap();
         for partition in (0..PARTITIONS).map(PartitionId) {
-            node.partition_by_id(partition).unwrap().wait_for_leader().wait_timeout(LONG).unwrap();
+            node.replica(partition).wait_for_leader().wait_timeout(LONG).unwrap();
         }
     }
     let seeds =
@@ -81,12 +82,14 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
 
     // A client may ask any node for any partition, and each node has everything.
     for (partition, id) in (0..PARTITIONS).flat_map(|partition| (1..=3).map(move |id| (partition, id))) {
-        let (mut found, mut next, mut last) = (Vec::new(), Index(1), Index(1));
-        while next <= last {
-            let read =
-                client.read(PartitionId(partition), next.., Level::Linearizable, Target::Node(NodeId(id)));
+        let (mut found, mut next, mut end) = (Vec::new(), Offset(0), Offset(1));
+        while next < end {
+            let read = client
+                .partition_by_id(PartitionId(partition))
+                .at(Target::Node(NodeId(id)))
+                .read_page(next.., Level::Linearizable);
             let read = read.wait().unwrap();
-            (next, last) = (read.next, read.high_water);
+            (next, end) = (read.next.offset, read.bounds.end);
             found.extend(read.records.into_iter().map(|record| record.payload));
         }
         let missing = kept[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes()));
@@ -94,9 +97,9 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     }
     for (id, node) in &nodes {
         let status = of_all_shards(|| node.status().wait().unwrap());
-        assert_eq!(status.core_partition, Some(PartitionId::CORE.get()));
+        assert_eq!(status.core_partition, Some(PartitionId::CORE));
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
-        assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= 5));
+        assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= Index(5)));
     }
 
     // A request for a whole node goes to all of its shards. It is refused until the other nodes have connected to the
@@ -121,18 +124,16 @@ fn any_shard_answers_clients_for_its_node() {
     for address in initial_members[0].addresses.clone() {
         let client = Client::connect(ClientOptions::at(vec![address.clone()])).unwrap();
         for partition in (0..PARTITIONS).map(PartitionId) {
-            let at = client.append(partition, "here").wait().unwrap();
-            let read = client.read(
-                partition,
-                at.position.index..,
-                Level::Linearizable,
-                Target::Address(address.clone()),
-            );
+            let at = client.partition_by_id(partition).append("here").wait().unwrap();
+            let read = client
+                .partition_by_id(partition)
+                .at(Target::Address(address.clone()))
+                .read_page(at.offsets.start.., Level::Linearizable);
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
         let status = of_all_shards(|| client.status(Target::Address(address.clone())).wait().unwrap());
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
-        assert!(status.partitions.iter().all(|partition| Index(partition.high_water) > Index(0)));
+        assert!(status.partitions.iter().all(|partition| partition.high_water > Index(0)));
     }
     node.close().unwrap();
 }
@@ -150,9 +151,16 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
     let (partition, address) = (PartitionId(1), initial_members[0].addresses[0].socket().unwrap());
     let connect =
         || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
-    let from = connect().append(partition, "before").wait().unwrap().index.next();
+    let from = connect().partition_by_id(partition).append("before").wait().unwrap().offsets.end;
     let wait_policy = WaitPolicy { time: LONG, until: Until::FirstRecord };
-    let read = Request::Read { partition, from, to: None, bytes_max: 1, level: Level::Local, wait_policy };
+    let read = Request::Read {
+        partition,
+        from: from.into(),
+        to: None,
+        bytes_max: 1,
+        level: Level::Local,
+        wait_policy,
+    };
     let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
     let ask = |(client, target): &(Client, Target)| {
         client.request(ClientRequest::new(read.clone()).at(target.clone()))
@@ -164,9 +172,9 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
         status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
     });
     assert!(all_wait);
-    other.append(partition, "after").wait().unwrap();
+    other.partition_by_id(partition).append("after").wait().unwrap();
     for read in waiting {
-        assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.next == from.next()));
+        assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.offsets.end == from.next()));
     }
     node.close().unwrap();
 }
@@ -196,7 +204,7 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
     nodes[0].wait_serving(|_| {}).wait_timeout(LONG).unwrap();
     // Node 1 leads nothing, and knows every leader.
     operator.request(ClientRequest::drain(NodeId(1), true)).wait().unwrap();
-    for partition in partitions().map(|id| nodes[0].partition_by_id(id).unwrap()) {
+    for partition in partitions().map(|id| nodes[0].replica(id)) {
         let is_led_elsewhere = (0..1_000_000).any(|_| {
             partition.read_barrier(Level::Linearizable).wait().ok();
             partition.wait_for_leader().wait_timeout(LONG).unwrap() != NodeId(1)
@@ -206,7 +214,7 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
     wait_for("a partition map", || nodes[0].status().wait().ok()?.map_version.filter(|version| *version > 0));
     let client = connect();
     for partition in partitions() {
-        client.append(partition, "record").wait().unwrap();
+        client.partition_by_id(partition).append("record").wait().unwrap();
     }
     let routing = client.routing();
     assert!((4..MANY / 5).contains(&routing.redirects) && routing.map_version > 0, "{routing:?}");

@@ -4,9 +4,10 @@
 use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_net::client::{ClientError, ClientOptions, ClientRequest};
+use tidelog_net::client::wire::ClientRequest;
+use tidelog_net::client::{ClientError, ClientOptions};
 use tidelog_protocol::{Level, Reply};
-use tidelog_types::{Index, PartitionId, Sequence, SessionId, SessionRef};
+use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionId, SessionRef};
 
 const CLIENT: u64 = 8;
 const P: PartitionId = PartitionId(0);
@@ -99,7 +100,7 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
         hang(&mut cluster, 1, black_hole);
         cluster.ask(CLIENT, 1, plain(100));
         cluster.ask(CLIENT, 2, once(2));
-        cluster.ask(CLIENT, 3, ClientRequest::read(P, Index(1).., Level::Linearizable));
+        cluster.ask(CLIENT, 3, ClientRequest::read(P, Offset(0).., Level::Linearizable));
         cluster.run(400 * MS);
         // The new leader has replicated the old leader's log.
         let copied = cluster.nodes[&1].log.clone();

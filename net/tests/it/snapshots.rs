@@ -73,7 +73,7 @@ fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
     let machine = Shared::default();
     let own = machine.clone();
     let config = Config::parse(&text, "a test").unwrap();
-    let machines = move |_| Some(Box::new(own.clone()) as Box<dyn StateMachine>);
+    let machines = move |_: &tidelog::PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>);
     Node { engine: tidelog_net::open_with(config, Box::new(machines)).unwrap(), machine }
 }
 
@@ -94,9 +94,11 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     let mut nodes: BTreeMap<u64, Node> = (1..=3).map(|id| (id, start(dir.path(), &addresses, id))).collect();
     let client =
         Client::connect(ClientOptions::new(addresses.to_vec()).cluster("snapshots").timeout(LONG)).unwrap();
-    let append = || client.append(P, vec![3; 16 << 10]).wait();
+    let append = || client.partition_by_id(P).append(vec![3; 16 << 10]).wait();
     wait_for("a leader", || append().ok());
-    let leads = |id: &u64| nodes[id].status().is_some_and(|status| status.role == "leader");
+    let leads = |id: &u64| {
+        nodes[id].status().is_some_and(|status| status.role == tidelog_protocol::ReplicaRole::Leader)
+    };
     let leader = wait_for("a leader", || [1, 2, 3].into_iter().find(leads));
     let behind = leader % 3 + 1;
     let last = nodes[&behind].status().unwrap().last;
@@ -104,7 +106,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
 
     wait_for("the others to remove what it lacks", || {
         (0..16).for_each(|_| drop(append().unwrap()));
-        let removed = |node: &Node| node.status().is_some_and(|status| status.low_water > last + 1);
+        let removed = |node: &Node| node.status().is_some_and(|status| status.low_water > last.next());
         nodes.values().all(removed).then_some(())
     });
     nodes.insert(behind, start(dir.path(), &addresses, behind));
@@ -121,7 +123,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     });
     let status = nodes[&behind].status().unwrap();
     assert!(
-        status.low_water > last + 1,
+        status.low_water > last.next(),
         "its log begins behind a snapshot that it had not taken: {status:?}"
     );
 

@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 use std::time::Duration;
+use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
@@ -45,7 +46,7 @@ fn the_documented_vote() {
     let bytes = documented("The vote request");
     assert_eq!(bytes.len(), 128);
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
-    assert_eq!((bytes[8], bytes[9]), (1, 4));
+    assert_eq!((bytes[8], bytes[9]), (2, 4));
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (64, crc(&bytes[64..]), 0));
     assert_eq!((bytes[64], bytes[65]), (5, 0));
     let words: Vec<u64> = (0..7).map(|i| u64_at(&bytes, 72 + 8 * i)).collect();
@@ -181,8 +182,12 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 } else {
                     (0..=h[1] % 64).map(|shard| (h[7] % 60_000 + shard) as u16).collect()
                 },
-                partitions: w[3],
-                replication: h[2],
+                seed: Seed {
+                    partitions: w[3],
+                    replication: h[2],
+                    retention_age_ms: w[0],
+                    retention_bytes: w[1],
+                },
                 key_hash: h[3],
                 payload_bytes_max: h[4],
                 feature_level: h[5] & 0xffff,

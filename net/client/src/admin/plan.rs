@@ -4,11 +4,14 @@
 //! A replica may have been removed while its node was down, and may name voters that left long ago. So the members are
 //! taken from the partition map, where that is newer than every log. This module does no I/O.
 
-use super::{Nodes, Recovery, RecoveryError, Survey, names};
+use super::{Nodes, Recovery, RecoveryError, Survey, names, numbers};
 use crate::{NodeStatus, PartitionStatus, PartitionView};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use tidelog_cluster::key_hash;
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};
+use tidelog_metadata::Fate;
+use tidelog_protocol::ReplicaRole;
+use tidelog_types::{Generation, NodeId, PartitionId, Position, is_before_recovery};
 
 /// The outlook of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -40,6 +43,34 @@ pub struct DamagedEntry {
     pub index: u64,
     /// The entry's generation.
     pub generation: u64,
+}
+
+/// A partition that has replicas, and that the catalog does not know: the core has lost the creation of its log. Its
+/// replicas are kept and go on working, but no name leads to them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Orphan {
+    /// The partition's id.
+    pub partition: u64,
+    /// The name that its log had. Another log may have it now.
+    pub log: String,
+    /// Its number in that log.
+    pub number: u32,
+    /// The nodes that have a replica.
+    pub nodes: Nodes,
+}
+
+/// Returns the orphans among the replicas of the nodes that have answered.
+fn orphans(survey: &Survey) -> Vec<Orphan> {
+    let mut orphans: BTreeMap<u64, Orphan> = BTreeMap::new();
+    for (node, p) in survey.answered.iter().flat_map(|node| node.partitions.iter().map(|p| (node.node, p))) {
+        let partition = p.partition.get();
+        if matches!(survey.fates.get(&partition), Some(Fate::Orphan | Fate::Unknown)) {
+            let new = || Orphan { partition, log: p.log.clone(), number: p.number, nodes: Nodes::new() };
+            orphans.entry(partition).or_insert_with(new).nodes.insert(node.get());
+        }
+    }
+    orphans.into_values().collect()
 }
 
 /// One partition in a plan.
@@ -96,30 +127,31 @@ pub struct PartitionPlan {
 
 /// The replicas of a partition that take part in it, by node.
 pub(super) fn replicas_of(partition: u64, nodes: &[NodeStatus]) -> Vec<(u64, &PartitionStatus)> {
-    let is_it = |p: &&PartitionStatus| p.partition == partition && !p.excluded;
-    nodes.iter().filter_map(|node| Some((node.node, node.partitions.iter().find(is_it)?))).collect()
+    let is_it = |p: &&PartitionStatus| p.partition.get() == partition && !p.excluded;
+    nodes.iter().filter_map(|node| Some((node.node.get(), node.partitions.iter().find(is_it)?))).collect()
 }
 
 /// The end of a replica's log. The newer log has the higher position.
 pub(super) fn end(replica: &PartitionStatus) -> Position {
-    Position::new(Index(replica.last), Generation(replica.last_generation))
+    Position::new(replica.last, replica.last_generation)
 }
 
 /// Returns the last entry that a replica keeps if it is chosen, or `None` if it cannot be chosen.
 pub(super) fn keeps(replica: &PartitionStatus) -> Option<Position> {
     let Some(damage) = &replica.damage else { return Some(end(replica)) };
-    Some(Position::new(Index(damage.index).prev(), Generation(damage.generation_before?)))
+    Some(Position::new(damage.index.prev(), damage.generation_before?))
 }
 
 /// Whether the configuration of a replica names a node.
 pub(super) fn has(replica: &PartitionStatus, node: u64) -> bool {
-    [&replica.voters, &replica.outgoing, &replica.learners].iter().any(|of| of.contains(&node))
+    [&replica.voters, &replica.outgoing, &replica.learners].iter().any(|of| of.contains(&NodeId(node)))
 }
 
 /// Whether these nodes are a majority of the voters, and of the outgoing voters.
 fn is_majority(members: &PartitionStatus, counts: impl Fn(u64) -> bool) -> bool {
-    let won =
-        |half: &[u64]| half.is_empty() || 2 * half.iter().filter(|node| counts(**node)).count() > half.len();
+    let won = |half: &[NodeId]| {
+        half.is_empty() || 2 * half.iter().filter(|node| counts(node.get())).count() > half.len()
+    };
     won(&members.voters) && won(&members.outgoing)
 }
 
@@ -127,12 +159,12 @@ fn is_majority(members: &PartitionStatus, counts: impl Fn(u64) -> bool) -> bool 
 fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
     let can_lead = |&(node, p): &(u64, &PartitionStatus)| {
         let grants = |voter| replicas.iter().any(|(other, of)| *other == voter && end(of) <= end(p));
-        p.damage.is_none() && p.voters.contains(&node) && is_majority(members, grants)
+        p.damage.is_none() && p.voters.contains(&NodeId(node)) && is_majority(members, grants)
     };
     let is_being_repaired = |&(node, p): &(u64, &PartitionStatus)| {
         let Some(damage) = &p.damage else { return false };
         replicas.iter().any(|&(other, of)| {
-            let is_asked = other != node && has(p, other) && !damage.lacked_by.contains(&other);
+            let is_asked = other != node && has(p, other) && !damage.lacked_by.contains(&NodeId(other));
             let is_whole = of.damage.as_ref().is_none_or(|own| own.index != damage.index);
             is_asked && is_whole && (of.low_water..=of.last).contains(&damage.index)
         })
@@ -145,13 +177,14 @@ fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -
 /// Returns the nodes whose replicas date from before a recovery of the partition.
 fn left_behind(partition: u64, nodes: &[NodeStatus]) -> Nodes {
     let of = |node: &NodeStatus| {
-        let replica = node.partitions.iter().find(|p| p.partition == partition)?;
-        let reached = if replica.role == "leader" { replica.generation } else { replica.last_generation };
-        Some((node.node, reached, replica.generation))
+        let replica = node.partitions.iter().find(|p| p.partition.get() == partition)?;
+        let reached =
+            if replica.role == ReplicaRole::Leader { replica.generation } else { replica.last_generation };
+        Some((node.node.get(), reached, replica.generation))
     };
     let replicas: Vec<_> = nodes.iter().filter_map(of).collect();
-    let newest = Generation(replicas.iter().map(|(_, reached, _)| *reached).max().unwrap_or(0));
-    let behind = replicas.iter().filter(|(.., at)| is_before_recovery(Generation(*at), newest));
+    let newest = replicas.iter().map(|(_, reached, _)| *reached).max().unwrap_or_default();
+    let behind = replicas.iter().filter(|(.., at)| is_before_recovery(*at, newest));
     behind.map(|(node, ..)| *node).collect()
 }
 
@@ -161,7 +194,7 @@ impl PartitionPlan {
         let replicas = replicas_of(partition, nodes);
         // A replica that continues alone leads once its new configuration is durable.
         let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
-        let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
+        let leads = |p: &PartitionStatus| p.role == ReplicaRole::Leader && settled(p);
         // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
         let left_behind = left_behind(partition, nodes);
         let leaders = replicas.iter().filter(|(node, p)| leads(p) && !left_behind.contains(node));
@@ -171,22 +204,22 @@ impl PartitionPlan {
             return PartitionPlan { partition, ..PartitionPlan::default() };
         };
         let mut members = members.clone();
-        let mut committed_to = replicas.iter().map(|(_, p)| p.high_water).max().unwrap_or(0);
+        let mut committed_to = replicas.iter().map(|(_, p)| p.high_water.get()).max().unwrap_or(0);
         if let Some(view) = mapped.filter(|_| leader.is_none()) {
-            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<u64>>();
             if end(&members) < view.members.at {
-                (members.voters, members.learners) = (ids(&view.members.voters), ids(&view.members.learners));
+                (members.voters, members.learners) =
+                    (view.members.voters.clone(), view.members.learners.clone());
                 members.outgoing.clear();
                 committed_to = committed_to.max(view.members.at.index.get());
             }
             // A move may have gone further than the map says.
-            members.learners.extend(view.order.iter().flat_map(|order| ids(&order.moved().0)));
+            members.learners.extend(view.order.iter().flat_map(|order| order.moved().0));
         }
         let is_apart =
             |node, p| leader.is_some_and(|(first, of)| first != node && !(has(of, node) && has(p, first)));
         // A single voter that was deposed elects itself again.
         let may_lead = |node, p: &PartitionStatus| {
-            leads(p) || p.voters == [node] && p.outgoing.is_empty() && p.damage.is_none()
+            leads(p) || p.voters == [NodeId(node)] && p.outgoing.is_empty() && p.damage.is_none()
         };
         let also = replicas
             .iter()
@@ -195,7 +228,7 @@ impl PartitionPlan {
         // Among equal logs prefer an undamaged voter, because the other survivors ask it first.
         let able = replicas.iter().filter(|(_, p)| keeps(p).is_some());
         let best = able
-            .max_by_key(|(node, p)| (keeps(p), p.damage.is_none(), members.voters.contains(node)))
+            .max_by_key(|(node, p)| (keeps(p), p.damage.is_none(), members.voters.contains(&NodeId(*node))))
             .copied();
         let has_majority = is_majority(&members, there);
         let outcome = match best {
@@ -210,28 +243,28 @@ impl PartitionPlan {
         let damaged = damaged.max_by_key(|(_, p)| end(p)).and_then(|&(node, p)| {
             p.damage.as_ref().map(|first| DamagedEntry {
                 node,
-                index: first.index,
-                generation: first.generation,
+                index: first.index.get(),
+                generation: first.generation.get(),
             })
         });
-        let voters: Nodes = members.voters.iter().chain(&members.outgoing).copied().collect();
-        let is_core = nodes.iter().any(|node| node.core_partition == Some(partition));
+        let voters = numbers(members.voters.iter().chain(&members.outgoing));
+        let learners = numbers(&members.learners);
+        let is_core = nodes.iter().any(|node| node.core_partition == Some(PartitionId(partition)));
         let is_alone =
-            leader.is_some() && voters.len() == 1 && members.generation > Generation::ERA && !is_core;
-        let answers = |learner: &u64| nodes.iter().any(|node| node.node == *learner);
+            leader.is_some() && voters.len() == 1 && members.generation.get() > Generation::ERA && !is_core;
+        let answers = |learner: &u64| nodes.iter().any(|node| node.node.get() == *learner);
         let those = |is: &dyn Fn(&PartitionStatus) -> bool| {
             replicas.iter().filter(|(_, p)| is(p)).map(|(node, _)| *node).collect()
         };
-        let newest_entry = Generation(replicas.iter().map(|(_, p)| p.last_generation).max().unwrap_or(0));
-        let waits_in_vain = |p: &PartitionStatus| {
-            p.awaits_recovery && is_before_recovery(newest_entry, Generation(p.generation))
-        };
+        let newest_entry = replicas.iter().map(|(_, p)| p.last_generation).max().unwrap_or_default();
+        let waits_in_vain =
+            |p: &PartitionStatus| p.awaits_recovery && is_before_recovery(newest_entry, p.generation);
         PartitionPlan {
             partition,
             outcome,
-            unpromoted: members.learners.iter().copied().filter(|node| is_alone && answers(node)).collect(),
+            unpromoted: learners.iter().copied().filter(|node| is_alone && answers(node)).collect(),
             missing: voters.iter().copied().filter(|node| !there(*node)).collect(),
-            missing_learners: members.learners.iter().copied().filter(|node| !there(*node)).collect(),
+            missing_learners: learners.iter().copied().filter(|node| !there(*node)).collect(),
             silent: Nodes::new(),
             voters,
             node: leader.or(best).map(|(node, _)| node),
@@ -294,6 +327,8 @@ pub struct RecoveryPlan {
     pub id: String,
     /// The partitions, in ascending order.
     pub partitions: Vec<PartitionPlan>,
+    /// Those of them that the catalog does not know.
+    pub orphans: Vec<Orphan>,
     survey: Survey,
 }
 
@@ -313,6 +348,8 @@ impl RecoveryPlan {
             let why = format!("there is no partition {only}");
             return Err(RecoveryError::new(why, "`tidelog status` lists the partitions"));
         }
+        let mut orphans = orphans(&survey);
+        orphans.retain(|orphan| wanted.contains(&orphan.partition));
         let plan = |partition| PartitionPlan::new(partition, &survey.answered, survey.map.get(&partition));
         // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
         let others = survey.core().map_or_else(|| survey.silent.clone(), |core| plan(core).absent());
@@ -326,7 +363,7 @@ impl RecoveryPlan {
             }
         }
         let facts: Vec<u8> = facts.into_iter().flat_map(u64::to_le_bytes).collect();
-        Ok(RecoveryPlan { id: format!("{:016x}", key_hash(&facts)), partitions, survey })
+        Ok(RecoveryPlan { id: format!("{:016x}", key_hash(&facts)), partitions, orphans, survey })
     }
 
     /// The nodes that must be named as lost, unless they come back.
@@ -352,8 +389,9 @@ impl RecoveryPlan {
     /// If the consent does not cover all of the plan. Nothing has changed then.
     pub fn accept(&self, consent: &Consent) -> Result<Recovery, RecoveryError> {
         let (Consent { lost, plan }, nodes) = (consent, &self.survey.answered);
-        let is_there =
-            |node: &&NodeStatus| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.excluded);
+        let is_there = |node: &&NodeStatus| {
+            lost.contains(&node.node.get()) && node.partitions.iter().any(|p| !p.excluded)
+        };
         if let Some(node) = nodes.iter().find(is_there) {
             let why = format!("node {} answers, and has its replicas: it is not lost", node.node);
             return Err(RecoveryError::new(why, "name only nodes that never come back"));

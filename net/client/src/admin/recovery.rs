@@ -11,7 +11,7 @@
 //! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
 
 use super::plan::{end, has, keeps, replicas_of};
-use super::{Nodes, PartitionPlan, Prospect, RecoveryError};
+use super::{Nodes, PartitionPlan, Prospect, RecoveryError, numbers};
 use crate::{ClientRequest, NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
@@ -35,8 +35,8 @@ impl RecoveryStep {
 
 /// Returns the generation that a replica at `generation` must persist next. A recovery unknown to the replica is at
 /// most one era above `generation`, and the result is one era above that.
-fn promise_above(generation: u64) -> Generation {
-    Generation(generation).plus_eras(2)
+fn promise_above(generation: Generation) -> Generation {
+    generation.plus_eras(2)
 }
 
 /// The replica chosen to continue the partition. The choice is final: if its node stops answering, no second replica
@@ -83,21 +83,20 @@ impl Chosen {
             }
         }
         // A reachable majority keeps holding elections, which may overtake the chosen generation.
-        let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or(0);
-        if self.promise == Generation::ZERO || highest > self.promise.0 {
+        let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or_default();
+        if self.promise == Generation::ZERO || highest > self.promise {
             self.promise = promise_above(highest);
         }
         let (partition, chosen, promise) = (PartitionId(id), NodeId(self.node), self.promise);
         let prepare = |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), promise, chosen);
-        if own.promised < promise.0 {
+        if own.promised < promise {
             return Ok(RecoveryStep::new(
                 format!("node {chosen} has yet to promise a generation"),
                 [prepare(self.node)],
             ));
         }
-        let is_ready = |node: u64, p: &PartitionStatus| {
-            node == self.node || p.awaits_recovery && p.promised >= promise.0
-        };
+        let is_ready =
+            |node: u64, p: &PartitionStatus| node == self.node || p.awaits_recovery && p.promised >= promise;
         let unprepared: Vec<_> =
             replicas.iter().filter(|(node, p)| !is_ready(*node, p)).map(|(node, _)| prepare(*node)).collect();
         if !unprepared.is_empty() {
@@ -106,7 +105,7 @@ impl Chosen {
         // The new leader truncates a damaged tail that is not known to be committed, like any other tail.
         let fits = |p: &PartitionStatus| keeps(p).unwrap_or(end(p)) <= self.end;
         replicas.retain(|(node, p)| *node != self.node && fits(p));
-        replicas.sort_by_key(|(node, _)| !own.voters.contains(node));
+        replicas.sort_by_key(|(node, _)| !own.voters.contains(&NodeId(*node)));
         let kept = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
         self.told = true;
         let recover = ClientRequest::recover(partition, chosen, self.end, promise, kept);
@@ -159,7 +158,7 @@ impl Recovery {
             .iter()
             .filter(|p| !p.is_beyond_recovery())
             .filter_map(|p| Some((p.partition, task(p)?)));
-        let nodes = nodes.iter().map(|node| node.node).filter(|node| !lost.contains(node));
+        let nodes = nodes.iter().map(|node| node.node.get()).filter(|node| !lost.contains(node));
         Recovery { tasks: tasks.collect(), nodes: nodes.collect() }
     }
 
@@ -234,11 +233,10 @@ fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<Rec
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
         return Some(RecoveryStep::new("a change of its members is under way", []));
     }
-    let set = |nodes: &[u64]| nodes.iter().copied().collect::<Nodes>();
-    let (voters, learners) = (set(&leader.voters), set(&leader.learners));
+    let (voters, learners) = (numbers(&leader.voters), numbers(&leader.learners));
     let change = |waits_for: &str, voters: Nodes, learners: Nodes| {
         let ids = |nodes: Nodes| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
-        let expect = Index(leader.configuration);
+        let expect = leader.configuration;
         Some(RecoveryStep::new(
             waits_for,
             [ClientRequest::change_members(partition, expect, ids(voters), ids(learners))],
@@ -255,7 +253,7 @@ fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<Rec
     if !stale.is_empty() {
         return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", stale));
     }
-    let is_core = nodes.iter().any(|node| node.core_partition == Some(now.partition));
+    let is_core = nodes.iter().any(|node| node.core_partition == Some(partition));
     let room = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
     let promoted: Nodes = learners.intersection(back).copied().take(room).collect();
     if promoted.is_empty() {

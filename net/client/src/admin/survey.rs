@@ -6,6 +6,8 @@
 use super::{Nodes, RecoveryError};
 use crate::{NodeStatus, PartitionView};
 use std::collections::{BTreeMap, BTreeSet};
+use tidelog_metadata::Fate;
+use tidelog_types::{NodeId, PartitionId};
 
 /// The answers of all nodes, at about one time.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +21,8 @@ pub struct Survey {
     pub nameless: Vec<String>,
     /// The view of each partition in the newest copy of the partition map.
     pub map: BTreeMap<u64, PartitionView>,
+    /// The fate of each partition in the newest copy of the catalog. It is empty if no node has a copy.
+    pub fates: BTreeMap<u64, Fate>,
 }
 
 impl Survey {
@@ -34,14 +38,31 @@ impl Survey {
 
     /// The partition of the consistent core.
     pub(super) fn core(&self) -> Option<u64> {
-        self.answered.iter().find_map(|node| node.core_partition)
+        self.answered.iter().find_map(|node| node.core_partition).map(PartitionId::get)
     }
 
-    /// Returns every partition of the cluster, including those with no reachable replica.
+    /// The partitions that any node or any copy of the map knows.
+    fn mentioned(&self) -> BTreeSet<u64> {
+        let held = self.answered.iter().flat_map(|node| &node.partitions).map(|p| p.partition.get());
+        held.chain(self.map.keys().copied()).chain(self.core()).collect()
+    }
+
+    /// Returns the node with the newest copy of the catalog, and the partitions whose fates it is to be asked for.
+    pub(super) fn question(&self) -> Option<(NodeId, Vec<PartitionId>)> {
+        let has_core = |node: &&NodeStatus| node.partitions.iter().any(|p| p.partition == PartitionId::CORE);
+        let newest = self.answered.iter().filter(has_core).max_by_key(|node| node.map_version)?;
+        Some((newest.node, self.mentioned().into_iter().map(PartitionId).collect()))
+    }
+
+    /// Returns every partition of the cluster, including those with no reachable replica. A deleted partition is left
+    /// out, although a node that was away may still have a replica of it.
     pub(super) fn partitions(&self) -> BTreeSet<u64> {
-        let count = self.answered.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
-        let held = self.answered.iter().flat_map(|node| &node.partitions).map(|p| p.partition);
-        (0..count).chain(held).chain(self.core()).collect()
+        let mut partitions = self.mentioned();
+        if self.fates.is_empty() {
+            partitions.extend(0..self.answered.iter().map(|node| node.cluster_partitions).max().unwrap_or(0));
+        }
+        partitions.retain(|partition| self.fates.get(partition) != Some(&Fate::Deleted));
+        partitions
     }
 
     /// Returns the subset of `nodes` that may have unreported replicas. A serving node has reported all of its
@@ -50,13 +71,14 @@ impl Survey {
         let serves = |node: &&NodeStatus| {
             node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
         };
-        nodes - &self.answered.iter().filter(serves).map(|node| node.node).collect()
+        nodes - &self.answered.iter().filter(serves).map(|node| node.node.get()).collect()
     }
 
     /// Fails if there is a sign of a node that no answer names.
     pub(super) fn check_complete(&self) -> Result<(), RecoveryError> {
-        let is_known =
-            |id: &u64| self.silent.contains(id) || self.answered.iter().any(|node| node.node == *id);
+        let is_known = |id: &NodeId| {
+            self.silent.contains(&id.get()) || self.answered.iter().any(|node| node.node == *id)
+        };
         for node in &self.answered {
             if let Some(other) = node.connected.iter().find(|id| !is_known(id)) {
                 let why = format!(

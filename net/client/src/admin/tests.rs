@@ -1,10 +1,16 @@
 use super::*;
-use crate::{DamageStatus, Generation, PartitionStatus, Request};
-use tidelog_types::filled;
+use tidelog_metadata::Fate;
+use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
+use tidelog_protocol::{DamageStatus, PartitionStatus, Request};
+use tidelog_types::{Generation, Index, filled};
 
-fn node(node: u64, role: &str, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
-    let (last_generation, last) = last;
-    let (role, voters) = (role.into(), vec![1, 2, 3, 4, 5]);
+fn ids(nodes: &[u64]) -> Vec<NodeId> {
+    nodes.iter().copied().map(NodeId).collect()
+}
+
+fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
+    let (last_generation, last, high_water) = (Generation(last.0), Index(last.1), Index(high_water));
+    let (node, voters) = (NodeId(node), ids(&[1, 2, 3, 4, 5]));
     let generation = last_generation;
     let damage = (damaged > 0).then(|| filled!(DamageStatus { index: high_water, generation }));
     let replica = filled!(PartitionStatus {
@@ -31,16 +37,19 @@ fn found_among(nodes: &[NodeStatus]) -> PartitionPlan {
 
 /// A replica of these voters that has had no leader for long. Its entries are committed up to 90.
 fn survivor(id: u64, voters: &[u64], last: u64) -> NodeStatus {
-    let mut survivor = node(id, "follower", (2, last), 90, 0);
-    (survivor.partitions[0].voters, survivor.partitions[0].leaderless) = (voters.to_vec(), true);
+    let mut survivor = node(id, Follower, (2, last), 90, 0);
+    (survivor.partitions[0].voters, survivor.partitions[0].leaderless) = (ids(voters), true);
     survivor
 }
 
 /// Like `survivor`, but the log ends with a damaged entry 91.
 fn torn(id: u64, voters: &[u64]) -> NodeStatus {
     let mut torn = survivor(id, voters, 91);
-    torn.partitions[0].damage =
-        Some(filled!(DamageStatus { index: 91, generation: 2, generation_before: Some(2) }));
+    torn.partitions[0].damage = Some(filled!(DamageStatus {
+        index: Index(91),
+        generation: Generation(2),
+        generation_before: Some(Generation(2))
+    }));
     torn
 }
 
@@ -57,10 +66,9 @@ fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
             let Request::PrepareRecovery { generation, chosen, .. } = asked.request else {
                 return asked.request;
             };
-            let node = nodes.iter_mut().find(|node| asked.target == Target::Node(NodeId(node.node))).unwrap();
+            let node = nodes.iter_mut().find(|node| asked.target == Target::Node(node.node)).unwrap();
             let p = &mut node.partitions[0];
-            (p.generation, p.promised, p.awaits_recovery) =
-                (generation.0, generation.0, chosen.0 != node.node);
+            (p.generation, p.promised, p.awaits_recovery) = (generation, generation, chosen != node.node);
         }
     }
     panic!("no node is told to go on");
@@ -69,7 +77,7 @@ fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
 /// Regression: the plan said that a majority answered, and that nothing had to be done.
 #[test]
 fn a_barred_replica_is_no_voter_that_is_left() {
-    let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
+    let mut nodes = [1, 2, 3].map(|id| node(id, Follower, (2, 90 + id), 90, 0));
     assert_eq!(found_among(&nodes).outcome, Prospect::Waits);
     nodes[2].partitions[0].excluded = true;
     let found = found_among(&nodes);
@@ -83,8 +91,8 @@ fn a_barred_replica_is_no_voter_that_is_left() {
 /// consistent core.
 #[test]
 fn silent_learners_are_asked_for() {
-    let mut left = node(5, "follower", (2, 90), 90, 0);
-    left.partitions[0].learners = vec![6, 7];
+    let mut left = node(5, Follower, (2, 90), 90, 0);
+    left.partitions[0].learners = ids(&[6, 7]);
     let found = found_among(&[left]);
     assert_eq!(found.outcome, Prospect::Recoverable);
     assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
@@ -93,9 +101,9 @@ fn silent_learners_are_asked_for() {
 /// Regression: the target of a move had no replica yet. It counted as silent, but could not be declared lost.
 #[test]
 fn a_member_that_answers_without_a_replica_is_not_waited_for() {
-    let left = node(1, "follower", (2, 90), 90, 0);
-    let open = filled!(NodeStatus { node: 2, shards: 1, scrub: vec![Default::default()] });
-    let opening = filled!(NodeStatus { node: 3, shards: 2, scrub: vec![Default::default()] });
+    let left = node(1, Follower, (2, 90), 90, 0);
+    let open = filled!(NodeStatus { node: NodeId(2), shards: 1, scrub: vec![Default::default()] });
+    let opening = filled!(NodeStatus { node: NodeId(3), shards: 2, scrub: vec![Default::default()] });
     assert_eq!(found_among(&[left, open, opening]).silent, Nodes::from([3, 4, 5]));
 }
 
@@ -104,20 +112,20 @@ fn a_member_that_answers_without_a_replica_is_not_waited_for() {
 #[test]
 fn two_nodes_that_each_went_on_alone_are_named() {
     let alone = |id| {
-        let mut alone = node(id, "leader", (Generation::ERA + id, 91), 91, 0);
-        alone.partitions[0].generation = Generation::ERA + id;
-        alone.partitions[0].voters = vec![id];
+        let mut alone = node(id, Leader, (Generation::ERA + id, 91), 91, 0);
+        alone.partitions[0].generation = Generation(Generation::ERA + id);
+        alone.partitions[0].voters = ids(&[id]);
         alone
     };
     let found = found_among(&[alone(1), alone(2)]);
     assert_eq!((found.node, found.also_led_by), (Some(2), Some(1)));
     // The lost majority runs again, and has learned the generation through a node that had not got the recovery's entry.
     let mut old = alone(3);
-    old.partitions[0].voters = vec![1, 2, 3, 4, 5];
+    old.partitions[0].voters = ids(&[1, 2, 3, 4, 5]);
     assert_eq!(found_among(&[alone(2), old.clone()]).also_led_by, Some(2));
     // The two leaders depose each other in turn.
     let mut deposed = alone(2);
-    deposed.partitions[0].role = "follower".into();
+    deposed.partitions[0].role = Follower;
     assert_eq!(found_among(&[deposed, old]).also_led_by, Some(2));
 }
 
@@ -128,26 +136,27 @@ fn the_newest_whole_log_goes_on() {
         let found = found_among(nodes);
         (found.outcome, found.node, found.kept_to, found.committed_to)
     };
-    let (long, newer) = (node(1, "follower", (2, 90), 70, 0), node(2, "candidate", (3, 80), 75, 0));
-    let damaged = node(3, "follower", (3, 95), 95, 1);
+    let (long, newer) = (node(1, Follower, (2, 90), 70, 0), node(2, Candidate, (3, 80), 75, 0));
+    let damaged = node(3, Follower, (3, 95), 95, 1);
     assert_eq!(look(&[long.clone(), newer.clone()]), (Prospect::Recoverable, Some(2), 80, 75));
     assert_eq!(look(&[newer.clone(), damaged.clone()]), (Prospect::Recoverable, Some(2), 80, 95));
     assert_eq!(look(std::slice::from_ref(&damaged)).0, Prospect::Damaged);
     assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Prospect::Waits);
-    assert_eq!(look(&[long, node(2, "leader", (3, 80), 75, 0)]).0, Prospect::Works);
+    assert_eq!(look(&[long, node(2, Leader, (3, 80), 75, 0)]).0, Prospect::Works);
     // A replica that continues alone leads once the recovery's entry is durable.
-    let mut alone = node(1, "leader", (70_000, 91), 90, 0);
-    alone.partitions[0].voters = vec![1];
-    alone.partitions[0].configuration = 91;
+    let mut alone = node(1, Leader, (70_000, 91), 90, 0);
+    alone.partitions[0].voters = ids(&[1]);
+    alone.partitions[0].configuration = Index(91);
     assert_eq!(look(std::slice::from_ref(&alone)).0, Prospect::Waits);
-    alone.partitions[0].high_water = 91;
+    alone.partitions[0].high_water = Index(91);
     assert_eq!(look(&[alone]).0, Prospect::Works);
-    assert_eq!(look(&[filled!(NodeStatus { node: 1, cluster_partitions: 1 })]).0, Prospect::Gone);
+    assert_eq!(look(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0, Prospect::Gone);
     // The nodes that were declared lost run again, and have their own leader.
-    let again = [node(1, "leader", (70_000, 91), 91, 0), node(2, "leader", (3, 91), 91, 0)];
+    let again = [node(1, Leader, (70_000, 91), 91, 0), node(2, Leader, (3, 91), 91, 0)];
     let mut again = again.to_vec();
     // They have held an election since.
-    (again[0].partitions[0].generation, again[1].partitions[0].generation) = (1 + Generation::ERA, 2);
+    (again[0].partitions[0].generation, again[1].partitions[0].generation) =
+        (Generation(1 + Generation::ERA), Generation(2));
     let found = found_among(&again);
     assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
     assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
@@ -156,21 +165,21 @@ fn the_newest_whole_log_goes_on() {
 /// The chosen node may be one that does not answer, and may have carried out the recovery.
 #[test]
 fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
-    let mut nodes = [1, 2, 3, 5].map(|id| node(id, "follower", (2, 90), 90, 0));
+    let mut nodes = [1, 2, 3, 5].map(|id| node(id, Follower, (2, 90), 90, 0));
     let waits = &mut nodes[3].partitions[0];
-    (waits.awaits_recovery, waits.generation) = (true, 2 + 2 * Generation::ERA);
+    (waits.awaits_recovery, waits.generation) = (true, Generation(2).plus_eras(2));
     let found = found_among(&nodes);
     assert_eq!((&found.stranded, &found.silent), (&Nodes::from([5]), &Nodes::from([4])));
     // Node 4 carried out the recovery, and has just restarted.
     let mut all = nodes.to_vec();
-    all.push(node(4, "follower", (2 + 3 * Generation::ERA, 91), 90, 0));
+    all.push(node(4, Follower, (2 + 3 * Generation::ERA, 91), 90, 0));
     assert_eq!(found_among(&all).stranded, Nodes::new());
 }
 
 /// Regression: the plan reported no problem while only one of two diverged logs had a leader.
 #[test]
 fn a_replica_that_contradicts_its_leader_is_named() {
-    let mut nodes = [node(1, "leader", (2, 90), 90, 0), node(2, "follower", (2, 90), 90, 0)];
+    let mut nodes = [node(1, Leader, (2, 90), 90, 0), node(2, Follower, (2, 90), 90, 0)];
     assert!(found_among(&nodes).is_well());
     nodes[1].partitions[0].contradicted = true;
     let found = found_among(&nodes);
@@ -180,9 +189,9 @@ fn a_replica_that_contradicts_its_leader_is_named() {
 /// Regression: the plan said that the partition works, and named the leader of the lost majority.
 #[test]
 fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
-    let mut left = node(1, "follower", (2 + 3 * Generation::ERA, 95), 95, 0);
-    left.partitions[0].voters = vec![1, 2];
-    let found = found_among(&[left, node(3, "follower", (3, 99), 99, 0), node(5, "leader", (3, 99), 99, 0)]);
+    let mut left = node(1, Follower, (2 + 3 * Generation::ERA, 95), 95, 0);
+    left.partitions[0].voters = ids(&[1, 2]);
+    let found = found_among(&[left, node(3, Follower, (3, 99), 99, 0), node(5, Leader, (3, 99), 99, 0)]);
     assert_eq!((found.outcome, found.node, found.also_led_by), (Prospect::Recoverable, Some(1), Some(5)));
 }
 
@@ -225,7 +234,7 @@ fn no_entry_is_given_up_while_the_partition_can_help_itself() {
     other.partitions[0].leaderless = false;
     assert_eq!(outcome(&[other.clone()]), Prospect::Waits, "it is too early to say");
     other.partitions[0].leaderless = true;
-    other.partitions[0].damage.as_mut().unwrap().index = 85;
+    other.partitions[0].damage.as_mut().unwrap().index = Index(85);
     assert_eq!(outcome(&[other]), Prospect::Waits, "each has what the other one lacks");
 }
 
@@ -237,7 +246,7 @@ fn an_entry_is_dropped_only_by_the_plan_that_was_shown() {
     let shown = Consent { lost: Nodes::new(), plan: Some(plan.id.clone()) };
     assert_eq!(plan.accept(&shown).unwrap().partitions(), [0]);
     let mut later = nodes.clone();
-    later.iter_mut().for_each(|node| node.partitions[0].damage.as_mut().unwrap().index = 90);
+    later.iter_mut().for_each(|node| node.partitions[0].damage.as_mut().unwrap().index = Index(90));
     assert!(plan_among(&later).accept(&shown).unwrap_err().why.contains("has changed"));
     assert!(plan.accept(&shown).unwrap().next(&later).unwrap_err().why.contains("has changed"));
 }
@@ -271,7 +280,22 @@ fn a_node_that_was_not_asked_holds_a_recovery_up() {
         Survey { answered: vec![left.clone()], nameless: vec!["10.0.0.4:7101".into()], ..Survey::default() };
     let refused = RecoveryPlan::new(nameless, None).unwrap().accept_losing([2, 3]).unwrap_err();
     assert!(refused.why.contains("nobody answers at 10.0.0.4:7101"), "{refused}");
-    left.connected = vec![4];
+    left.connected = ids(&[4]);
     let refused = plan_among(&[left]).accept_losing([2, 3]).unwrap_err();
     assert!(refused.why.contains("node 4 is connected to node 1"), "{refused}");
+}
+
+/// A node that was away has a replica of a deleted partition, and one of a partition whose creation the core has lost.
+#[test]
+fn a_deleted_partition_is_not_recovered_and_an_orphan_is_listed() {
+    let mut left = survivor(1, &[1, 2, 3], 90);
+    for id in [7, 8] {
+        let mut replica = left.partitions[0].clone();
+        (replica.partition, replica.log) = (PartitionId(id), format!("log-{id}"));
+        left.partitions.push(replica);
+    }
+    let fates = [(0, Fate::Live), (7, Fate::Deleted), (8, Fate::Orphan)].into();
+    let plan = RecoveryPlan::new(Survey { answered: vec![left], fates, ..Survey::default() }, None).unwrap();
+    assert_eq!(plan.orphans, [Orphan { partition: 8, log: "log-8".into(), number: 0, nodes: [1].into() }]);
+    assert_eq!(plan.accept_losing([2, 3]).unwrap().partitions(), [0, 8]);
 }

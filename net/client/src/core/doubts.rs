@@ -14,8 +14,8 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_connection::Key;
 use tidelog_io::Io;
-use tidelog_protocol::{Level, Request, WaitPolicy};
-use tidelog_types::{Index, Monotonic};
+use tidelog_protocol::{Level, Request, Start, WaitPolicy};
+use tidelog_types::Monotonic;
 
 /// Lower and upper bound of the time to wait for a node's hello.
 const GREETING: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
@@ -167,7 +167,7 @@ impl ClientCore {
     }
 
     /// Probes for the leader of each partition whose plain appends wait at a node in doubt, because there may be no
-    /// other request that would find it. The probe is a linearizable read beyond the end of the log: only a leader
+    /// other request that would find it. The probe is a linearizable read at the end of the log: only a leader
     /// answers it, and the answer has no records.
     fn ask_who_leads(&mut self) {
         let mut wanted: BTreeMap<RouteKey, (Monotonic, SiteId)> = BTreeMap::new();
@@ -179,7 +179,7 @@ impl ClientCore {
             let RouteKey::Leader(partition) = route else { continue };
             // Otherwise the silent node would remain the known leader, and no node that names another would be asked.
             self.routes.entry(route).or_default().not_there(silent, &self.addresses);
-            let (from, level, wait_policy) = (Index(u64::MAX), Level::Linearizable, WaitPolicy::default());
+            let (from, level, wait_policy) = (Start::End, Level::Linearizable, WaitPolicy::default());
             self.ask(
                 route,
                 0,
@@ -208,6 +208,7 @@ impl ClientCore {
             earlier: Vec::new(),
             question: true,
             ambiguous: false,
+            once: false,
             redirects: 0,
             busy: None,
         });

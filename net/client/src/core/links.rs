@@ -140,7 +140,10 @@ impl ClientCore {
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
         link.state = State::Up;
         link.is_bootstrapped = hello.cluster.is_some();
-        link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
+        // A node does not read from a connection at its limit, so long polls leave room for their cancellations.
+        let spare = u32::from(link.lane >= self.options.connections_per_node.max(1));
+        link.in_flight_max =
+            usize::try_from(hello.in_flight_max.saturating_sub(spare)).unwrap_or(usize::MAX).max(1);
         let address = link.address;
         // The reconnect back-off keeps growing for a node without a cluster.
         if hello.cluster.is_some() {
@@ -280,7 +283,10 @@ fn answers_of(
                 out.push(answer?);
             }
         }
-        FrameKind::Records => out.push(frame::decode_records(header, inbound.payload())?),
+        FrameKind::Records => {
+            let payload = inbound.payload();
+            out.push(frame::decode_records(header, inbound.meta(), payload)?);
+        }
         FrameKind::StatusAnswer => out.push(frame::decode_status(header, inbound.meta())?),
         other => return Err(WireError::Unexpected(other)),
     }

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
 use tidelog_io::{Io, Op};
-use tidelog_protocol::frame::{encode_conditions, is_patient, request_head, request_payload};
-use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, RequestError};
+use tidelog_protocol::frame::{FrameKind, encode_conditions, is_patient, request_head, request_payload};
+use tidelog_protocol::{BusyReason, InvalidReason, Level, Operation, Reply, Request, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
@@ -59,6 +59,8 @@ struct Asked {
     question: bool,
     /// An earlier try was sent and its outcome is unknown.
     ambiguous: bool,
+    /// See [`ClientRequest::once`].
+    once: bool,
     redirects: u32,
     /// The reason of the last answer, if that was *busy*.
     busy: Option<BusyReason>,
@@ -66,12 +68,17 @@ struct Asked {
 
 impl Asked {
     fn is_write(&self) -> bool {
-        matches!(self.request, Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. })
+        match &self.request {
+            Request::Operate { operation, .. } => !matches!(operation, Operation::Describe),
+            Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. } => true,
+            _ => false,
+        }
     }
 
-    /// Whether a second try may append the record twice.
+    /// Whether there must be no second try after an unknown outcome: it might append the record twice.
     fn is_plain_append(&self) -> bool {
         match &self.request {
+            Request::Append { .. } if self.once => true,
             // At most one append can match an expected end.
             Request::Append { session: None, conditions, .. } => {
                 conditions.is_none_or(|conditions| conditions.expected.is_none())
@@ -88,6 +95,9 @@ impl Asked {
                 format!(
                     "the session may or may not be open: {what}. Open it again under the same key: it is opened once"
                 )
+            }
+            Request::Operate { .. } => {
+                format!("the partition may or may not have carried it out: {what}. It is safe to ask again")
             }
             Request::Command { .. } => {
                 format!(
@@ -122,8 +132,8 @@ impl Asked {
         let linearizable =
             of_leader && matches!(self.request, Request::Read { level, .. } if level.is_linearizable());
         let leads = match answer {
-            Ok(_) => self.is_write() || linearizable,
-            Err(RequestError::Ahead { .. } | RequestError::Truncated { .. }) => linearizable,
+            Ok(reply) => self.is_write() || linearizable || matches!(reply, Reply::Described(_)),
+            Err(RequestError::BeyondEnd { .. } | RequestError::Truncated { .. }) => linearizable,
             Err(_) => false,
         };
         leads.then_some(self.sent_at)
@@ -136,10 +146,10 @@ impl Asked {
         let expected = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
-            // The log lacks the sequence, and an outdated expected end or fencing token never becomes valid again.
-            RequestError::TokenTooOld { .. } => session.is_some(),
+            // The log lacks the sequence, and a seal, an outdated expected end and an outdated token are final.
+            RequestError::TokenTooOld { .. } | RequestError::Sealed { .. } => session.is_some(),
             RequestError::Mismatch { end } => {
-                session.is_some() && expected.is_some_and(|expected| end.index >= expected.index)
+                session.is_some() && expected.is_some_and(|expected| *end > expected.offset)
             }
             _ => false,
         }
@@ -183,7 +193,8 @@ pub struct Done {
 /// # Examples
 /// One request, from its submission to its result:
 /// ```no_run
-/// use tidelog_client::{ClientCore, ClientOptions, ClientRequest};
+/// use tidelog_client::ClientOptions;
+/// use tidelog_client::wire::{ClientCore, ClientRequest};
 /// use tidelog_io::{BackEnd, Io, IoOptions, IoClass, Wait, open_back_end};
 /// use tidelog_types::PartitionId;
 /// let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
@@ -208,6 +219,7 @@ pub struct ClientCore {
     options: ClientOptions,
     seeds: seeds::Seeds,
     cluster: Option<u32>,
+    /// The number of partitions that the bootstrap created.
     partitions: Option<NonZeroU64>,
     met: Addresses,
     /// The addresses that the client tries when it knows no leader.
@@ -215,6 +227,8 @@ pub struct ClientCore {
     sites: BTreeMap<SiteId, Site>,
     nodes: BTreeMap<NodeId, SiteId>,
     routes: FixedMap<RouteKey, Route>,
+    /// The number of routes at which the unused ones are dropped.
+    routes_max: usize,
     /// The newest version of the partition map that came with routes, and its arrival time.
     map: (u64, Monotonic),
     redirects: u64,
@@ -262,6 +276,7 @@ impl ClientCore {
             sites: BTreeMap::new(),
             nodes: BTreeMap::new(),
             routes: FixedMap::default(),
+            routes_max: routing::ROUTES_MIN,
             map: (0, Monotonic(0)),
             redirects: 0,
             refresh_at: None,
@@ -320,11 +335,6 @@ impl ClientCore {
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
         self.nodes.iter().map(|(node, site)| (*node, self.met[*site].clone())).collect()
-    }
-
-    /// Returns the cluster's number of partitions, or `None` until a node has reported it.
-    pub fn partitions(&self) -> Option<NonZeroU64> {
-        self.partitions
     }
 
     /// Returns the cluster's tag, or `None` until a node has reported it.
@@ -391,6 +401,7 @@ impl ClientCore {
             earlier: Vec::new(),
             question: false,
             ambiguous: false,
+            once: asked.once,
             redirects: 0,
             busy: None,
         };
@@ -401,8 +412,12 @@ impl ClientCore {
         self.long_polls += usize::from(is_long_poll);
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
         let key = self.requests.insert(asked);
-        let open = self.routes.entry(route).or_default().is_open(now);
-        if !open || !self.place(io, key, now) {
+        if self.routes.len() >= self.routes_max {
+            self.drop_unused_routes(now);
+        }
+        let route = self.routes.entry(route).or_default();
+        route.used_at = now;
+        if !route.is_open(now) || !self.place(io, key, now) {
             self.wait(key);
         }
         Ok(())
@@ -575,6 +590,10 @@ impl ClientCore {
                 continue; // it is marked again when it becomes ready
             }
             let mut gather = Gather::new();
+            let cancels = link.cancelled.len().min(long_polls::CANCELS_AT_ONCE);
+            for number in link.cancelled.drain(..cancels) {
+                gather.frame(FrameKind::Cancel, [number.0, 0, 0, 0, 0], &[]);
+            }
             let mut soonest = Monotonic(u64::MAX);
             if link.in_flight == 0 {
                 link.asked_since = now;
@@ -603,11 +622,11 @@ impl ClientCore {
                 let sent = sent.as_ref().unwrap_or(&asked.request);
                 let (kind, fields) = request_head(request.0, sent);
                 match sent {
-                    Request::Append { conditions: None, payload, .. } => {
-                        gather.frame_copying(kind, fields, payload);
+                    Request::Append { conditions: None, batch, .. } => {
+                        gather.frame_copying(kind, fields, batch.payload());
                     }
-                    Request::Append { conditions: Some(conditions), payload, .. } => {
-                        gather.frame_led(kind, fields, &encode_conditions(conditions), payload);
+                    Request::Append { conditions: Some(conditions), batch, .. } => {
+                        gather.frame_led(kind, fields, &encode_conditions(conditions), batch.payload());
                     }
                     request => match request_payload(request) {
                         none if none.is_empty() => gather.frame(kind, fields, &[]),

@@ -1,9 +1,10 @@
 //! The outcomes of requests: answered, refused, retried or unknown.
 
+use super::routing::may_exist;
 use super::{ClientCore, Done, Place};
 use crate::ClientError;
 use crate::link::State;
-use crate::request::awaits_news;
+use crate::request::{awaits_news, payload_bytes};
 use crate::route::RouteKey;
 use crate::route::SiteId;
 use core::time::Duration;
@@ -12,7 +13,7 @@ use tidelog_connection::Key;
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
 use tidelog_protocol::{Reply, Request, RequestError};
-use tidelog_types::{Monotonic, PartitionId};
+use tidelog_types::Monotonic;
 
 /// The number of redirects that a request follows without back-off.
 const REDIRECTS_MAX: u32 = 3;
@@ -22,12 +23,8 @@ const GATHER_MAX: Duration = Duration::from_millis(250);
 impl ClientCore {
     pub(super) fn finish(&mut self, key: Key, result: Result<Reply, ClientError>) {
         let Some(asked) = self.requests.remove(key) else { return };
-        match &asked.request {
-            Request::Append { payload, .. } | Request::Command { command: payload } => {
-                self.request_bytes -= payload.len()
-            }
-            request => self.long_polls -= usize::from(awaits_news(request)),
-        }
+        self.request_bytes -= payload_bytes(&asked.request);
+        self.long_polls -= usize::from(awaits_news(&asked.request));
         if let Some((session, sequence)) = asked.session()
             && let Some(sequences) = self.sessions.get_mut(&session)
         {
@@ -214,10 +211,7 @@ impl ClientCore {
             }
             // This node has no replica of the partition; another one may, which the client may not know yet.
             Err(error @ RequestError::NoSuchPartition(partition))
-                if leads
-                    && self
-                        .partitions
-                        .is_some_and(|count| partition.0 < count.get() || partition == PartitionId::CORE) =>
+                if leads && may_exist(self.partitions, partition) =>
             {
                 asked.redirects += 1;
                 route.not_there(address, &self.addresses);

@@ -9,9 +9,11 @@ use super::{ClientCore, Place};
 use crate::route::SiteId;
 use crate::route::{RouteKey, Site};
 use core::time::Duration;
+use std::num::NonZeroU64;
 use tidelog_connection::Key;
 use tidelog_protocol::{Request, Routes, Way};
-use tidelog_types::{FixedSet, Monotonic, NodeId};
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
 
 /// The number of redirects from one shard after which the client asks it for its routes.
 const REDIRECTS: u32 = 4;
@@ -26,6 +28,16 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const VERSION_HOLDS: Duration = Duration::from_secs(10);
 /// Most addresses that the client tries when it knows no leader.
 const ADDRESSES_MAX: usize = 64;
+
+/// The number of routes up to which none is dropped.
+pub(super) const ROUTES_MIN: usize = 4096;
+/// The time for which an unused route is kept in any case.
+const ROUTE_LASTS: Duration = Duration::from_secs(30);
+
+/// Whether a partition can exist in a cluster whose bootstrap created `seeded` ones. Later ids begin at the limit.
+pub(super) fn may_exist(seeded: Option<NonZeroU64>, partition: PartitionId) -> bool {
+    seeded.is_some_and(|count| partition.0 < count.get() || partition.0 >= PARTITIONS_MAX)
+}
 
 /// Statistics of a client's routing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -87,8 +99,9 @@ impl ClientCore {
         // A route with requests under way stays as it is: later requests would overtake them.
         let placed = self.requests.iter().filter(|(_, asked)| asked.place != Place::Waiting);
         let in_use: FixedSet<RouteKey> = placed.map(|(_, asked)| asked.route).collect();
-        let partitions = self.partitions.map_or(0, u64::from);
-        for (partition, way, address) in routes.known().filter(|(partition, ..)| partition.get() < partitions)
+        let seeded = self.partitions;
+        for (partition, way, address) in
+            routes.known().filter(|(partition, ..)| may_exist(seeded, *partition))
         {
             let (key, address) = (RouteKey::Leader(partition), self.met.meant(address, from));
             let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
@@ -96,11 +109,28 @@ impl ClientCore {
                 continue;
             }
             let route = self.routes.entry(key).or_default();
+            route.used_at = now;
             let is_lost = route.leader.is_none_or(|known| known == from || is_silent(&known));
             if is_lost || is_newest && matches!(way, Way::Leader(_)) {
                 route.leader = Some(address);
             }
         }
+        if self.routes.len() >= self.routes_max {
+            self.drop_unused_routes(now);
+        }
+    }
+
+    /// Drops the routes that no request has used for a while: their logs may be deleted. A dropped route costs one
+    /// redirect. If more remain than partitions can exist, all without a request go.
+    #[cold]
+    pub(super) fn drop_unused_routes(&mut self, now: Monotonic) {
+        let in_use: FixedSet<RouteKey> = self.requests.iter().map(|(_, asked)| asked.route).collect();
+        self.routes.retain(|key, route| in_use.contains(key) || now.since(route.used_at) < ROUTE_LASTS);
+        if self.routes.len() as u64 > PARTITIONS_MAX + ROUTES_MIN as u64 {
+            self.routes.retain(|key, _| in_use.contains(key));
+        }
+        self.routes_max = self.routes.len() + ROUTES_MIN.max(self.routes.len() / 2);
+        self.routes.shrink_to(self.routes_max);
     }
 
     /// Records a node's address, as reported by another node. A known address that works is kept.
@@ -118,6 +148,34 @@ impl ClientCore {
             self.addresses.push(*known);
         } else if let Some(old) = self.addresses.iter_mut().find(|old| is_silent(old) && !is_given(old)) {
             *old = *known;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ClientOptions;
+    use tidelog_protocol::Host;
+
+    #[test]
+    fn the_routes_of_partitions_that_come_and_go_are_bounded() {
+        let address: tidelog_types::Address = "127.0.0.1:7101".parse().unwrap();
+        for (pause, bound) in [(ROUTE_LASTS, 2 * ROUTES_MIN), (Duration::ZERO, 2 * PARTITIONS_MAX as usize)] {
+            let mut client = ClientCore::new(ClientOptions::at(vec![address.clone()]));
+            client.partitions = NonZeroU64::new(1);
+            let (from, mut now) = (client.addresses[0], Monotonic(0));
+            for round in 0..150 {
+                let hosts = vec![Host { node: NodeId(1), address: address.clone(), ports: Vec::new() }];
+                let first = PartitionId(1 << 48 | round << 10);
+                client.follow(
+                    &Routes { map_version: round, hosts, first, ways: vec![Way::Leader(0); 1024] },
+                    from,
+                    now,
+                );
+                assert!(client.routes.len() <= bound);
+                now = now.after(pause);
+            }
         }
     }
 }

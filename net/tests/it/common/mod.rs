@@ -7,6 +7,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
@@ -15,12 +16,14 @@ use tidelog::internal::request::{
 use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, PeerShard, Transport};
 use tidelog_consensus::{Append, Free, Message};
 use tidelog_io::{ConnId, Io, IoClass, IoTag, Op, Output, Wait};
-use tidelog_net::client::{ClientCore, ClientOptions, ClientRequest, Done};
+use tidelog_net::client::ClientOptions;
+use tidelog_net::client::wire::{ClientCore, ClientRequest, Done};
 use tidelog_net::internal::{FrontEnd, Limits, NetOptions, NetTransport};
+use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::{
-    ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, SessionId, SessionRef, ShardId,
-    filled,
+    At, ClusterId, Generation, Incarnation, Index, NodeId, Offset, Offsets, PartitionId, Position, SessionId,
+    SessionRef, ShardId, filled,
 };
 
 /// The shard of a node that its peers reach.
@@ -89,6 +92,20 @@ pub(crate) struct Asker {
     pub(crate) io: SimIo,
     pub(crate) core: ClientCore,
     pub(crate) done: Vec<Done>,
+}
+
+impl Asker {
+    pub(crate) fn turn(&mut self, id: u64) {
+        let mut completions = Vec::new();
+        self.io.poll(Wait::No, &mut completions);
+        for completion in completions {
+            self.core.complete(&mut self.io, completion);
+        }
+        self.core.tick(&mut self.io);
+        self.core.flush(&mut self.io);
+        self.core.drain(&mut self.done);
+        self.io.world().sleep_until(id, self.core.deadline());
+    }
 }
 
 /// An endpoint that sends and receives raw bytes, over any number of connections.
@@ -195,8 +212,7 @@ pub(crate) fn hello(node: u64) -> Hello {
         node: NodeId(node),
         incarnation: directory(node),
         shard_count: 1,
-        partitions: 8,
-        replication: 3,
+        seed: Seed { partitions: 8, replication: 3, ..Seed::default() },
         key_hash: 1,
         payload_bytes_max: 2 << 20,
         feature_level: 1,
@@ -381,15 +397,7 @@ impl Cluster {
             stranger.turn();
         }
         if let Some(asker) = self.clients.get_mut(&id) {
-            let mut completions = Vec::new();
-            asker.io.poll(Wait::No, &mut completions);
-            for completion in completions {
-                asker.core.complete(&mut asker.io, completion);
-            }
-            asker.core.tick(&mut asker.io);
-            asker.core.flush(&mut asker.io);
-            asker.core.drain(&mut asker.done);
-            self.world.sleep_until(id, asker.core.deadline());
+            asker.turn(id);
         }
     }
 
@@ -418,7 +426,7 @@ impl Cluster {
 /// A read of the default size.
 pub(crate) const READ: Request = Request::Read {
     partition: PartitionId(0),
-    from: Index(1),
+    from: Start::First,
     to: None,
     bytes_max: 1 << 20,
     level: Level::Local,
@@ -471,6 +479,7 @@ impl Node {
                     self.ended.push(peer.node.0);
                 }
                 Event::Refused { verdict, .. } => self.verdicts.extend(verdict),
+                Event::Cancelled { .. } => {}
                 Event::ClientGone { connection } => {
                     self.unanswered.retain(|c| c.connection != connection);
                     self.gone += 1;
@@ -510,21 +519,20 @@ impl Node {
                 Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log"))
             }
             Request::Status { .. } => Ok(Reply::Status(Box::new(filled!(NodeStatus {
-                node: self.net_node(),
+                node: NodeId(self.net_node()),
                 address: self.address.to_string()
             })))),
             Request::Read { level: Level::Linearizable, .. } if matches!(self.mood, Mood::Follows(_)) => {
                 Err(self.not_leader())
             }
-            Request::Read { from: from @ Index(u64::MAX), .. } => {
-                Err(RequestError::Ahead { asked: *from, high_water: Index(self.log.len() as u64) })
+            Request::Read { from: Start::At(At { offset: asked @ Offset(u64::MAX), .. }), .. } => {
+                Err(RequestError::BeyondEnd { asked: *asked, end: Offset(self.log.len() as u64) })
             }
-            Request::Read { from, bytes_max, .. } => Ok(Reply::Records(filled!(Records {
-                next: from.next(),
+            Request::Read { from, bytes_max, .. } => Ok(Reply::Records(Box::new(filled!(Records {
+                offsets: Offsets::new(if let Start::At(at) = from { at.offset } else { Offset(0) }, 1),
                 high_water: Index(self.log.len() as u64),
-                first_readable: Index(1),
                 records: vec![Bytes::from(vec![1u8; *bytes_max as usize])],
-            }))),
+            })))),
             _ => match &self.mood {
                 Mood::Silent => return self.unanswered.push(client),
                 Mood::Refuses(error) => Err(error.clone()),
@@ -555,13 +563,13 @@ impl Node {
 
     /// Appends like a leader: sequences are dense, and each is appended at most once.
     fn append(&mut self, request: &Request) -> Response {
-        let at = |i: usize| Position::new(Index(i as u64 + 1), Generation(1));
         match request {
-            Request::Append { session, payload, payload_crc, .. } => {
+            Request::Append { session, batch, payload_crc, .. } => {
+                let payload = batch.payload();
                 assert_eq!(tidelog_crc(payload), *payload_crc);
                 if let Some(s) = session {
                     if let Some(i) = self.log.iter().position(|(known, _)| *known == Some(*s)) {
-                        return Ok(Reply::Appended { position: at(i), result: None });
+                        return Ok(appended(i as u64));
                     }
                     let known = self.log.iter().filter_map(|(k, _)| *k).filter(|k| k.session == s.session);
                     let next = known.map(|k| k.sequence.0).max().unwrap_or(0) + 1;
@@ -571,17 +579,19 @@ impl Node {
                     }
                 }
                 self.log.push((*session, payload.clone()));
-                Ok(Reply::Appended { position: at(self.log.len() - 1), result: None })
+                Ok(appended(self.log.len() as u64 - 1))
             }
-            _ => Ok(Reply::SessionOpened { session: SessionId(9), position: at(0) }),
+            _ => Ok(Reply::SessionOpened {
+                session: SessionId(9),
+                position: Position::new(Index(1), Generation(1)),
+            }),
         }
     }
 
     /// Answers all unanswered requests.
     pub(crate) fn answer_all(&mut self) {
         for client in std::mem::take(&mut self.unanswered) {
-            let position = Position::new(Index(1), Generation(1));
-            self.net.respond(client, Ok(Reply::Appended { position, result: None }));
+            self.net.respond(client, Ok(appended(0)));
         }
         self.net.flush(&mut self.io);
     }
@@ -596,6 +606,12 @@ impl Node {
             })
             .collect()
     }
+}
+
+/// The answer for one record at this offset, in a log without other entries.
+pub(crate) fn appended(offset: u64) -> Reply {
+    let position = Position::new(Index(offset + 1), Generation(1));
+    Reply::Appended { offsets: Offsets::new(Offset(offset), 1), position, result: None }
 }
 
 fn tidelog_crc(bytes: &[u8]) -> u32 {

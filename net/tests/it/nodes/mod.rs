@@ -5,7 +5,7 @@ use crate::waiting::LONG;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
-use tidelog::{Engine, Partition};
+use tidelog::{Engine, LocalReplica};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::{NodeId, PartitionId};
 
@@ -69,8 +69,8 @@ impl Nodes {
         Client::connect(ClientOptions::at(seeds.collect()).timeout(LONG)).unwrap()
     }
 
-    pub(crate) fn partition(&self, id: u64) -> Partition {
-        self.nodes[&id].partition_by_id(P).unwrap()
+    pub(crate) fn partition(&self, id: u64) -> LocalReplica {
+        self.nodes[&id].replica(P)
     }
 
     pub(crate) fn engine(&self, id: u64) -> &Engine {

@@ -1,0 +1,47 @@
+//! A queue whose consumer keeps its place in a cursor.
+//!
+//! ```text
+//! seq 10 | cargo run -p tidelog-client --example queue -- 127.0.0.1:7101 produce
+//! cargo run -p tidelog-client --example queue -- 127.0.0.1:7101 consume
+//! ```
+//!
+//! The consumer handles each job at least once: it moves its cursor after the job. No trim and no retention removes a job
+//! at or behind the cursor. The consumer ends when the log is sealed (`tidelog log seal jobs`).
+
+use std::error::Error;
+use tidelog_client::{LogOptions, Partition, Start, TailEvent};
+
+const CURSOR: &str = "worker";
+
+fn produce(jobs: &Partition) -> Result<(), Box<dyn Error>> {
+    let mut writer = jobs.writer().wait()?; // several producers may share the log
+    for line in std::io::stdin().lines() {
+        drop(writer.send(line?).wait()?); // the flush reports a failure of any send
+    }
+    Ok(writer.flush().wait()?)
+}
+
+fn consume(jobs: &Partition) -> Result<(), Box<dyn Error>> {
+    let from = jobs.cursor(CURSOR).wait()?.map_or(Start::First, Start::from);
+    for event in jobs.tail(from) {
+        if let TailEvent::Record(job) = event? {
+            println!("job {}: {}", job.offset, String::from_utf8_lossy(&job.payload));
+            jobs.set_cursor(CURSOR, job.end()).wait()?;
+            if job.offset.next().get().is_multiple_of(1000) {
+                jobs.trim(job.end()).wait()?; // this is the only consumer
+            }
+        }
+    }
+    Ok(())
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let args: Vec<String> = std::env::args().collect();
+    let (nodes, run): (_, fn(&Partition) -> _) = match &args[..] {
+        [_, nodes, role] if role == "produce" => (nodes, produce),
+        [_, nodes, role] if role == "consume" => (nodes, consume),
+        _ => return Err("usage: queue ADDRESS[,ADDRESS...] produce|consume".into()),
+    };
+    let cluster = tidelog_client::connect(nodes.split(','))?;
+    run(&cluster.create_log("jobs", LogOptions::until_trimmed()).wait()?.partition(0))
+}
