@@ -9,7 +9,7 @@ use tidelog::internal::identity::{Found, Identity};
 use tidelog_metadata::{ANSWER_BYTES_MAX, Answer, Command, Core, Outcome, Query};
 use tidelog_net::internal::wire::{self, FrameHeader};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::record::HEADER_BYTES;
+use tidelog_types::record::{Control, HEADER_BYTES};
 use tidelog_types::{Generation, Index, NodeId, Position, RecordHeader};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader, Footer, SegmentHeader, footer_bytes};
 
@@ -54,7 +54,7 @@ pub fn frame(data: &[u8]) {
         let meta = meta_padded.get(..header.meta_len as usize).unwrap_or(meta_padded);
         let payload = Bytes::copy_from_slice(rest.get(header.meta_padded()..).unwrap_or_default());
         let _ = wire::decode_request(&header, payload.clone());
-        let _ = wire::decode_records(&header, payload.clone());
+        let _ = wire::decode_records(&header, meta, payload.clone());
         let _ = wire::decode_status(&header, meta);
         let _ = wire::decode_append(meta);
         let _ = wire::decode_fetched(meta);
@@ -69,9 +69,9 @@ pub fn frame(data: &[u8]) {
     });
 }
 
-/// A record: header, extension, payload.
+/// A record: header, extension, and the batch in its payload.
 pub fn record(data: &[u8]) {
-    let extended = data.get(14).is_some_and(|flags| flags & 1 != 0);
+    let extended = data.get(14).is_some_and(|flags| flags & 3 != 0);
     let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
     both(data, 0, 4..head, |data| {
         let _ = RecordHeader::decode_record(data);
@@ -79,7 +79,16 @@ pub fn record(data: &[u8]) {
         let mut again = vec![0; header.head_bytes()];
         header.encode(&mut again);
         assert_eq!(again, data[..again.len()]);
-        let _ = (header.meta(), header.session(), header.session_key(), header.record_bytes());
+        let _ = (header.meta(), header.offsets(), header.record_bytes());
+        let control = header.control();
+        assert_eq!(
+            control.extension().and_then(|again| Control::decode(header.kind, &again)).unwrap_or_default(),
+            control
+        );
+        let payload = &data[again.len()..];
+        let payload = payload.get(..header.payload_len as usize).unwrap_or(payload);
+        let found = header.batch.records(payload).count();
+        assert!(header.batch.check(payload).is_err() || found == header.batch.count as usize);
     });
 }
 

@@ -5,7 +5,6 @@ mod leases;
 mod operator;
 mod reads;
 mod sessions;
-mod tails;
 
 use crate::checkers::{Appending, Checkers, Reading, Verdict, Violation, broken, ensure};
 use crate::payload::Ident;
@@ -15,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{Appended, Reply, RequestError};
 use tidelog_io::{Completion, Io, Wait};
-use tidelog_net::client::Done;
+use tidelog_net::client::wire::Done;
 use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest, Target};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
@@ -33,8 +32,7 @@ enum Asked {
         key: u128,
     },
     Read(Reading),
-    /// The next records of a tail.
-    Tail(tails::Slot),
+
     /// A membership change.
     Change,
     /// A leadership transfer, to this node if one is named. The transfer may fail.
@@ -78,9 +76,6 @@ pub(crate) struct Client {
     number: u64,
     tag: u64,
     asked: BTreeMap<u64, Asked>,
-    /// The current tail. `tailed` counts the records received from tails.
-    tail: Option<tails::Followed>,
-    pub(crate) tailed: u64,
     sessions: BTreeMap<u64, Session>,
     completions: Vec<Completion>,
     results: Vec<Done>,
@@ -108,8 +103,7 @@ impl Client {
             number: 0,
             tag: 0,
             asked: BTreeMap::new(),
-            tail: None,
-            tailed: 0,
+
             sessions: BTreeMap::new(),
             completions: Vec::new(),
             results: Vec::new(),
@@ -166,19 +160,14 @@ impl Client {
         self.only_appends
     }
 
-    /// Whether no request other than a tail is pending.
+    /// Whether no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.asked.values().all(|asked| matches!(asked, Asked::Tail(_)))
-            && self.sessions.values().all(|session| session.open.is_empty())
-    }
-
-    pub(crate) fn end_tail(&mut self) {
-        self.tail = None;
+        self.asked.is_empty() && self.sessions.values().all(|session| session.open.is_empty())
     }
 
     /// Whether the client may submit one more request.
     pub(crate) fn has_place(&self) -> bool {
-        self.core.in_flight() < self.in_flight_max + usize::from(self.tail.is_some())
+        self.core.in_flight() < self.in_flight_max
     }
 
     /// Returns the partition, id and next sequence of each session.
@@ -220,7 +209,7 @@ impl Client {
         for done in std::mem::take(&mut self.results) {
             acknowledged.extend(self.done(done, checkers, expiry_ms, refusals)?);
         }
-        self.take_tailed(checkers)?;
+
         let now = self.io.clock().now;
         if now >= self.parked_until {
             self.resume(now);
@@ -277,7 +266,7 @@ impl Client {
         let partition = self.number % partitions;
         let (ident, len) = (self.ident(), self.payload_len(payload_max));
         let append = Appending::plain(partition, ident, &checkers.history);
-        let request = ClientRequest::append(PartitionId(partition), ident.payload(len));
+        let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
         self.submit(request, Asked::Append(append, true));
     }
 
@@ -315,9 +304,7 @@ impl Client {
             self.submit(ClientRequest::transfer_leadership(PartitionId(partition), to), Asked::Transfer(to));
             return;
         }
-        if self.random.below(150) == 0 {
-            return self.follow(partition, nodes, checkers);
-        }
+
         // A quiet partition gets only reads.
         let kinds = if quiet == Some(partition) { (85, 99) } else { (0, 99) };
         match self.random.between(kinds) {
@@ -325,9 +312,9 @@ impl Client {
                 let ident = self.ident();
                 let len = self.payload_len(payload_max);
                 let mut append = Appending::plain(partition, ident, &checkers.history);
-                append.draw_conditions();
+                append.draw_conditions(&checkers.history);
                 append.fence = self.draw_fence().or(append.fence);
-                let payload = ident.payload(len);
+                let payload = ident.batch(len);
                 let request = ClientRequest::append_with(PartitionId(partition), append.options(), payload);
                 self.submit(request, Asked::Append(append, true));
             }
@@ -344,7 +331,7 @@ impl Client {
         let partition = self.random.below(partitions);
         let (ident, len) = (self.ident(), self.payload_len(4096));
         let append = Appending::plain(partition, ident, &checkers.history);
-        let request = ClientRequest::append(PartitionId(partition), ident.payload(len));
+        let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
         self.submit(request.at(Target::Node(NodeId(node))), Asked::Append(append, true));
     }
 
@@ -365,20 +352,16 @@ impl Client {
         let believed = checkers.believes_clients();
         let (history, commits) = checkers.clients();
         match (asked, done.result) {
-            (Asked::Tail(slot), result) => {
-                slot.put(result);
-                Ok(None)
-            }
             (Asked::Key(asked), result) => {
                 keys::answered(asked, result, checkers)?;
                 Ok(None)
             }
-            (Asked::Append(append, _), Ok(Reply::Appended { position, result })) => {
+            (Asked::Append(append, _), Ok(Reply::Appended { offsets, position, result })) => {
                 if believed {
                     let granted = append.fence.filter(|fence| fence.resource.is_named());
                     granted.map_or(Ok(()), |fence| checkers.holders.acked(fence))?;
                     let (history, commits) = checkers.clients();
-                    history.acked(&append, &Appended::new(position, result), commits)?;
+                    history.acked(&append, &Appended::new(offsets, position, result), commits)?;
                 }
                 self.acknowledged(&append);
                 Ok(Some(append.partition))
@@ -419,6 +402,10 @@ impl Client {
             }
             (Asked::Read(read), Ok(Reply::Records(records))) => {
                 history.read(&read, &records, commits)?;
+                Ok(None)
+            }
+            (Asked::Read(read), Err(ClientError::Refused(refusal))) => {
+                checkers.refused(read.partition, &refusal)?;
                 Ok(None)
             }
             (Asked::Transfer(to), Ok(Reply::Transferred { leader, .. }))
@@ -483,12 +470,8 @@ impl Client {
             if let ClientError::Refused(error) = error {
                 refusals[3] += u64::from(matches!(error, RequestError::Mismatch { .. }));
                 refusals[4] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
-                checkers.commits_mut().conditions(append, error)?;
             }
-            return match error {
-                ClientError::Unknown { .. } => Ok(()),
-                _ => checkers.denied(append, &error.to_string()),
-            };
+            return checkers.failed(append, error);
         };
         let partition = append.partition;
         let own = self.sessions.get_mut(&partition).filter(|session| session.is(id));
@@ -507,9 +490,9 @@ impl Client {
                     session.restart(None);
                 }
             }
-            ClientError::Refused(RequestError::SequenceReused { index }) => {
+            ClientError::Refused(RequestError::SequenceReused { offset }) => {
                 refused(1);
-                checkers.commits_mut().reused(partition, (id, sequence), append.ident, index.0)?;
+                checkers.commits_mut().reused(partition, (id, sequence), append.ident, offset.0)?;
                 checkers.denied(append, &error.to_string())?;
                 if let Some(session) = own.filter(|_| is_open) {
                     session.open.remove(&sequence);

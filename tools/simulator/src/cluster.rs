@@ -4,7 +4,7 @@
 use crate::checkers::{Checkers, GivenUp, Verdict};
 use crate::embedder::{Embedded, Embedder};
 use crate::foretold::Foretold;
-use crate::machine::{AppliedEntry, Journal};
+use crate::machine::{Journal, Step};
 use crate::platter;
 use crate::profile::{PORT, Profile};
 use crate::run::DISK_TROUBLE;
@@ -95,6 +95,17 @@ impl Process {
         self.at(self.holder(partition)).replica(partition)
     }
 
+    /// The partitions that have a replica here. The core may be one of them.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = u64> {
+        self.shards().flat_map(Shard::partitions).map(PartitionId::get)
+    }
+
+    /// The replicas of all partitions but the core.
+    fn data_replicas(&self) -> impl Iterator<Item = (u64, &Replica)> {
+        let partitions = self.partitions().filter(|id| *id != PartitionId::CORE.get());
+        partitions.filter_map(|id| Some((id, self.replica(PartitionId(id))?)))
+    }
+
     pub(crate) fn io_of(&mut self, shard: u32) -> &mut TapIo {
         &mut self.hosted[shard as usize].io
     }
@@ -116,7 +127,7 @@ impl Process {
     }
 
     /// Gives each shard a turn. Returns the next deadline, or `None` if all have stopped.
-    fn turn(&mut self) -> Result<Option<Monotonic>, tidelog::Error> {
+    fn turn(&mut self) -> Result<Option<Monotonic>, tidelog::EngineError> {
         let mut wanted = Monotonic(u64::MAX);
         let mut mail = Vec::new();
         for hosted in &mut self.hosted {
@@ -191,7 +202,7 @@ impl Node {
     }
 
     /// Takes the steps that the node's state machines applied since the last call.
-    pub(crate) fn take_applied(&self) -> Vec<AppliedEntry> {
+    pub(crate) fn take_applied(&self) -> Vec<Step> {
         self.journal.take()
     }
 
@@ -272,7 +283,7 @@ impl Cluster {
         let (machines, journal) = (self.profile.machines, node.journal.clone());
         let factory = || -> tidelog::MachineFactory {
             let journal = journal.clone();
-            Box::new(move |partition| machines.then(|| journal.machine(partition)))
+            Box::new(move |partition| machines.then(|| journal.machine(partition.id)))
         };
         // Get the tools' prediction before the WAL is opened, because opening also writes. A device with intermittent
         // faults may give two readers different results.
@@ -288,6 +299,12 @@ impl Cluster {
         let before = errors(&self.world);
         let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
         let identity = self.world.read_raw(id, options.data_dir.join("identity")).and_then(page);
+        if self.statements.stale_files.contains(&id)
+            && identity.as_ref().is_some_and(|it| it.bootstrapped.is_some())
+        {
+            (options.retention_age, options.retention_bytes) =
+                (Some(Duration::from_millis(100)), Some(4 << 10));
+        }
         let said = Foretold::of(&mut io, &options, identity.map_or(0, |identity| identity.wal_epoch.into()));
         let several = node.shards > 1;
         let mut ends = Vec::new();
@@ -329,11 +346,7 @@ impl Cluster {
                         boots,
                         partitions,
                         machines.then(|| journal.clone()),
-                        handing.handles_with(
-                            handings.into_iter().zip(hosted[1..].iter().map(|hosted| &hosted.node)).collect(),
-                            &hosted[0].node,
-                            partitions,
-                        ),
+                        handing.handles_with(handings).seeded(id << 32 | boots),
                         random,
                     )
                 });
@@ -390,7 +403,7 @@ impl Cluster {
     }
 
     /// Gives the embedder a turn after its node's turn.
-    pub(crate) fn embed(&mut self, id: u64, asks: bool, pins: bool, checkers: &mut Checkers) -> Verdict {
+    pub(crate) fn embed(&mut self, id: u64, asks: bool, holds: bool, checkers: &mut Checkers) -> Verdict {
         let Some(Process { hosted, embedder: Some(embedder), .. }) =
             self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
         else {
@@ -400,7 +413,7 @@ impl Cluster {
         embedder.turn(
             io_now(&hosted[0].io),
             asks,
-            pins && self.profile.disk_bytes.is_none(),
+            holds && self.profile.disk_bytes.is_none(),
             &replicas,
             checkers,
         )
@@ -459,9 +472,9 @@ impl Cluster {
     }
 
     /// Returns (node, partition, count) for each replica with known damaged entries that can be repaired.
-    pub(crate) fn damaged(&self, partitions: u64) -> Vec<(u64, u64, u64)> {
+    pub(crate) fn damaged(&self) -> Vec<(u64, u64, u64)> {
         let mut out = BTreeMap::new();
-        for (id, partition, index) in self.every_damaged(partitions) {
+        for (id, partition, index) in self.every_damaged() {
             if self.can_be_whole(id, partition, index) {
                 *out.entry((id, partition)).or_insert(0) += 1;
             }
@@ -470,20 +483,18 @@ impl Cluster {
     }
 
     /// Finds a partition of a node with damaged entries that are not merely suspect, and its first damaged entry.
-    pub(crate) fn proven_damage(&self, id: u64, partitions: u64) -> Option<(u64, Index)> {
-        (0..partitions).find_map(|partition| {
-            let replica = self.replica(id, PartitionId(partition))?;
+    pub(crate) fn proven_damage(&self, id: u64) -> Option<(u64, Index)> {
+        self.nodes.get(&id)?.process.as_ref()?.data_replicas().find_map(|(partition, replica)| {
             let first = replica.log().damaged_from(Index(1))?;
             (replica.log().damaged_entries() > replica.status().suspect_entries).then_some((partition, first))
         })
     }
 
     /// Returns (node, partition, index) for every entry that a replica knows to be damaged.
-    pub(crate) fn every_damaged(&self, partitions: u64) -> Vec<(u64, u64, u64)> {
+    pub(crate) fn every_damaged(&self) -> Vec<(u64, u64, u64)> {
         let mut out = Vec::new();
         for (id, process) in self.nodes.values().filter_map(|node| Some((node.id, node.process.as_ref()?))) {
-            for partition in 0..partitions {
-                let Some(replica) = process.replica(PartitionId(partition)) else { continue };
+            for (partition, replica) in process.data_replicas() {
                 let mut from = Index(1);
                 while let Some(index) = replica.log().damaged_from(from) {
                     out.push((id, partition, index.0));
@@ -546,7 +557,10 @@ impl Cluster {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
         let start = if self.profile.machines { Index(1) } else { replica.log_start() };
-        if replica.log().snapshot().index.next().max(start) <= index || !replica.log().knows(index) {
+        let snapshot = replica.log().snapshot().index.next();
+        // A log with settings keeps its records up to its start.
+        let kept = if replica.state().settings_version().is_some() { replica.log_start() } else { snapshot };
+        if snapshot.min(kept).max(start) <= index || !replica.log().knows(index) {
             return false;
         }
         let mut from = Index(1);
@@ -560,10 +574,10 @@ impl Cluster {
     }
 
     /// Whether some partition has no leader, and every such partition is unable to elect one.
-    pub(crate) fn waits_rightly(&self, partitions: u64) -> bool {
+    pub(crate) fn waits_rightly(&self, partitions: &[u64]) -> bool {
         let processes: Vec<_> = self.nodes.values().filter_map(|node| node.process.as_ref()).collect();
         let mut waits = false;
-        for partition in (0..partitions).map(PartitionId) {
+        for partition in partitions.iter().copied().map(PartitionId) {
             let replicas: Vec<_> =
                 processes.iter().filter_map(|process| process.replica(partition)).collect();
             if !replicas.iter().any(|replica| replica.is_leader()) {
@@ -622,25 +636,27 @@ impl Cluster {
             ));
             for p in process.status() {
                 out.push(format!(
-                    "  partition {}: {} of {:?} in generation {}, mark {}, applied {:?}, durable {}, last {}, low-water {}, snapshot {}, damaged {} from {:?}, unknown {:?}, needs_snapshot {:?}, lost {:?}, contradicted {}, excluded {:?}, peers {:?}",
+                    "  partition {}: {} of {:?} in generation {}, mark {}, applied {:?}, offsets {}..{}, durable {}, last {}, low-water {}, snapshot {}, damaged {} from {:?}, unknown {:?}, needs_snapshot {:?}, lost {:?}, contradicted {}, excluded {:?}, peers {:?}",
                     p.partition,
                     p.role,
                     p.leader,
                     p.generation,
                     p.high_water,
                     p.applied,
-                    p.durable,
+p.start,
+p.end,
+p.durable,
                     p.last,
                     p.low_water,
                     p.snapshot,
                     p.damaged,
-                    process.replica(PartitionId(p.partition)).and_then(|r| r.log().damaged_from(Index(1))),
-                    process.replica(PartitionId(p.partition)).and_then(|r| r.log().unknown_from(Index(1))),
+                    process.replica(p.partition).and_then(|r| r.log().damaged_from(Index(1))),
+                    process.replica(p.partition).and_then(|r| r.log().unknown_from(Index(1))),
                     p.needs_snapshot,
                     p.lost,
                     p.contradicted,
-                    process.replica(PartitionId(p.partition)).map(|r| r.status().excluded),
-                    process.replica(PartitionId(p.partition)).map(|r| r.followers().collect::<Vec<_>>()),
+                    process.replica(p.partition).map(|r| r.status().excluded),
+                    process.replica(p.partition).map(|r| r.followers().collect::<Vec<_>>()),
                 ));
             }
         }

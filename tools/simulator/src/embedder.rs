@@ -1,8 +1,8 @@
 //! The program that embeds a node. It appends and reads through the engine's own handles, without a connection.
 //!
 //! It runs after the shard's turn, on the same thread, so nothing here waits: futures are polled, and many of them are
-//! dropped. Its answers are checked like those of clients. It also checks that pinned entries are kept (invariant 10),
-//! and that a result is missing only for a valid reason (invariant 27).
+//! dropped. Its answers are checked like those of clients. It also checks that a result is missing only for a
+//! valid reason (invariant 27).
 
 mod machines;
 mod permits;
@@ -16,14 +16,14 @@ use machines::Machines;
 use permits::Permits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
-use std::pin::Pin as Pinned;
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tails::Tails;
 use tidelog::internal::engine::Handles;
-use tidelog::{Appended, Completed, Level, Partition, Pending, Pin, PinFor, RequestError, RequestQueue};
+use tidelog::{Appended, Batch, Completed, Error, Level, Page, Partition, Pending, RequestQueue};
 use tidelog_sim::Random;
-use tidelog_types::{Generation, Index, Monotonic, PartitionId, Position};
+use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position};
 
 /// An embedder's client id in payloads is this factor times the node id, plus the process number.
 const EMBEDDERS_FROM: u64 = 1_000;
@@ -31,7 +31,8 @@ const EMBEDDERS_FROM: u64 = 1_000;
 const PENDING_MAX: usize = 16;
 /// The capacity of the request queue.
 const QUEUED_MAX: usize = 32;
-const PINS_MAX: usize = 3;
+/// The longest life of a cursor, in milliseconds.
+const CURSOR_MAX_MS: u64 = 2_000;
 /// The mean time between two operations.
 const INTERVAL_NS: u64 = 20_000_000;
 const PAYLOAD_MAX: u64 = 4096;
@@ -48,7 +49,7 @@ pub(crate) struct Embedded {
     pub(crate) barriers: u64,
     /// The number of records received from tails.
     pub(crate) tailed: u64,
-    pub(crate) pins: u64,
+    pub(crate) cursors: u64,
     pub(crate) permits: u64,
     /// State machines that were detached and attached again.
     pub(crate) machines: u64,
@@ -63,13 +64,13 @@ pub(crate) struct Embedder {
     next_at: Monotonic,
     number: u64,
     pending: VecDeque<(Appending, Pending<Appended>)>,
-    reads: VecDeque<(Reading, Pending<tidelog::Read>)>,
+    reads: VecDeque<(Reading, Pending<Page>)>,
     /// Pending read barriers. Each waits until the state machine shows what a read must reflect.
-    barriers: VecDeque<(Reading, Pending<Index>)>,
+    barriers: VecDeque<(Reading, Pending<Offset>)>,
     queue: RequestQueue,
     queued: BTreeMap<u64, Appending>,
     answers: Vec<Completed>,
-    pins: Vec<(u64, Pin)>,
+
     /// Partitions whose replica was damaged at the end of the last turn.
     damaged: BTreeSet<u64>,
     permits: Permits,
@@ -80,14 +81,14 @@ pub(crate) struct Embedder {
 
 impl std::ops::AddAssign for Embedded {
     fn add_assign(&mut self, more: Embedded) {
-        let Embedded { answers, queued, dropped, reads, barriers, tailed, pins, permits, machines } = more;
+        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors, permits, machines } = more;
         self.answers += answers;
         self.queued += queued;
         self.dropped += dropped;
         self.reads += reads;
         self.barriers += barriers;
         self.tailed += tailed;
-        self.pins += pins;
+        self.cursors += cursors;
         self.permits += permits;
         self.machines += machines;
     }
@@ -115,7 +116,7 @@ impl Embedder {
             barriers: VecDeque::new(),
             queued: BTreeMap::new(),
             answers: Vec::new(),
-            pins: Vec::new(),
+
             damaged: BTreeSet::new(),
             permits: Permits::default(),
             tails: Tails::default(),
@@ -125,12 +126,6 @@ impl Embedder {
         }
     }
 
-    /// The handles of its node, for requests of a script.
-    #[cfg(test)]
-    pub(crate) fn handles(&self) -> &Handles {
-        &self.handles
-    }
-
     /// Returns the counters so far.
     pub(crate) fn done(&self) -> Embedded {
         Embedded { tailed: self.tails.records, ..self.done }
@@ -138,8 +133,8 @@ impl Embedder {
 
     /// The handle of a partition, for a script that acts in the program's place.
     #[cfg(test)]
-    pub(crate) fn partition(&self, id: PartitionId) -> Partition {
-        self.handles.partition_by_id(id).expect("the cluster has this partition")
+    pub(crate) fn partition(&self, id: PartitionId) -> tidelog::LocalReplica {
+        self.handles.replica(id)
     }
 
     /// Detaches a partition's state machine now. The embedder also does this at random.
@@ -157,24 +152,23 @@ impl Embedder {
             && self.machines.are_idle()
     }
 
-    /// Runs after a turn of `shard`. `asks` allows new requests, and `pins` allows pins on logs.
+    /// Runs after a turn of `shard`. `asks` allows new requests, and `holds` allows holding entries back.
     pub(crate) fn turn(
         &mut self,
         now: Monotonic,
         asks: bool,
-        pins: bool,
+        holds: bool,
         shard: &Replicas<'_>,
         checkers: &mut Checkers,
     ) -> Verdict {
+        self.handles.set_time(now);
         self.take_answers(shard, checkers)?;
         let is_damaged =
             |id: &u64| shard.replica(PartitionId(*id)).is_some_and(|r| r.log().damaged_entries() > 0);
         self.damaged = (0..self.partitions).filter(is_damaged).collect();
-        self.judge_pins(shard)?;
-        self.machines.turn(now, asks && pins, self.partitions, &self.handles, &mut self.done.machines)?;
-        if !pins {
-            self.pins.clear();
-        }
+
+        self.machines.turn(now, asks && holds, self.partitions, &self.handles, &mut self.done.machines)?;
+
         match asks {
             true => self.done.permits += self.permits.take(),
             false => {
@@ -187,15 +181,21 @@ impl Embedder {
             let interval = Duration::from_nanos(self.random.between((0, 2 * INTERVAL_NS)));
             self.next_at = self.next_at.max(now).after(interval);
             let partition = self.random.below(self.partitions);
-            if let Some(handle) = self.handles.partition_by_id(PartitionId(partition)) {
-                self.act(partition, &handle, pins, checkers)?;
-            }
+            self.act(partition, shard, holds, checkers)?;
         }
         self.queue.flush();
         Ok(())
     }
 
-    fn act(&mut self, partition: u64, handle: &Partition, pins: bool, checkers: &mut Checkers) -> Verdict {
+    /// Draws an offset of the records that the node has.
+    fn offset(&mut self, partition: u64, shard: &Replicas<'_>) -> Offset {
+        let Some(replica) = shard.replica(PartitionId(partition)) else { return Offset::ZERO };
+        let first = replica.log().end_at_least(replica.marks().low_water.prev()).max(replica.state().start());
+        Offset(self.random.between((first.0, replica.end_offset().max(first).0)))
+    }
+
+    fn act(&mut self, partition: u64, shard: &Replicas<'_>, holds: bool, checkers: &mut Checkers) -> Verdict {
+        let handle = &self.handles.replica(PartitionId(partition));
         match self.random.below(100) {
             0..=29 if self.pending.len() < PENDING_MAX => {
                 let (append, payload) = self.append(partition, checkers);
@@ -232,36 +232,26 @@ impl Embedder {
             }
             77..=79 => self.done.dropped += u64::from(self.pending.pop_front().is_some()),
             80..=89 if self.reads.len() < PENDING_MAX => {
-                let marks = handle.marks();
-                let from = self.random.between((marks.first_readable.0, marks.high_water.0 + 1));
+                let from = self.offset(partition, shard);
                 let (level, floor) = self.level(partition, handle, checkers);
                 let (asked_ns, linearizable) = (checkers.history.now, level.is_linearizable());
-                let reading = Reading { partition, from, floor, asked_ns, linearizable };
+                let reading =
+                    Reading { partition, from: from.into(), to: None, floor, asked_ns, linearizable };
                 if self.random.below(3) == 0 {
                     self.barriers.push_back((reading, handle.read_barrier(level)));
                     return Ok(());
                 }
-                let read = handle.read(Index(from).., level);
+                let read = handle.read_page(from.., level);
                 // Some reads are abandoned.
                 if self.random.below(4) == 0 { drop(read) } else { self.reads.push_back((reading, read)) }
             }
-            90..=92 if pins && self.pins.len() < PINS_MAX => {
-                let marks = handle.marks();
-                let first = self.random.between((marks.low_water.0, marks.high_water.0 + 1));
-                let purpose = if self.random.coin() { PinFor::Reader } else { PinFor::Backup };
-                if let Ok(pin) = handle.pin(Index(first), purpose) {
-                    self.pins.push((partition, pin));
-                    self.done.pins += 1;
-                }
+            90..=92 if holds => {
+                // The checkers find the cursor in the log, so its answer is not needed.
+                let (name, at) = (format!("program-{}", self.random.below(2)), self.offset(partition, shard));
+                let expiry = Duration::from_millis(self.random.between((1, CURSOR_MAX_MS)));
+                drop(handle.set_cursor_for(&name, at, expiry));
+                self.done.cursors += 1;
             }
-            93..=96 => {
-                if let Some((partition, pin)) = self.random.pick(&self.pins)
-                    && let Some(handle) = self.handles.partition_by_id(PartitionId(*partition))
-                {
-                    pin.advance(handle.marks().applied);
-                }
-            }
-            97..=99 if !self.pins.is_empty() => drop(self.pins.remove(0)),
             _ => {}
         }
         Ok(())
@@ -285,47 +275,38 @@ impl Embedder {
         }
     }
 
-    fn append(&mut self, partition: u64, checkers: &Checkers) -> (Appending, bytes::Bytes) {
+    fn append(&mut self, partition: u64, checkers: &Checkers) -> (Appending, Batch) {
         self.number += 1;
         let ident = Ident { client: self.id, number: self.number, random: self.random.bits() };
         let len = usize::try_from(self.random.between((0, PAYLOAD_MAX))).unwrap_or(0);
-        (Appending::plain(partition, ident, &checkers.history), ident.payload(len))
+        (Appending::plain(partition, ident, &checkers.history), ident.batch(len))
     }
 
     fn take_answers(&mut self, shard: &Replicas<'_>, checkers: &mut Checkers) -> Verdict {
         let mut cx = Context::from_waker(Waker::noop());
         for (append, mut pending) in std::mem::take(&mut self.pending) {
-            match Pinned::new(&mut pending).poll(&mut cx) {
+            match Pin::new(&mut pending).poll(&mut cx) {
                 Poll::Ready(outcome) => self.answered(&append, outcome, shard, checkers)?,
                 Poll::Pending => self.pending.push_back((append, pending)),
             }
         }
         for (reading, mut barrier) in std::mem::take(&mut self.barriers) {
-            match Pinned::new(&mut barrier).poll(&mut cx) {
+            match Pin::new(&mut barrier).poll(&mut cx) {
                 Poll::Ready(Ok(applied)) => {
                     self.done.barriers += 1;
-                    checkers.history.reflects(&reading, applied.0, None)?;
+                    let (history, commits) = checkers.clients();
+                    history.reflects(&reading, commits.last_below(reading.partition, applied.0), None)?;
                 }
                 Poll::Ready(Err(_)) => {}
                 Poll::Pending => self.barriers.push_back((reading, barrier)),
             }
         }
         for (reading, mut read) in std::mem::take(&mut self.reads) {
-            let partition = reading.partition;
-            match Pinned::new(&mut read).poll(&mut cx) {
+            match Pin::new(&mut read).poll(&mut cx) {
                 Poll::Ready(Ok(read)) => {
                     self.done.reads += 1;
-                    checkers.history.reflects(&reading, read.high_water.0, read.staleness)?;
-                    for record in read.records {
-                        let committed = checkers.commits_mut().get(partition, record.index.0);
-                        let found = Ident::of(&record.payload);
-                        ensure(5, committed.is_some_and(|entry| entry.ident == found), || {
-                            format!(
-                                "embedder {}: partition {partition} index {} was read as {found:?}, committed is {committed:?}",
-                                self.id, record.index
-                            )
-                        })?;
-                    }
+                    let (history, commits) = checkers.clients();
+                    history.page(&reading, &read, commits)?;
                 }
                 Poll::Ready(Err(_)) => {}
                 Poll::Pending => self.reads.push_back((reading, read)),
@@ -350,7 +331,7 @@ impl Embedder {
     fn answered(
         &mut self,
         append: &Appending,
-        outcome: Result<Appended, RequestError>,
+        outcome: Result<Appended, Error>,
         shard: &Replicas<'_>,
         checkers: &mut Checkers,
     ) -> Verdict {
@@ -368,8 +349,7 @@ impl Embedder {
                     )
                 })
             }
-            Err(RequestError::Unknown) => Ok(()),
-            Err(error) => checkers.denied(append, &error.to_string()),
+            Err(error) => checkers.failed(append, &error),
         }
     }
 
@@ -383,16 +363,5 @@ impl Embedder {
                     || replica.log().damaged_entries() > 0
                     || self.damaged.contains(&partition)
             })
-    }
-
-    /// Checks that the shard keeps the pinned entries.
-    fn judge_pins(&self, shard: &Replicas<'_>) -> Verdict {
-        self.pins.iter().try_for_each(|(partition, pin)| {
-            let Some(replica) = shard.replica(PartitionId(*partition)) else { return Ok(()) };
-            let (low, first) = (replica.marks().low_water, pin.first());
-            ensure(10, first.is_none_or(|first| low <= first), || {
-                format!("embedder {}: partition {partition} is pinned from {first:?} on, it is kept from {low} on", self.id)
-            })
-        })
     }
 }

@@ -2,86 +2,84 @@
 //! once that it has caught up, after it has delivered everything that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
-use crate::payload::Ident;
-use tidelog::{From, TailError, TailEvent};
+use tidelog::{Start, TailError, TailEvent};
+use tidelog_sim::Random;
+use tidelog_types::Offset;
+
+/// Draws the start of a tail on a log that ends at about `end`.
+pub(crate) fn draw_start(random: &mut Random, end: u64) -> Start {
+    match random.below(3) {
+        0 => Start::First,
+        1 => Start::End,
+        _ => Offset(random.between((0, end + 5))).into(),
+    }
+}
 
 /// The checker of one tail.
 #[derive(Debug)]
 pub(crate) struct Following {
     partition: u64,
-    /// The lowest index that the next record may have. `None` before the first record, when the log may begin anywhere.
+    /// The offset of the next record. `None` before the first record, when the log may begin anywhere.
     next: Option<u64>,
-    /// The highest index that was acknowledged when the tail began.
+    /// The end of the records that were acknowledged when the tail began.
     acknowledged: u64,
     caught_up: bool,
 }
 
 impl Following {
     /// Creates the checker of a tail that starts at `from`.
-    pub(crate) fn from(partition: u64, from: From, checkers: &Checkers) -> Following {
-        let next = if let From::Index(index) = from { Some(index.0) } else { None };
-        Following { partition, next, acknowledged: checkers.history.floor(partition), caught_up: false }
+    pub(crate) fn from(partition: u64, from: Start, checkers: &Checkers) -> Following {
+        let next = if let Start::At(at) = from { Some(at.offset.0) } else { None };
+        Following { partition, next, acknowledged: checkers.history.end(partition), caught_up: false }
     }
 
     /// Checks one item of the tail. Returns whether it was a record.
-    pub(crate) fn said<E>(
+    pub(crate) fn said(
         &mut self,
-        said: Result<TailEvent, TailError<E>>,
+        said: Result<TailEvent, TailError>,
         checkers: &mut Checkers,
     ) -> Result<bool, Violation> {
-        let partition = self.partition;
+        let Following { partition, next, acknowledged, .. } = *self;
+        let here = || format!("a tail of partition {partition} at {next:?}");
+        let (history, commits) = checkers.clients();
         match said {
             Ok(TailEvent::Record(record)) => {
-                let index = record.index.0;
-                if let Some(next) = self.next {
-                    let missed = checkers.commits_mut().data_between(partition, next, index);
-                    ensure(14, index >= next && missed.is_none(), || {
-                        format!(
-                            "a tail of partition {partition} was at {next} and gave {index}; {missed:?} lies between"
-                        )
-                    })?;
-                }
-                let committed = checkers.commits_mut().get(partition, index);
-                let found = Ident::of(&record.payload);
-                ensure(5, committed.is_some_and(|entry| entry.ident == found), || {
-                    format!(
-                        "a tail of partition {partition} gave {found:?} at {index}; committed is {committed:?}"
-                    )
-                })?;
-                self.next = Some(index + 1);
+                let offset = record.offset.0;
+                ensure(14, next.is_none_or(|next| next == offset), || format!("{} gave {offset}", here()))?;
+                commits.delivered(partition, &record)?;
+                self.next = Some(offset + 1);
                 return Ok(true);
             }
-            Ok(_) if self.caught_up => {
-                return broken(
-                    14,
-                    format!("a tail of partition {partition} said twice that it has caught up"),
-                );
-            }
-            Ok(TailEvent::CaughtUp { high_water }) => {
-                // A recovery from a lost quorum may have discarded records since.
-                let acknowledged = self.acknowledged.min(checkers.history.floor(partition));
-                ensure(14, high_water.0 >= acknowledged, || {
+            Ok(TailEvent::CaughtUp { end }) => {
+                ensure(14, !self.caught_up, || format!("{} said twice that it has caught up", here()))?;
+                ensure(14, end.0 >= acknowledged, || {
                     format!(
-                        "a tail of partition {partition} has caught up at {high_water}; {acknowledged} was acknowledged before it began"
+                        "{} has caught up at {end}; {acknowledged} was acknowledged before it began",
+                        here()
                     )
                 })?;
                 self.caught_up = true;
             }
-            Ok(other) => return broken(14, format!("a tail of partition {partition} said {other:?}")),
-            Err(TailError::Lagged { first }) => {
-                let next = self.next.unwrap_or(0);
-                ensure(14, first.0 >= next, || {
-                    format!("a tail of partition {partition} at {next} was sent back to {first}")
+            Ok(TailEvent::Sealed { end }) => {
+                let has_all = next.is_none_or(|next| next >= end.0);
+                ensure(43, has_all && commits.is_sealed_at(partition, end.0), || {
+                    format!("{} has ended at {end}; committed is {:?}", here(), commits.state(partition))
                 })?;
+            }
+            Ok(other) => return broken(14, format!("{} said {other:?}", here())),
+            Err(TailError::Lagged { first }) => {
+                ensure(14, first.0 >= next.unwrap_or(0), || format!("{} was sent back to {first}", here()))?;
+                history.begins_at(partition, first.0, commits)?;
                 self.next = Some(first.0);
             }
-            Err(TailError::Replaced { next }) => {
+            Err(TailError::Diverged { next }) => {
                 return broken(
                     14,
-                    format!(
-                        "a tail of partition {partition} was sent to {next} of another log, and no record is lost"
-                    ),
+                    format!("{} was sent to {next} of another log, and no record is lost", here()),
                 );
+            }
+            Err(TailError::Failed(error)) => {
+                error.refusal().map_or(Ok(()), |refusal| checkers.refused(partition, refusal))?;
             }
             Err(_) => {}
         }

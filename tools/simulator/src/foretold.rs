@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use tidelog::internal::{Node, Options};
-use tidelog::{Error, RecoveryReason};
+use tidelog::{EngineError, RecoveryReason};
 use tidelog_io::Io;
 use tidelog_types::{PartitionId, ShardId};
 use tidelog_wal::OpenError;
@@ -22,8 +22,7 @@ impl Foretold {
     /// `epoch_min` is the WAL epoch recorded in the directory's identity.
     pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> Foretold {
         let dir = tidelog::internal::wal_dir(&options.data_dir, ShardId(0));
-        let eyes =
-            InspectOptions { single_voter: options.nodes.len() == 1, epoch_min, ..InspectOptions::default() };
+        let eyes = InspectOptions { epoch_min, ..InspectOptions::default() };
         match inspect::verify(io, &dir, eyes) {
             Ok(report) => match report.stopped {
                 None => Foretold::Opens(report.partitions),
@@ -35,12 +34,12 @@ impl Foretold {
     }
 
     /// Describes how the opening differed from the prediction. Returns `None` if it did not, or never reached the WAL.
-    pub(crate) fn disagrees(&self, opened: &Result<Node, Error>) -> Option<String> {
+    pub(crate) fn disagrees(&self, opened: &Result<Node, EngineError>) -> Option<String> {
         match (self, opened) {
             (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
                 Some(format!("the WAL was opened, and the tools say: {why}"))
             }
-            (Foretold::Opens(_), Err(Error::Recovery { reason, why }))
+            (Foretold::Opens(_), Err(EngineError::Recovery { reason, why }))
                 if !matches!(reason, RecoveryReason::Snapshot | RecoveryReason::StateMachine) =>
             {
                 Some(format!("the tools find nothing, and the WAL was refused: {why}"))

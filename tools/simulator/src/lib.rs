@@ -32,6 +32,7 @@ mod log_history;
 mod lull;
 mod machine;
 mod members;
+mod owner;
 mod panics;
 mod payload;
 mod platter;

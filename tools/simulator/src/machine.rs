@@ -7,12 +7,14 @@ use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, PartitionId};
 
-/// One applied entry.
+/// One applied record, or a restored snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct AppliedEntry {
+pub(crate) struct Step {
     pub(crate) partition: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
+    pub(crate) offset: u64,
+    pub(crate) ends_batch: bool,
     /// The CRC32C of the payload. For a restore, the hash over all payloads so far.
     pub(crate) payload_crc: u32,
     /// Whether this step restored everything up to `index` from a snapshot.
@@ -43,14 +45,14 @@ pub(crate) struct Journal(Arc<Mutex<Noted>>);
 #[derive(Debug, Default)]
 struct Noted {
     /// The steps applied since the last `take`.
-    steps: Vec<AppliedEntry>,
+    steps: Vec<Step>,
     /// The number of state machines that the node has requested, by partition.
     made: BTreeMap<PartitionId, u64>,
 }
 
 impl Journal {
     /// Takes the steps applied since the last call.
-    pub(crate) fn take(&self) -> Vec<AppliedEntry> {
+    pub(crate) fn take(&self) -> Vec<Step> {
         std::mem::take(&mut self.lock().steps)
     }
 
@@ -80,10 +82,12 @@ struct Reporter {
 impl StateMachine for Reporter {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
         self.last = entry.index;
-        let step = AppliedEntry {
+        let step = Step {
             partition: self.partition,
             index: entry.index.0,
             generation: entry.generation.0,
+            offset: entry.offset.0,
+            ends_batch: entry.ends_batch,
             payload_crc: crc32c::crc32c(entry.payload),
             restored: false,
         };
@@ -111,7 +115,15 @@ impl StateMachine for Reporter {
             return Err(std::io::Error::other("the snapshot holds more than it covers"));
         }
         let (partition, index) = (self.partition, covered.0);
-        let step = AppliedEntry { partition, index, generation: 0, payload_crc: self.hash, restored: true };
+        let step = Step {
+            partition,
+            index,
+            generation: 0,
+            offset: 0,
+            ends_batch: true,
+            payload_crc: self.hash,
+            restored: true,
+        };
         self.journal.lock().steps.push(step);
         Ok(())
     }

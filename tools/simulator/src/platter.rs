@@ -5,7 +5,7 @@
 //! skipped. An incomplete batch is reported as such, because only whole batches should ever become durable.
 
 use crate::members::Members;
-use crate::payload::Ident;
+use crate::payload::Label;
 use std::sync::Arc;
 use tidelog_sim::World;
 use tidelog_types::{Fence, ResourceId};
@@ -13,7 +13,9 @@ use tidelog_types::{Fence, ResourceId};
 const PAGE: usize = 4096;
 const HEAD: usize = 64;
 const BATCH_HEAD: usize = 128;
-const EXTENDED: u16 = 1;
+/// Flags of a record. With either, the extension follows the header.
+const EXTENDED: u8 = 1;
+const PREVIOUS: u8 = 2;
 
 /// Kinds of records that the checkers tell apart (`docs/formats/record.md`).
 pub(crate) mod kind {
@@ -22,6 +24,11 @@ pub(crate) mod kind {
     pub(crate) const LOG_START: u8 = 4;
     /// An entry that changes the members.
     pub(crate) const MEMBERS: u8 = 5;
+    pub(crate) const TAKE_OVER: u8 = 6;
+    pub(crate) const SEAL: u8 = 7;
+    pub(crate) const DELETE: u8 = 8;
+    pub(crate) const SETTINGS: u8 = 9;
+    pub(crate) const CURSOR: u8 = 10;
     pub(crate) const HARD_STATE: u8 = 64;
     pub(crate) const TRUNCATE: u8 = 65;
     pub(crate) const HIGH_WATER: u8 = 66;
@@ -45,6 +52,10 @@ pub(crate) mod kind {
     /// A base. With `BASE` the log restarts after the entry; with `KNOWN_BASE` the log already has that entry.
     pub(crate) const BASE: u8 = 79;
     pub(crate) const KNOWN_BASE: u8 = 80;
+    /// The partition's log is deleted, and the WAL drops all its state.
+    pub(crate) const FORGET: u8 = 82;
+    /// An initial replica of a created partition begins.
+    pub(crate) const CREATED: u8 = 84;
     /// Kinds below this value are entries.
     pub(crate) const ENTRIES: u8 = 64;
 
@@ -60,8 +71,23 @@ pub(crate) mod kind {
     }
 }
 
+/// One record of a user, within a data entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Piece {
+    /// Its append, if it came from a simulated client.
+    pub(crate) label: Option<Label>,
+    pub(crate) len: u32,
+    pub(crate) crc: u32,
+}
+
+impl Piece {
+    pub(crate) fn of(record: &[u8]) -> Piece {
+        Piece { label: Label::of(record), len: record.len() as u32, crc: crc32c::crc32c(record) }
+    }
+}
+
 /// A decoded record.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Record {
     pub(crate) kind: u8,
     pub(crate) partition: u64,
@@ -74,8 +100,11 @@ pub(crate) struct Record {
     pub(crate) session: Option<(u64, u64)>,
     /// The fence of a data entry.
     pub(crate) fence: Option<Fence>,
-    /// The first index kept if the record is a log start, otherwise 0.
-    pub(crate) log_start: u64,
+    /// The offset of the entry's first record, and the number of offsets that it takes.
+    pub(crate) offset: u64,
+    pub(crate) offsets: u64,
+    /// The numbers of the extension, or zeros.
+    pub(crate) numbers: [u64; 7],
     /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
     /// The number of lost entries, if the record reports any.
@@ -84,8 +113,8 @@ pub(crate) struct Record {
     pub(crate) hash: u64,
     /// The record's length.
     pub(crate) bytes: u64,
-    /// The append that wrote the payload, if it came from a simulated client.
-    pub(crate) ident: Option<Ident>,
+    /// The users' records in a data entry. It is empty if the payload is no batch.
+    pub(crate) pieces: Arc<[Piece]>,
 }
 
 /// A whole batch.
@@ -144,10 +173,6 @@ pub(crate) fn files_of(world: &World, node: u64, shard: u32) -> Vec<(String, u64
 pub(crate) fn segment_base(path: &str) -> Option<u64> {
     let stem = path.rsplit('/').next()?.strip_suffix(".wal")?;
     if stem.len() == 16 { u64::from_str_radix(stem, 16).ok() } else { None }
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |b| u16::from_le_bytes(*b))
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -233,7 +258,8 @@ fn batch(bytes: &[u8]) -> Result<Batch, String> {
 
 /// The record at the start of `bytes`, and its length.
 pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
-    let extended = u16_at(bytes, 14) & EXTENDED != 0;
+    let flags = bytes.get(14).copied().unwrap_or(0);
+    let extended = flags & (EXTENDED | PREVIOUS) != 0;
     let head_len = if extended { 2 * HEAD } else { HEAD };
     let head = bytes.get(..head_len).ok_or("record header is cut short")?;
     if u32_at(head, 0) != crc32c::crc32c(&head[4..]) {
@@ -253,7 +279,14 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
         .then(|| u128::from(u64_at(head, 88)) << 64 | u128::from(u64_at(head, 80)))
         .and_then(ResourceId::new)
         .map(|resource| Fence { resource, token: u64_at(head, 96) });
-    let log_start = if kind == kind::LOG_START && extended { u64_at(head, 64) } else { 0 };
+    let usual = if kind < kind::ENTRIES { u64_at(head, 32) } else { 0 };
+    let pieces = match (kind, head[15]) {
+        (kind::DATA, 0) => {
+            Arc::from([Piece { label: Label::of(payload), len: payload_len as u32, crc: payload_crc }])
+        }
+        (kind::DATA, 1) => framed(payload).unwrap_or_default().into(),
+        _ => Arc::default(),
+    };
     let len = (head_len + payload_len).next_multiple_of(HEAD);
     let record = Record {
         kind,
@@ -261,17 +294,33 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
         partition: u64_at(head, 16),
         index: u64_at(head, 24),
         generation: u64_at(head, 32),
-        prev_generation: u64_at(head, 40),
+        prev_generation: if flags & PREVIOUS != 0 { u64_at(head, 120) } else { usual },
         timestamp: u64_at(head, 48),
         session,
         fence,
-        log_start,
+        offset: u64_at(head, 40),
+        offsets: u32_at(head, 60).into(),
+        numbers: std::array::from_fn(|at| u64_at(head, 64 + 8 * at)),
         members: if kind == kind::MEMBERS { Members::decode(payload).map(Arc::new) } else { None },
         count: u64_at(head, 48),
         hash: u64::from(crc32c::crc32c(head)) << 32 | u64::from(payload_crc),
-        ident: if kind == kind::DATA { Ident::of(payload) } else { None },
+        pieces,
     };
     Ok((record, len))
+}
+
+/// Splits a payload in which each record has its length in front, in groups of seven bits.
+fn framed(mut payload: &[u8]) -> Option<Vec<Piece>> {
+    let mut pieces = Vec::new();
+    while !payload.is_empty() {
+        let last = payload.iter().take(4).position(|byte| byte & 0x80 == 0)?;
+        let (length, rest) = payload.split_at(last + 1);
+        let len = length.iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
+        let (record, rest) = rest.split_at_checked(len)?;
+        pieces.push(Piece::of(record));
+        payload = rest;
+    }
+    Some(pieces)
 }
 
 /// All records that lie back to back in `bytes`.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tidelog::internal::Options;
 use tidelog::internal::keep::Keep;
-use tidelog_consensus::Retention;
+
 use tidelog_net::internal::Limits;
 use tidelog_sim::{Random, World};
 use tidelog_types::{NodeId, ShardId};
@@ -47,6 +47,13 @@ fn fail_now_and_then(command: &[u8]) {
     assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(64), "{INJECTED}");
 }
 
+/// The retention with which the log `default` begins.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Retention {
+    age: Option<Duration>,
+    bytes: Option<u64>,
+}
+
 /// The configuration of a seed's cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
@@ -71,6 +78,8 @@ pub(crate) struct Profile {
     pub(crate) clients: u64,
     /// Programs that use tasks, attached keys and watches. The focus of a seed draws them.
     pub(crate) programs: Programs,
+    /// The number of programs that create, write and delete logs. The focus of a seed draws it.
+    pub(crate) owners: u64,
     scrub_rate: u64,
     catch_up_rate: u64,
     scrub_every: Duration,
@@ -114,9 +123,9 @@ pub(crate) struct Profile {
     pub(crate) disk_bytes: Option<u64>,
 }
 
-/// Returns the ids of `partitions` partitions, followed by that of the consistent core.
-pub(crate) fn with_core(partitions: u64) -> impl Iterator<Item = u64> {
-    (0..partitions).chain([tidelog_types::PartitionId::CORE.get()])
+/// Returns these partitions, followed by the consistent core.
+pub(crate) fn with_core(partitions: &[u64]) -> impl Iterator<Item = u64> {
+    partitions.iter().copied().chain([tidelog_types::PartitionId::CORE.get()])
 }
 
 impl Profile {
@@ -145,6 +154,7 @@ impl Profile {
             uncommitted_entries: random.between((64, 1024)),
             clients: random.between((2, 4)),
             programs: Programs::default(),
+            owners: 0,
             scrub_rate: random.between((16 << 20, 128 << 20)),
             // Half of the runs limit the rate. The limit matters, because peers lag by some hundred kilobytes.
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
@@ -217,6 +227,18 @@ impl Profile {
         }
     }
 
+    /// Adds two programs that own logs, and room for these logs on small disks.
+    pub(crate) fn add_owners(&mut self) {
+        self.owners = 2;
+        let more = 6 * self.segment_bytes();
+        self.disk_bytes = self.disk_bytes.map(|bytes| bytes + more);
+    }
+
+    /// Whether the log `default` removes old records.
+    pub(crate) const fn has_retention(&self) -> bool {
+        self.retention.age.is_some() || self.retention.bytes.is_some()
+    }
+
     /// Shards of a node.
     pub(crate) fn shards_of(&self, node: u64) -> u32 {
         let at = usize::try_from(node).ok().and_then(|node| node.checked_sub(1));
@@ -231,7 +253,7 @@ impl Profile {
     /// Whether a node can be added or lost at any time. This requires that neither retention nor snapshots shorten a
     /// log.
     pub(crate) fn takes_new_nodes(&self) -> bool {
-        let whole = self.retention == Retention { age: None, bytes: None } && !self.leaves_behind();
+        let whole = !self.has_retention() && !self.leaves_behind();
         let snapshots = self.machines && (!self.moves || self.log_bytes_target != u64::MAX);
         whole && !snapshots && !self.liar && self.replication >= 3
     }
@@ -417,8 +439,8 @@ impl Profile {
     pub(crate) fn memory_max(&self) -> usize {
         let peers = self.all_nodes().count() - 1;
         let batch = self.batch_bytes_max().next_power_of_two();
-        // One more client, which only appends, joins while a disk stalls.
-        let clients = usize::try_from(self.clients + self.programs.count + 1).unwrap_or(5);
+        // One more client follows tails. Another one, which only appends, joins while a disk stalls.
+        let clients = usize::try_from(self.clients + self.programs.count + self.owners + 2).unwrap_or(5);
         self.cache_bytes
             + self.peer_bytes()
             + (self.batches_in_flight + 2) * batch
@@ -449,13 +471,13 @@ impl Profile {
         self.uncommitted_entries
     }
 
-    /// Returns the nodes' retention settings.
+    /// Returns the settings by which nodes keep entries.
     fn keep(&self) -> Keep {
         let (follower_bytes, follower_age) = self.patience_with_peers.unwrap_or((u64::MAX, Duration::MAX));
         Keep {
             snapshot_every: if self.machines { 96 << 10 } else { u64::MAX },
             snapshot_interval: if self.machines { Some(Duration::from_secs(3)) } else { None },
-            retention: self.retention,
+
             follower_bytes,
             follower_age,
             pin_bytes: u64::MAX,
@@ -501,6 +523,8 @@ impl Profile {
             joins: false,
             partitions: self.partitions,
             replication: self.replication,
+            retention_age: self.retention.age,
+            retention_bytes: self.retention.bytes,
             segment_bytes: self.segment_bytes(),
             batch_bytes_max: self.batch_bytes_max(),
             batches_in_flight_max: self.batches_in_flight,
@@ -510,7 +534,7 @@ impl Profile {
             catch_up_rate: self.catch_up_rate,
             scrub_every: self.scrub_every,
             spares: self.spares,
-            seal_after: Duration::from_millis(5),
+            marker_after: Duration::from_millis(5),
             cache_bytes_max: self.cache_bytes,
             heartbeat: self.heartbeat,
             election_timeout: self.election_timeout_of(node),

@@ -61,7 +61,7 @@ impl Told {
     fn of(result: Result<Reply, ClientError>) -> Result<Told, Violation> {
         let told = match &result {
             Err(_) | Ok(Reply::Appended { result: None, .. }) => Some(Told::Nothing),
-            Ok(Reply::Appended { position, result: Some(bytes) }) => {
+            Ok(Reply::Appended { position, result: Some(bytes), .. }) => {
                 Outcome::decode(bytes).map(|outcome| Told::Outcome(outcome, position.generation))
             }
             Ok(Reply::Answer { answer }) if answer.is_empty() => Some(Told::Nothing),

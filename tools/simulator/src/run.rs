@@ -9,6 +9,7 @@ mod focus;
 mod hostile;
 mod identity;
 mod joined_node;
+mod logs;
 mod lone_tail;
 mod lost_quorum;
 mod members;
@@ -232,7 +233,7 @@ impl Run {
             ("embedder: reads", embedded.reads),
             ("embedder: state machines waited for", embedded.barriers),
             ("embedder: records of tails", embedded.tailed),
-            ("embedder: pins", embedded.pins),
+            ("embedder: cursors", embedded.cursors),
             ("embedder: permits", embedded.permits),
             ("embedder: state machines detached and attached again", embedded.machines),
         ] {
@@ -270,7 +271,7 @@ impl Run {
         for (name, count) in refusals.into_iter().zip(self.workload.refusals()) {
             faults.insert(name.to_owned(), count);
         }
-        faults.insert("tails: records".to_owned(), self.workload.tailed());
+        faults.extend(self.workload.deeds().map(|(name, count)| (name.to_owned(), count)));
         faults.insert("session: used first after a lull".to_owned(), self.workload.used_after_lulls());
         let counts =
             self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts());
@@ -316,6 +317,7 @@ impl Run {
         self.take_zones_back();
         self.settle_down()?;
         self.settle_members()?;
+        self.settle_logs()?;
         self.settle_map()?;
         if !self.undecided {
             self.settle_statements()?;
@@ -333,7 +335,7 @@ impl Run {
             self.recover()?;
             self.progress()?;
             self.lost = self.atlas.unhealed(&self.checkers);
-            self.lost.extend(self.cluster.every_damaged(self.profile.partitions));
+            self.lost.extend(self.cluster.every_damaged());
         } else {
             self.add_a_node()?;
             self.sometimes(seconds, Run::replace_a_disk)?;
@@ -464,7 +466,7 @@ impl Run {
         }
         self.check_bootstrap(id)?;
         self.cluster.nodes.get_mut(&id).map_or(Ok(()), |node| self.checkers.after_turn(node))?;
-        let Some((partition, first)) = self.cluster.proven_damage(id, self.profile.partitions) else {
+        let Some((partition, first)) = self.cluster.proven_damage(id) else {
             return Ok(());
         };
         ensure(8, !self.atlas.is_untouched() || self.read_errors() > 0, || {
@@ -570,7 +572,8 @@ impl Run {
         let up = self.cluster.up();
         let Some(any) = self.random.pick(&up).copied() else { return Ok(()) };
         let partition = self.random.below(self.profile.partitions);
-        let leader = self.checkers.leader(partition).filter(|id| up.contains(id)).unwrap_or(any);
+        let of_any_log = self.random.pick(self.checkers.partitions()).copied().unwrap_or(partition);
+        let leader = self.checkers.leader(of_any_log).filter(|id| up.contains(id)).unwrap_or(any);
         if blow == Blow::LoneTail {
             if !self.begin_tail(partition) && self.tail_tries < TAIL_TRIES {
                 self.tail_tries += 1;

@@ -4,7 +4,7 @@
 //! so clients still reach it there. The other nodes know it only by name.
 
 use crate::profile::PORT;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Options;
 use tidelog_sim::World;
 use tidelog_types::Address;
@@ -24,6 +24,8 @@ pub(crate) struct Statements {
     pub(crate) zones: BTreeMap<u64, String>,
     /// The seeds that each node is started with.
     pub(crate) seeds: BTreeMap<u64, Vec<Address>>,
+    /// The nodes whose files have a very short retention. After the bootstrap it must have no effect.
+    pub(crate) stale_files: BTreeSet<u64>,
 }
 
 fn name(node: u64, moves: &BTreeMap<u64, u64>) -> String {

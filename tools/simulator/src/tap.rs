@@ -242,7 +242,7 @@ impl TapTransport {
 }
 
 impl Transport for TapTransport {
-    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, tidelog::Error> {
+    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         self.inner.start(io, hello)
     }
     fn remember(&mut self, known: PeerOpenings) {

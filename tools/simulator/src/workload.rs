@@ -4,6 +4,7 @@
 use crate::checkers::{Checkers, Verdict};
 use crate::client::Client;
 use crate::lull::Lulls;
+use crate::owner::{Deed, Owner};
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
 use crate::program::Program;
 use std::collections::BTreeMap;
@@ -19,6 +20,10 @@ pub(crate) struct Workload {
     payload_max: usize,
     clients: BTreeMap<u64, Client>,
     programs: BTreeMap<u64, Program>,
+    /// The owners of logs, and the program that follows the log `default`.
+    owners: BTreeMap<u64, Owner>,
+    /// Whether owners may begin anything.
+    owners_act: bool,
     acked: Vec<u64>,
     acked_to_appenders: Vec<u64>,
     stopping: bool,
@@ -50,7 +55,10 @@ impl Workload {
         let (all, nodes) = (profile.programs, profile.addresses(world));
         let programs =
             (0..all.count).map(|number| Program::draw(number, all, world, &nodes, random)).collect();
+        let owners = Owner::draw_all(world, profile, random);
         Workload {
+            owners,
+            owners_act: true,
             world: world.clone(),
             partitions: profile.partitions,
             nodes: profile.nodes.clone(),
@@ -76,13 +84,13 @@ impl Workload {
 
     /// Gives every client its first turn.
     pub(crate) fn start(&self) {
-        for id in self.clients.keys().chain(self.programs.keys()) {
+        for id in self.clients.keys().chain(self.programs.keys()).chain(self.owners.keys()) {
             self.world.wake(*id);
         }
     }
 
     pub(crate) fn is_client(&self, id: u64) -> bool {
-        self.clients.contains_key(&id) || self.programs.contains_key(&id)
+        self.clients.contains_key(&id) || self.programs.contains_key(&id) || self.owners.contains_key(&id)
     }
 
     /// Appends acknowledged so far, by partition.
@@ -110,12 +118,34 @@ impl Workload {
     /// Stops new requests for good. Sessions still complete their pending appends.
     pub(crate) fn stop(&mut self) {
         self.stopping = true;
-        self.clients.values_mut().for_each(Client::end_tail);
+        self.wake_owners();
     }
 
-    /// Returns the number of records received from tails.
-    pub(crate) fn tailed(&self) -> u64 {
-        self.clients.values().map(|client| client.tailed).sum()
+    fn wake_owners(&self) {
+        self.owners.keys().for_each(|id| self.world.wake(*id));
+    }
+
+    /// Lets the owners of logs go on, or makes them end their requests and begin no others.
+    pub(crate) fn let_owners_act(&mut self, act: bool) {
+        self.owners_act = act;
+        self.wake_owners();
+    }
+
+    /// Makes an owner take over and read every partition that was created.
+    pub(crate) fn prove_logs(&mut self) {
+        self.owners.values_mut().next_back().into_iter().for_each(Owner::prove);
+        self.wake_owners();
+    }
+
+    pub(crate) fn owners_are_idle(&self) -> bool {
+        self.owners.values().all(Owner::is_idle)
+    }
+
+    /// Returns how often the owners did each thing, by its name in reports.
+    pub(crate) fn deeds(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        Deed::ALL
+            .iter()
+            .map(|(deed, name)| (*name, self.owners.values().map(|owner| owner.count(*deed)).sum()))
     }
 
     /// Whether no request is pending.
@@ -221,6 +251,9 @@ impl Workload {
     /// A client's turn.
     pub(crate) fn turn(&mut self, id: u64, checkers: &mut Checkers) -> Verdict {
         let asks = self.asks();
+        if let Some(owner) = self.owners.get_mut(&id) {
+            return owner.turn(asks, self.owners_act, checkers);
+        }
         if let Some(program) = self.programs.get_mut(&id) {
             self.world.sleep_until(id, program.turn(asks, checkers)?);
             return Ok(());

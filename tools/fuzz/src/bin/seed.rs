@@ -1,16 +1,18 @@
 //! Writes the inputs of the corpus that no document has an example of: frames of each
 //! kind, an identity file, and a log of the consistent core.
 
-use bytes::Bytes;
 use core::time::Duration;
 use std::path::Path;
+use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::Opening;
-use tidelog::internal::request::{Request, RequestError, UnavailableReason};
-use tidelog_metadata::Command;
+use tidelog::internal::request::{Batch, Level, Operation, Request, RequestError, Start, UnavailableReason};
+use tidelog_metadata::{Command, LogSpec};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
-use tidelog_types::{AppendOptions, ClusterId, Fence, Incarnation, Index, NodeId, PartitionId, ResourceId};
+use tidelog_types::{
+    AppendOptions, ClusterId, Fence, Incarnation, LogId, NodeId, Offset, PartitionId, ResourceId, SessionKey,
+};
 
 fn main() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
@@ -32,9 +34,19 @@ fn main() {
     }
     write("frame/answers".into(), &frame(FrameKind::Answers, &answers, 0));
     let fence = Fence { resource: ResourceId::own(7), token: 3 };
-    let conditional = AppendOptions::new().expect(Index(17)).fence(fence);
-    for (name, options) in [("frame/append", AppendOptions::new()), ("frame/append-if", conditional)] {
-        let request = Request::append(PartitionId(3), options, Bytes::from_static(b"hello"));
+    let conditional = AppendOptions::new().expect(Offset(17)).fence(fence);
+    let (partition, at) = (PartitionId(3), Offset(17).into());
+    let (name, expiry) = ("backup".parse().expect("a name"), Some(Duration::from_secs(60)));
+    let operate = |operation| Request::Operate { partition, operation };
+    let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
+    for (name, request) in [
+        ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
+        ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
+        ("frame/read", Request::Read { partition, from, to, bytes_max: 4096, level, wait_policy }),
+        ("frame/trim", operate(Operation::Trim { before: at, fence: Some(fence) })),
+        ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4) })),
+        ("frame/cursor", operate(Operation::SetCursor { name, at, expiry })),
+    ] {
         let (header, payload) = encode_request(1, &request);
         let mut append = header.encode().to_vec();
         append.extend_from_slice(&payload);
@@ -47,8 +59,7 @@ fn main() {
         node: NodeId(2),
         incarnation: Incarnation(72),
         shard_count: 1,
-        partitions: 8,
-        replication: 3,
+        seed: Seed { partitions: 8, replication: 3, ..Seed::default() },
         key_hash: tidelog::internal::MAP_VERSION,
         bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
@@ -74,6 +85,10 @@ fn main() {
         (2, put(0)),
         (4, Command::Revoke(2)),
         (0, Command::Drain { node: NodeId(2), drained: true }),
+        (0, Command::create_log(LogId(7), "wal", LogSpec { replicas: Some(1), ..LogSpec::default() })),
+        (4, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
+        (2, Command::DeleteLog { log: LogId(7), force: false }),
+        (4, Command::DeleteLog { log: LogId(7), force: true }),
     ];
     let entry = |(event, command): (u8, Command)| {
         let bytes = command.encode();

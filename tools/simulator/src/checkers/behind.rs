@@ -16,7 +16,7 @@ impl Checkers {
         &self,
         nodes: impl Iterator<Item = &'a Node> + Clone,
     ) -> Result<(), String> {
-        for partition in 0..self.partitions {
+        for &partition in self.partitions() {
             let processes = nodes.clone().filter_map(|node| Some((node.id, node.process.as_ref()?)));
             let leads = |(id, process): (u64, &'a Process)| {
                 let replica =
@@ -32,9 +32,9 @@ impl Checkers {
             let behind: BTreeSet<u64> =
                 leader.peers().iter().map(|node| node.0).filter(|node| lacks(node)).collect();
             let status = process.status();
-            let told = status.iter().find(|status| status.partition == partition);
+            let told = status.iter().find(|status| status.partition.0 == partition);
             let named: BTreeSet<u64> =
-                told.into_iter().flat_map(|status| status.needs_snapshot.iter().copied()).collect();
+                told.into_iter().flat_map(|status| status.needs_snapshot.iter().map(|node| node.0)).collect();
             if !behind.is_empty() || !named.is_empty() {
                 return Err(format!(
                     "partition {partition}: leader {id} keeps entries from {} on, and nodes {behind:?} do not catch up; it says that {named:?} need a snapshot",

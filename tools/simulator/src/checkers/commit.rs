@@ -3,29 +3,46 @@
 
 use super::content::{Content, Contents};
 use super::history::Appending;
+use super::ledger::{Ledger, State, appends};
 use super::violation::{Verdict, broken, ensure};
 use crate::members::{Member, Members};
 use crate::payload::Ident;
-use crate::platter::kind;
+use crate::platter::{Piece, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog::RequestError;
 use tidelog_consensus::Replica;
-use tidelog_types::{Fence, Generation, Index, Position, ResourceId};
+use tidelog_types::{Fence, Index, ResourceId};
 
 /// A committed entry.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Committed {
     pub(crate) generation: u64,
     pub(crate) kind: u8,
     pub(crate) hash: u64,
-    pub(crate) ident: Option<Ident>,
+    /// The first offset, and the offset after the last record.
+    pub(crate) offset: u64,
+    pub(crate) end: u64,
+    pub(crate) pieces: Arc<[Piece]>,
+    /// The numbers of the extension.
+    pub(crate) numbers: [u64; 7],
+    pub(crate) bytes: u64,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
     pub(crate) timestamp: u64,
     /// The state that a state machine has once it has applied the entry.
     pub(crate) state: u32,
 }
+
+impl Committed {
+    /// The first append that has records in the entry.
+    pub(crate) fn ident(&self) -> Option<Ident> {
+        appends(&self.pieces).next()
+    }
+}
+
+/// An entry that supports an answer: its kind, the offset after it, and the numbers of its extension.
+type Proof = (u8, u64, [u64; 7]);
 
 #[derive(Debug, Default)]
 struct Log {
@@ -47,6 +64,7 @@ struct Log {
     members: BTreeMap<u64, Arc<Members>>,
     /// Appends that clients were told are not in the log.
     denied: BTreeSet<Ident>,
+    ledger: Ledger,
 }
 
 impl Log {
@@ -110,10 +128,90 @@ impl Commits {
         self.logs.get(&partition)?.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
-    /// Returns the position of a committed entry, or zero if there is none.
-    pub(crate) fn position(&self, partition: u64, index: u64) -> Position {
-        let generation = self.get(partition, index).map(|entry| Generation(entry.generation));
-        generation.map_or(Position::ZERO, |generation| Position::new(Index(index), generation))
+    /// The offset after the committed entry `index`, or after the last one if `index` is above it.
+    pub(crate) fn end_at(&self, partition: u64, index: u64) -> u64 {
+        self.get(partition, index.min(self.len(partition))).map_or(0, |entry| entry.end)
+    }
+
+    /// Returns the index of the committed entry that holds a record, the entry, and the record.
+    pub(crate) fn record(&self, partition: u64, offset: u64) -> Option<(u64, &Committed, &Piece)> {
+        let entries = &self.logs.get(&partition)?.entries;
+        let at = entries.partition_point(|entry| entry.end <= offset);
+        let entry = entries.get(at)?;
+        Some((at as u64 + 1, entry, entry.pieces.get(usize::try_from(offset - entry.offset).ok()?)?))
+    }
+
+    /// The last committed entry that has no record from `offset` on.
+    pub(crate) fn last_below(&self, partition: u64, offset: u64) -> u64 {
+        self.record(partition, offset).map_or(self.len(partition), |(index, ..)| index - 1)
+    }
+
+    /// Checks a record that a reader got.
+    pub(crate) fn delivered(&mut self, partition: u64, record: &tidelog::Record) -> Verdict {
+        let here = || {
+            format!("partition {partition}: a reader got offset {} in entry {}", record.offset, record.index)
+        };
+        self.shown(partition, record.index.0, record.generation.0, &here)?;
+        let committed = self.record(partition, record.offset.0).map(|(index, _, piece)| (index, *piece));
+        let piece = Piece::of(&record.payload);
+        ensure(5, committed == Some((record.index.0, piece)), || {
+            format!("{} as {piece:?}; committed is {committed:?}", here())
+        })
+    }
+
+    /// The history of a partition's state.
+    pub(crate) fn ledger(&mut self, partition: u64) -> &mut Ledger {
+        &mut self.logs.entry(partition).or_default().ledger
+    }
+
+    /// The newest committed state of a partition, if it has any entry.
+    pub(crate) fn state(&self, partition: u64) -> Option<&State> {
+        self.logs.get(&partition).map(|log| log.ledger.newest())
+    }
+
+    /// Checks the end and the state that a replica has derived from its committed entries (invariants 40, 46).
+    pub(crate) fn agrees(&self, node: u64, partition: u64, replica: &Replica) -> Verdict {
+        let (mark, own) = (replica.marks().high_water.0, replica.log());
+        let is_known = own.unknown_from(Index(1)).is_none() && !replica.is_raising();
+        let Some(log) = self.logs.get(&partition).filter(|_| is_known) else { return Ok(()) };
+        let here = || format!("node {node} partition {partition}");
+        let end = self.end_at(partition, mark);
+        // A base does not tell the end of the entry that it stands for. The next entry does.
+        let is_fresh = replica.marks().low_water.0 > mark && replica.end_offset().0 < end;
+        ensure(40, is_fresh || replica.end_offset().0 == end, || {
+            format!(
+                "{}: its records up to entry {mark} end at {}, the committed ones at {end}",
+                here(),
+                replica.end_offset()
+            )
+        })?;
+        log.ledger.agrees(replica, log.entries.last().map_or(0, |entry| entry.timestamp), &here)
+    }
+
+    /// Returns the entries that are durable at a majority, and not known to be committed. A node may have committed them,
+    /// answered a client and lost its high-water mark, all in one turn.
+    pub(crate) fn decided(&self, partition: u64) -> impl Iterator<Item = &Content> {
+        let members = self.logs.get(&partition).and_then(|log| log.members.values().next_back());
+        let above = self.contents.above(partition, self.len(partition));
+        above.filter(move |content| self.contents.is_decided(partition, content, members.map(|m| &**m)))
+    }
+
+    /// Whether a committed or [decided](Self::decided) entry supports an answer that names no entry.
+    pub(crate) fn proves(&self, partition: u64, supports: impl Fn(Proof) -> bool) -> bool {
+        let mut entries = self.logs.get(&partition).into_iter().flat_map(|log| log.entries.iter().rev());
+        entries.any(|entry| supports((entry.kind, entry.end, entry.numbers)))
+            || self.decided(partition).any(|entry| supports((entry.kind, entry.end, entry.numbers)))
+    }
+
+    /// Whether the log was sealed at `end`.
+    pub(crate) fn is_sealed_at(&self, partition: u64, end: u64) -> bool {
+        self.proves(partition, |(kind, at, _)| (kind, at) == (kind::SEAL, end))
+    }
+
+    /// Whether the records below `first` were removed for all replicas.
+    pub(crate) fn is_trimmed_to(&self, partition: u64, first: u64) -> bool {
+        first <= self.state(partition).map_or(0, |state| state.start)
+            || self.proves(partition, |(kind, _, numbers)| kind == kind::LOG_START && first <= numbers[1])
     }
 
     /// The highest committed token of a resource.
@@ -123,17 +221,31 @@ impl Commits {
     }
 
     /// Checks the refusal of a conditional append: the reported log end or fencing token must be true.
-    pub(crate) fn conditions(&mut self, append: &Appending, error: &RequestError) -> Verdict {
+    pub(crate) fn conditions(&self, append: &Appending, error: &RequestError) -> Verdict {
         let Appending { partition, expected, fence, .. } = *append;
         match error {
             RequestError::Mismatch { end } => {
-                let told =
-                    || format!("partition {partition}: an append was told that the log ends at {end:?}");
-                if end.index > Index::ZERO {
-                    self.shown(partition, end.index.0, end.generation.0, &told)?;
-                }
-                ensure(21, expected.is_some_and(|expected| !expected.is(*end)), || {
-                    format!("{}, and expected {expected:?}", told())
+                let ended = end.0 == 0 || self.proves(partition, |(_, at, _)| at == end.0);
+                ensure(21, ended && expected.is_some_and(|expected| expected.offset != *end), || {
+                    format!(
+                        "partition {partition}: an append expected {expected:?}, and was told that the log ends at {end}; committed: {ended}"
+                    )
+                })
+            }
+            RequestError::Sealed { end } => ensure(21, self.is_sealed_at(partition, end.0), || {
+                format!(
+                    "partition {partition}: an append was told of a seal at {end}, which is not committed"
+                )
+            }),
+            RequestError::TokenTooOld { newest }
+                if fence.is_none_or(|fence| fence.resource == ResourceId::WRITER) =>
+            {
+                let taken = self
+                    .proves(partition, |(kind, _, numbers)| (kind, numbers[3]) == (kind::TAKE_OVER, *newest));
+                ensure(21, taken && fence != Some(Fence::writer(*newest)), || {
+                    format!(
+                        "partition {partition}: {fence:?} was told of a take-over with token {newest}; committed: {taken}"
+                    )
                 })
             }
             RequestError::TokenTooOld { newest: 0 } => {
@@ -151,11 +263,6 @@ impl Commits {
             }
             _ => Ok(()),
         }
-    }
-
-    /// The first data record from `from` on and before `to`.
-    pub(crate) fn data_between(&self, partition: u64, from: u64, to: u64) -> Option<u64> {
-        (from..to).find(|index| self.get(partition, *index).is_some_and(|entry| entry.kind == kind::DATA))
     }
 
     /// Returns the index at which a client's append is committed.
@@ -214,12 +321,15 @@ impl Commits {
         })
     }
 
-    /// Checks a report that a client's sequence is at `index` with a different payload.
-    pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: Ident, index: u64) -> Verdict {
-        let found = self.get(partition, index);
-        let so = found.is_some_and(|entry| entry.session == Some(of) && entry.ident != Some(own));
+    /// Checks a report that a client's sequence is at `offset` with a different payload.
+    pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: Ident, offset: u64) -> Verdict {
+        let found =
+            self.record(partition, offset).map(|(_, entry, _)| entry).filter(|entry| entry.offset == offset);
+        let so = found.is_some_and(|entry| entry.session == Some(of) && entry.ident() != Some(own));
         ensure(21, so, || {
-            format!("partition {partition}: {of:?} of {own:?} was reported to be used at {index}: {found:?}")
+            format!(
+                "partition {partition}: {of:?} of {own:?} was reported to be used at offset {offset}: {found:?}"
+            )
         })
     }
 
@@ -331,7 +441,7 @@ impl Commits {
                 )
             })?;
             log.used.insert(session, index);
-        } else if content.kind == kind::SESSION_OPEN {
+        } else if matches!(content.kind, kind::SESSION_OPEN | kind::TAKE_OVER) {
             log.used.insert(index, index);
         }
         if let Some(fence) = content.fence {
@@ -351,7 +461,7 @@ impl Commits {
                 format!("partition {partition}: {session:?} is committed at {first} and at {index}"),
             );
         }
-        if let Some(ident) = content.ident {
+        for ident in appends(&content.pieces) {
             if let Some(first) = log.idents.insert(ident, index) {
                 return broken(
                     12,
@@ -366,20 +476,29 @@ impl Commits {
                 )
             })?;
         }
-        if content.log_start > log.starts.last().map_or(1, |(_, first)| *first) {
-            log.starts.push((index, content.log_start));
+        log.ledger.follow(partition, &log.entries, content)?;
+        let first = match content.kind {
+            kind::LOG_START => content.numbers[0],
+            kind::DELETE => index,
+            _ => 0,
+        };
+        if first > log.starts.last().map_or(1, |(_, first)| *first) {
+            log.starts.push((index, first));
         }
         if let Some(members) = &content.members {
             log.members.insert(index, Arc::clone(members));
         }
         let before = log.entries.last().map_or(0, |entry| entry.state);
-        let is_data = content.kind == kind::DATA;
-        let state = if is_data { crate::machine::hashed(before, content.hash as u32) } else { before };
+        let state = content.pieces.iter().fold(before, |hash, piece| crate::machine::hashed(hash, piece.crc));
         log.entries.push(Committed {
             generation,
             kind: content.kind,
             hash: content.hash,
-            ident: content.ident,
+            offset: content.offset,
+            end: content.end,
+            pieces: Arc::clone(&content.pieces),
+            numbers: content.numbers,
+            bytes: content.bytes,
             session: content.session,
             fence: content.fence,
             timestamp: content.timestamp,
@@ -443,21 +562,27 @@ impl Commits {
         ensure(11, committed == Some(hash), || format!("{}: they are not the committed ones", here()))
     }
 
-    /// Checks that a state machine applied the committed entry `index` directly after `previous`.
+    /// Checks that a state machine applied the committed entry `index` directly after `previous`. `records` has the offset
+    /// and the checksum of each record that it was given.
     pub(crate) fn applied(
         &mut self,
-        node: u64,
-        partition: u64,
+        (node, partition): (u64, u64),
         previous: u64,
-        index: u64,
-        generation: u64,
-        payload_crc: u32,
+        (index, generation): (u64, u64),
+        records: &[(u64, u32)],
     ) -> Verdict {
         let here =
             || format!("node {node} partition {partition}: applied entry {index} of generation {generation}");
         self.shown(partition, index, generation, &here)?;
-        let same = self.get(partition, index).is_some_and(|entry| entry.hash as u32 == payload_crc);
-        ensure(5, same, || format!("{}, committed is another one", here()))?;
+        let entry = self.get(partition, index);
+        let given = |entry: &Committed| records.iter().map(|(offset, _)| *offset).eq(entry.offset..entry.end);
+        ensure(41, entry.is_some_and(given), || {
+            format!("{} as {records:?}; committed is {entry:?}", here())
+        })?;
+        let same = |entry: &Committed| {
+            entry.pieces.iter().map(|piece| piece.crc).eq(records.iter().map(|(_, crc)| *crc))
+        };
+        ensure(5, entry.is_some_and(same), || format!("{}, committed is another one", here()))?;
         let skipped =
             (previous + 1..index).find(|i| self.get(partition, *i).is_none_or(|e| e.kind == kind::DATA));
         ensure(5, previous < index && skipped.is_none(), || {
@@ -469,6 +594,7 @@ impl Commits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::payload::{Label, WRITERS_FROM};
     use crate::platter::Record;
 
     fn record(
@@ -485,15 +611,23 @@ mod tests {
             index,
             generation,
             prev_generation,
-            timestamp: 0,
             session,
-            fence: None,
-            members: None,
-            log_start: 0,
-            count: 0,
+            offset: index - 1,
+            offsets: 1,
             hash: generation << 32 | index,
-            ident: Some(Ident { client, number: index, random: 0 }),
+            pieces: pieces(Ident { client, number: index, random: 0 }, &[(0, 1)]),
+            ..Record::default()
         }
+    }
+
+    /// Records of one append, each as (part, parts). The checksum is the append's number.
+    fn pieces(ident: Ident, parts: &[(u16, u16)]) -> Arc<[Piece]> {
+        let piece = |&(part, parts)| Piece {
+            label: Some(Label { ident, part, parts }),
+            len: 32,
+            crc: ident.number as u32,
+        };
+        parts.iter().map(piece).collect()
     }
 
     fn stored(records: &[(Record, &[u64])]) -> Commits {
@@ -537,8 +671,10 @@ mod tests {
         };
         twice(record(2, 1, 1, Some((9, 2)), 2)).unwrap();
         assert_eq!(number(twice(record(2, 1, 1, Some((9, 1)), 2))), 12);
-        let same =
-            Record { ident: Some(Ident { client: 1, number: 1, random: 0 }), ..record(2, 1, 1, None, 1) };
+        let same = Record {
+            pieces: pieces(Ident { client: 1, number: 1, random: 0 }, &[(0, 1)]),
+            ..record(2, 1, 1, None, 1)
+        };
         assert_eq!(number(twice(same)), 12);
     }
 
@@ -558,10 +694,72 @@ mod tests {
     #[test]
     fn state_machines_are_given_the_committed_log_in_order() {
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2]), (record(2, 1, 1, None, 1), &[1, 2])]);
-        commits.applied(1, 0, 0, 1, 1, 1).unwrap();
-        commits.applied(1, 0, 1, 2, 1, 2).unwrap();
-        assert_eq!(number(commits.applied(1, 0, 0, 2, 1, 2)), 5, "a gap");
-        assert_eq!(number(commits.applied(1, 0, 2, 1, 1, 1)), 5, "again");
-        assert_eq!(number(commits.applied(1, 0, 1, 2, 1, 7)), 5, "other bytes");
+        commits.applied((1, 0), 0, (1, 1), &[(0, 1)]).unwrap();
+        commits.applied((1, 0), 1, (2, 1), &[(1, 2)]).unwrap();
+        assert_eq!(number(commits.applied((1, 0), 0, (2, 1), &[(1, 2)])), 5, "a gap");
+        assert_eq!(number(commits.applied((1, 0), 2, (1, 1), &[(0, 1)])), 5, "again");
+        assert_eq!(number(commits.applied((1, 0), 1, (2, 1), &[(2, 2)])), 41, "another offset");
+        assert_eq!(number(commits.applied((1, 0), 1, (2, 1), &[(1, 7)])), 5, "other bytes");
+    }
+
+    /// Commits one record, and then these entries. Clients have asked for a seal and for a trim to offset 1. Returns the
+    /// invariant that is broken.
+    fn broken_by(entries: &[Record]) -> Option<u8> {
+        let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2])]);
+        (commits.ledger(0).may_seal, commits.ledger(0).trims) = (true, [1].into());
+        for (index, entry) in (2..).zip(entries) {
+            let entry = Record { index, ..entry.clone() };
+            [1, 2].into_iter().for_each(|node| commits.contents().durable(node, (0, 0), &entry).unwrap());
+        }
+        commits.shown(0, entries.len() as u64 + 1, 1, &here).err().map(|violation| violation.invariant)
+    }
+
+    fn control(kind: u8, first: &[u64]) -> Record {
+        let numbers = std::array::from_fn(|at| first.get(at).copied().unwrap_or(0));
+        Record { kind, generation: 1, prev_generation: 1, offset: 1, numbers, ..Record::default() }
+    }
+
+    fn data() -> Record {
+        record(2, 1, 1, None, 1)
+    }
+
+    #[test]
+    fn gaps_of_offsets_and_parts_of_batches_are_found() {
+        let batch = |parts: &[(u16, u16)]| {
+            let pieces = pieces(Ident { client: 2, number: 1, random: 0 }, parts);
+            broken_by(&[Record { offsets: parts.len() as u64, pieces, ..data() }])
+        };
+        assert_eq!(batch(&[(0, 2), (1, 2)]), None);
+        assert_eq!([batch(&[(0, 2)]), batch(&[(1, 2)]), batch(&[(1, 2), (0, 2)])], [Some(41); 3]);
+        assert_eq!([0, 2].map(|offset| broken_by(&[Record { offset, ..data() }])), [Some(40); 2]);
+    }
+
+    #[test]
+    fn a_removal_needs_a_reason_and_passes_no_cursor() {
+        let (trim, cursor) = (control(kind::LOG_START, &[2, 1]), control(kind::CURSOR, &[0, 0, 7]));
+        assert_eq!(broken_by(&[control(kind::CURSOR, &[1, 0, 7]), trim.clone()]), None);
+        assert_eq!(broken_by(&[cursor.clone(), trim.clone()]), Some(42));
+        assert_eq!(broken_by(&[trim, cursor]), Some(42));
+        let unasked = Record { offset: 2, timestamp: 500, ..control(kind::LOG_START, &[1, 2]) };
+        let with_age =
+            |age| broken_by(&[control(kind::SETTINGS, &[1, age, 0, 0, 99]), data(), unasked.clone()]);
+        assert_eq!([0, 501, 500].map(with_age), [Some(42), Some(42), None]);
+    }
+
+    #[test]
+    fn records_behind_a_seal_a_deletion_or_a_take_over_are_found() {
+        assert_eq!(broken_by(&[control(kind::SEAL, &[]), data()]), Some(43));
+        assert_eq!(broken_by(&[control(kind::DELETE, &[]), data()]), Some(45));
+        let take_over = || control(kind::TAKE_OVER, &[0, 0, 0, 5]);
+        let fenced = |token: Option<u64>| {
+            broken_by(&[take_over(), Record { fence: token.map(Fence::writer), ..data() }])
+        };
+        assert_eq!([Some(5), Some(4), None].map(fenced), [None, Some(44), Some(44)]);
+        assert_eq!(broken_by(&[take_over(), take_over()]), Some(44));
+        assert_eq!(
+            broken_by(&[record(2, 1, 1, None, WRITERS_FROM)]),
+            Some(44),
+            "the writer's first batch is missing"
+        );
     }
 }

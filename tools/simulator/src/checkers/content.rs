@@ -4,9 +4,8 @@
 use super::durable_log::{ABSENT, DurableLog, Stored};
 use super::violation::{Verdict, broken, ensure};
 use crate::members::{Added, Member, Members};
-use crate::payload::Ident;
-use crate::platter::Record;
-use std::collections::BTreeSet;
+use crate::platter::{Piece, Record};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog_types::{Fence, FixedMap, NodeId};
 
@@ -19,9 +18,14 @@ pub(crate) struct Content {
     pub(crate) timestamp: u64,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
-    /// The log start that the entry sets, or 0 if it sets none.
-    pub(crate) log_start: u64,
-    pub(crate) ident: Option<Ident>,
+    /// The first offset, and the offset after the last record.
+    pub(crate) offset: u64,
+    pub(crate) end: u64,
+    /// The numbers of the extension.
+    pub(crate) numbers: [u64; 7],
+    pub(crate) pieces: Arc<[Piece]>,
+    /// The stored length.
+    pub(crate) bytes: u64,
     /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
     /// Bit n is set if the entry was durable at the partition's initial replica on node n.
@@ -52,6 +56,8 @@ pub(crate) struct Contents {
     replication: usize,
     /// The number of initial voters of the consistent core.
     core: usize,
+    /// The number of initial voters of each partition that was created after the bootstrap.
+    created: BTreeMap<u64, usize>,
     entries: FixedMap<(u64, u64, u64), Content>,
     /// The members that continued without a majority, by partition.
     alone: BTreeSet<(u64, Member)>,
@@ -61,13 +67,27 @@ impl Contents {
     /// `nodes` are the cluster's initial members.
     pub(crate) fn new(replication: usize, nodes: &[u64]) -> Contents {
         let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-        let core = if replication == 1 { 1 } else { tidelog_metadata::first_voters(&nodes).len() };
+        let core = tidelog_metadata::first_voters(&nodes).len();
         Contents { replication, core, ..Contents::default() }
     }
 
     /// Returns the number of initial voters of a partition.
     fn initial(&self, partition: u64) -> usize {
-        if partition == tidelog_types::PartitionId::CORE.get() { self.core } else { self.replication }
+        if partition == tidelog_types::PartitionId::CORE.get() {
+            return self.core;
+        }
+        self.created.get(&partition).copied().unwrap_or(self.replication)
+    }
+
+    /// Records the number of initial voters of a created partition.
+    pub(crate) fn created(&mut self, partition: u64, voters: usize) {
+        self.created.insert(partition, voters);
+    }
+
+    /// Returns the entries of a partition above `index`, of all generations. It visits every entry of the run.
+    pub(crate) fn above(&self, partition: u64, index: u64) -> impl Iterator<Item = &Content> {
+        let entries = self.entries.iter().filter(move |((of, _, at), _)| *of == partition && *at > index);
+        entries.map(|(_, content)| content)
     }
 
     /// Whether enough replicas had an entry for it to be committed. `members` is the configuration at the entry; `None`
@@ -181,8 +201,11 @@ impl Contents {
             timestamp: record.timestamp,
             session: record.session,
             fence: record.fence,
-            log_start: record.log_start,
-            ident: record.ident,
+            offset: record.offset,
+            end: record.offset.saturating_add(record.offsets),
+            numbers: record.numbers,
+            pieces: Arc::clone(&record.pieces),
+            bytes: record.bytes,
             members: record.members.clone(),
             initial_members: 0,
             later: Vec::new(),

@@ -78,9 +78,13 @@ pub(crate) struct Disk {
     /// such a base.
     begun: Option<(u64, u64)>,
     installed: u64,
+    /// The partitions whose logs restarted after a base, and have had no snapshot since. The next one is a peer's.
+    restarted: BTreeSet<u64>,
     /// Votes that were ever durable: (partition, generation).
     votes: BTreeMap<(u64, u64), u64>,
     pub(crate) removed: Vec<Removed>,
+    /// The partitions that were dropped since the last check.
+    pub(crate) forgotten: Vec<u64>,
     /// The base LSNs of released segments that have not been checked yet.
     given_up: Vec<(u64, GivenUp)>,
     /// The number of completed openings.
@@ -242,7 +246,13 @@ impl Disk {
                 }
                 let begins = matches!(record.kind, kind::BASE | kind::KNOWN_BASE);
                 let begun = self.begun.replace((record.partition, record.index)).filter(|_| !begins);
-                if record.kind == kind::SNAPSHOT_MARK && begun == Some((record.partition, record.index)) {
+                if record.kind == kind::BASE {
+                    self.restarted.insert(record.partition);
+                }
+                if record.kind == kind::SNAPSHOT_MARK
+                    && (self.restarted.remove(&record.partition)
+                        || begun == Some((record.partition, record.index)))
+                {
                     self.installed += 1;
                 }
                 if !begins {
@@ -252,6 +262,9 @@ impl Disk {
                     self.recoveries.insert(record.hash);
                 }
                 self.apply(&record, moved, batch.lsn)?;
+                if record.kind == kind::FORGET {
+                    self.forgotten.push(record.partition);
+                }
                 // An opening only rewrites existing records.
                 if record.kind == kind::MEMBERS && !moved && self.before.is_none() {
                     contents.judge_change(self.node, self.log(record.partition), &record)?;
@@ -394,6 +407,15 @@ impl Disk {
         let Some(before) = self.before.take() else { return Ok(()) };
         for (partition, old) in &before {
             let new = self.log(*partition);
+            ensure(45, new.forgotten || !old.forgotten, || {
+                format!(
+                    "node {} partition {partition}: recovery brought the deleted partition back",
+                    self.node
+                )
+            })?;
+            if new.forgotten {
+                continue;
+            }
             ensure(2, new.hard_state.0 >= old.hard_state.0, || {
                 format!(
                     "node {} partition {partition}: recovery forgot generation {}",
@@ -448,15 +470,9 @@ mod tests {
             index,
             generation,
             prev_generation,
-            timestamp: 0,
-            session: None,
-            fence: None,
-            log_start: 0,
-            members: None,
-            count: 0,
             bytes: 64,
             hash,
-            ident: None,
+            ..Record::default()
         }
     }
 

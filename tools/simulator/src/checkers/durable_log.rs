@@ -36,6 +36,10 @@ pub(crate) struct DurableLog {
     /// The entries. Element `i` is entry `i + 1`.
     entries: Vec<Stored>,
     pub(crate) hard_state: HardState,
+    /// The LSN of the batch that holds the hard state.
+    pub(crate) promised_in: u64,
+    /// Whether the WAL has dropped the partition, because its log is deleted.
+    pub(crate) forgotten: bool,
     /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
     /// The number of the replica, and whether it has left its partition.
@@ -77,6 +81,8 @@ impl DurableLog {
         DurableLog {
             entries: Vec::new(),
             hard_state: (0, 0),
+            promised_in: 0,
+            forgotten: false,
             low_water: 0,
             replica: ((0, 0), false),
             configured: Vec::new(),
@@ -170,7 +176,19 @@ impl DurableLog {
     }
 
     pub(crate) fn apply(&mut self, node: u64, record: &Record, batch: u64) -> Verdict {
+        let begins = record.kind < kind::ENTRIES
+            || matches!(record.kind, kind::HARD_STATE | kind::JOINED | kind::CREATED);
+        ensure(45, !(self.forgotten && begins), || {
+            format!(
+                "node {node} partition {}: a record of kind {} follows its deletion",
+                record.partition, record.kind
+            )
+        })?;
         match record.kind {
+            kind::FORGET => {
+                *self = DurableLog { forgotten: true, ..DurableLog::default() };
+                Ok(())
+            }
             kind::LOST | kind::LOST_MEMBERS => {
                 self.lose(record, batch, None);
                 Ok(())
@@ -200,7 +218,7 @@ impl DurableLog {
                         record.partition, record.generation, self.hard_state.0
                     )
                 })?;
-                self.hard_state = (record.generation, record.index);
+                (self.hard_state, self.promised_in) = ((record.generation, record.index), batch);
                 Ok(())
             }
             kind::TRUNCATE => {
@@ -222,7 +240,8 @@ impl DurableLog {
                         record.partition, self.replica
                     )
                 })?;
-                *self = DurableLog { hard_state: self.hard_state, replica, ..DurableLog::default() };
+                let DurableLog { hard_state, promised_in, .. } = *self;
+                *self = DurableLog { hard_state, promised_in, replica, ..DurableLog::default() };
                 Ok(())
             }
             k if k < kind::ENTRIES => {

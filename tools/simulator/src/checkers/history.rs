@@ -4,7 +4,9 @@
 //! read shows the entries that were acknowledged longer ago than its staleness, by true time. The result of an append
 //! is that of its own entry.
 
-use super::commit::Commits;
+use super::catalog::is_created;
+use super::commit::{Commits, Committed};
+use super::ledger::appends;
 use super::violation::{Verdict, broken, ensure};
 use crate::log_history::LogHistory;
 use crate::payload::Ident;
@@ -12,9 +14,9 @@ use crate::platter::{self, Record, kind};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::Appended;
-use tidelog::internal::request::Records;
+use tidelog::internal::request::{Bounds, Page, Records, Start};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{AppendOptions, Expect, Fence, Index, ResourceId};
+use tidelog_types::{AppendOptions, At, Era, Fence, Offset, Offsets, ResourceId};
 
 /// An append that a client is waiting for.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +24,7 @@ pub(crate) struct Appending {
     pub(crate) partition: u64,
     pub(crate) ident: Ident,
     pub(crate) session: Option<(u64, u64)>,
-    pub(crate) expected: Option<Expect>,
+    pub(crate) expected: Option<At>,
     pub(crate) fence: Option<Fence>,
     /// The highest index acknowledged to any client when the append was first submitted.
     pub(crate) floor: u64,
@@ -37,16 +39,19 @@ impl Appending {
         Appending { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
     }
 
-    /// Gives some appends an expected log end (the highest acknowledged index), a fence, or both. Some of the fencing
+    /// Gives some appends an expected log end (the highest acknowledged one), a fence, or both. Some of the fencing
     /// tokens are stale.
-    pub(crate) fn draw_conditions(&mut self) {
+    pub(crate) fn draw_conditions(&mut self, history: &History) {
         let (luck, floor) = (self.ident.random, self.floor);
         let old = u64::from(luck / 32 % 8 == 0);
         let fence = Fence {
             resource: ResourceId::own(1 + luck / 8 % 3),
             token: (2 + floor / 64).saturating_sub(old),
         };
-        self.expected = (luck % 8 < 2).then(|| Index(floor).into());
+        let era = history.newest(self.partition).map(|(_, generation)| Era(generation >> 16));
+        let end =
+            At { offset: Offset(history.end(self.partition)), era: era.filter(|_| luck / 256 % 2 == 0) };
+        self.expected = (luck % 8 < 2).then_some(end);
         self.fence = (1..4).contains(&(luck % 8)).then_some(fence);
     }
 
@@ -61,7 +66,9 @@ impl Appending {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {
     pub(crate) partition: u64,
-    pub(crate) from: u64,
+    pub(crate) from: Start,
+    /// The offset after the last record wanted.
+    pub(crate) to: Option<Offset>,
     /// The highest index that the read must reflect, given its consistency level.
     pub(crate) floor: u64,
     /// The true time at which the read was submitted.
@@ -97,6 +104,8 @@ pub(crate) struct History {
     pub(crate) now: u64,
     /// Each rise of the highest acknowledged index, as (time, index, generation), by partition.
     highest: BTreeMap<u64, Vec<(u64, u64, u64)>>,
+    /// The offset after the highest acknowledged record, by partition.
+    ends: BTreeMap<u64, u64>,
     acked: BTreeMap<(u64, Ident), (u64, u64)>,
     /// Session ids by (partition, key).
     sessions: BTreeMap<(u64, u128), u64>,
@@ -113,6 +122,11 @@ impl History {
     /// Highest index acknowledged so far.
     pub(crate) fn floor(&self, partition: u64) -> u64 {
         self.newest(partition).map_or(0, |(index, _)| index)
+    }
+
+    /// The offset after the highest record acknowledged so far.
+    pub(crate) fn end(&self, partition: u64) -> u64 {
+        self.ends.get(&partition).copied().unwrap_or(0)
     }
 
     /// Returns the index and generation of the highest acknowledged entry.
@@ -143,11 +157,15 @@ impl History {
         let here =
             || format!("partition {partition}: {ident:?} (session {session:?}) was acknowledged at {index}");
         commits.shown(*partition, index, generation, &here)?;
-        let committed = commits.get(*partition, index).and_then(|entry| entry.ident);
+        let entry = commits.get(*partition, index);
+        let committed = entry.and_then(Committed::ident);
         ensure(7, committed == Some(*ident), || format!("{}; committed there is {committed:?}", here()))?;
-        let before = commits.position(*partition, index - 1);
-        ensure(30, expected.is_none_or(|expected| expected.is(before)), || {
-            format!("{}, behind {before:?}, and was to follow {expected:?}", here())
+        let Offsets { start, end } = done.offsets;
+        ensure(40, entry.is_some_and(|entry| (entry.offset, entry.end) == (start.0, end.0)), || {
+            format!("{} with the offsets {start}..{end}; committed there is {entry:?}", here())
+        })?;
+        ensure(30, expected.is_none_or(|expected| expected.offset == start), || {
+            format!("{}, at offset {start}, and was to follow {expected:?}", here())
         })?;
         let kept = commits.get(*partition, index).and_then(|entry| entry.fence);
         ensure(13, kept == *fence, || format!("{} with {kept:?} instead of {fence:?}", here()))?;
@@ -161,9 +179,7 @@ impl History {
         ensure(7, index > *floor, || {
             format!("{}, though {floor} was acknowledged before it was submitted", here())
         })?;
-        if index > self.floor(*partition) {
-            self.highest.entry(*partition).or_default().push((self.now, index, generation));
-        }
+        self.raise(*partition, index, generation, end.0);
         let expected = self.result(*partition, index, commits);
         match (&done.result, expected) {
             (Some(told), expected) => {
@@ -184,6 +200,63 @@ impl History {
             }
             (None, None) => Ok(()),
         }
+    }
+
+    fn raise(&mut self, partition: u64, index: u64, generation: u64, end: u64) {
+        if index > self.floor(partition) {
+            self.highest.entry(partition).or_default().push((self.now, index, generation));
+            self.ends.insert(partition, end);
+        }
+    }
+
+    /// Checks the offsets that a `Writer` reports for a batch. Its entry may hold other batches too.
+    pub(crate) fn written(&mut self, append: &Appending, offsets: Offsets, commits: &Commits) -> Verdict {
+        self.outcomes.acked += 1;
+        let Appending { partition, ident, expected, floor, .. } = *append;
+        let here = || format!("partition {partition}: {ident:?} was acknowledged with the offsets {offsets}");
+        let Some((index, entry, first)) = commits.record(partition, offsets.start.0) else {
+            let decided =
+                commits.decided(partition).any(|entry| appends(&entry.pieces).any(|it| it == ident));
+            return ensure(7, decided, || format!("{}, and is not committed", here()));
+        };
+        let label = first.label.map(|label| (label.ident, label.part, u64::from(label.parts)));
+        ensure(40, label == Some((ident, 0, offsets.len())), || {
+            format!("{}; committed there is {first:?}", here())
+        })?;
+        ensure(30, expected.is_none_or(|expected| expected.offset == offsets.start), || {
+            format!("{}, and was to follow {expected:?}", here())
+        })?;
+        ensure(7, index > floor, || format!("{} in entry {index}; {floor} was acknowledged before", here()))?;
+        self.acked.insert((partition, ident), (index, entry.generation));
+        self.raise(partition, index, entry.generation, entry.end);
+        Ok(())
+    }
+
+    /// Checks that a reader is told of no start that the log does not have. In the log `default`, a snapshot may have
+    /// removed more than that.
+    pub(crate) fn begins_at(&self, partition: u64, first: u64, commits: &Commits) -> Verdict {
+        let by_snapshot = self.machines && !is_created(partition);
+        ensure(42, by_snapshot || commits.is_trimmed_to(partition, first), || {
+            format!(
+                "partition {partition}: a client is told that the records below {first} are removed; committed is {:?}",
+                commits.state(partition)
+            )
+        })
+    }
+
+    /// Checks the extent that an answer reports. The answer must reflect the entry `floor`.
+    pub(crate) fn extends(&self, partition: u64, floor: u64, bounds: Bounds, commits: &Commits) -> Verdict {
+        let here = || format!("partition {partition}: a client is told of {bounds:?}");
+        self.begins_at(partition, bounds.start.0, commits)?;
+        let (end, least) = (bounds.end.0, commits.end_at(partition, floor));
+        ensure(14, end >= least, || format!("{}, and must see the records below {least}", here()))?;
+        // A replica behind a base may know of a start inside a batch that it does not have yet.
+        ensure(40, end == bounds.start.0 || commits.proves(partition, |(_, at, _)| at == end), || {
+            format!("{}; no committed entry ends there", here())
+        })?;
+        ensure(43, !bounds.sealed || commits.is_sealed_at(partition, end), || {
+            format!("{}; no such seal is committed", here())
+        })
     }
 
     /// Returns the result that the appender of a committed entry must get, or `None` if there is no result that may be
@@ -231,16 +304,14 @@ impl History {
 
     /// Checks the answer to a read.
     pub(crate) fn read(&mut self, read: &Reading, answer: &Records, commits: &mut Commits) -> Verdict {
-        self.outcomes.reads += 1;
         let Reading { partition, from, floor, .. } = read;
-        self.reflects(read, answer.high_water.0, answer.staleness)?;
-        let (next, high_water, bytes) = (answer.next.0, answer.high_water.0, answer.records.concat());
-        let here = || format!("partition {partition}: a read from {from} that reflects {floor}");
+        let (high_water, bytes) = (answer.high_water.0, answer.records.concat());
+        let here = || format!("partition {partition}: a read from {from:?} that reflects {floor}");
         let records: Vec<Record> = match platter::records(&bytes) {
             Ok(records) => records,
             Err(why) => return broken(3, format!("{} gave bytes that are no records: {why}", here())),
         };
-        let mut expected = *from;
+        let mut expected = records.first().map_or(0, |first| first.index);
         if let Some(last) = records.last() {
             commits.shown(*partition, last.index, last.generation, &here)?;
         }
@@ -258,10 +329,46 @@ impl History {
             })?;
             expected += 1;
         }
-        ensure(5, expected == next, || format!("{} ended at {expected} and says {next}", here()))?;
-        ensure(5, next <= high_water + 1, || {
-            format!("{} went up to {next} above the mark {high_water}", here())
-        })
+        ensure(5, expected <= high_water + 1, || {
+            format!("{} went up to {expected} above the mark {high_water}", here())
+        })?;
+        self.outcomes.reads += 1;
+        match Page::try_from(answer) {
+            Ok(page) => self.page(read, &page, commits),
+            Err(why) => broken(5, format!("{} gave {}: {why}", here(), answer.offsets)),
+        }
+    }
+
+    /// Checks the decoded answer to a read: it has the committed records from the place that was asked for, without gaps.
+    pub(crate) fn page(&mut self, read: &Reading, page: &Page, commits: &mut Commits) -> Verdict {
+        let Reading { partition, from, to, floor, .. } = *read;
+        self.reflects(read, page.high_water.0, page.staleness)?;
+        page.records.iter().try_for_each(|record| commits.delivered(partition, record))?;
+        let Page { next: At { offset: next, .. }, bounds, .. } = *page;
+        self.extends(partition, floor, bounds, commits)?;
+        let first = page.records.first().map_or(next, |record| record.offset);
+        let here = || {
+            format!(
+                "partition {partition}: a read from {from:?} to {to:?} gave {first}..{next} of {bounds:?}"
+            )
+        };
+        let stamp = |offset: u64| commits.record(partition, offset).map(|(_, entry, _)| entry.timestamp);
+        let is_cut = page.records.is_empty() && to.is_some_and(|to| to <= next);
+        let begins = match from {
+            Start::At(at) => first == at.offset,
+            // The answer may have been read before a later start was committed, or after it.
+            Start::First => first <= bounds.start || self.begins_at(partition, first.0, commits).is_ok(),
+            Start::End => first.0 >= commits.end_at(partition, floor),
+            Start::Time(time) => {
+                let skips = first > bounds.start && stamp(first.0 - 1).is_some_and(|before| before >= time.0);
+                (!skips || self.begins_at(partition, first.0, commits).is_ok())
+                    && page.records.first().is_none_or(|record| record.timestamp >= time)
+            }
+        };
+        ensure(14, begins || is_cut, || format!("{}: it begins elsewhere", here()))?;
+        let consecutive = page.records.iter().map(|record| record.offset.0).eq(first.0..next.0);
+        let ends = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
+        ensure(40, consecutive && ends, || format!("{}: it has a gap, or goes too far", here()))
     }
 
     /// Checks the high-water mark and the staleness that an answer reports.
@@ -271,13 +378,13 @@ impl History {
         high_water: u64,
         staleness: Option<Duration>,
     ) -> Verdict {
-        let Reading { partition, from, floor, asked_ns, linearizable } = read;
+        let Reading { partition, from, floor, asked_ns, linearizable, .. } = read;
         if *linearizable {
             self.logs.entry(*partition).or_default().read(*asked_ns, self.now, high_water);
         }
         ensure(14, high_water >= *floor, || {
             format!(
-                "partition {partition}: a read from {from} saw a mark of {high_water}; it must reflect {floor}"
+                "partition {partition}: a read from {from:?} saw a mark of {high_water}; it must reflect {floor}"
             )
         })?;
         let Some(staleness) = staleness else { return Ok(()) };
@@ -286,7 +393,7 @@ impl History {
         let floor = self.floor_at(*partition, *asked_ns, ns);
         ensure(14, high_water >= floor, || {
             format!(
-                "partition {partition}: a read from {from} saw a mark of {high_water}, and said that it misses nothing older than {staleness:?}; {floor} was acknowledged before that"
+                "partition {partition}: a read from {from:?} saw a mark of {high_water}, and said that it misses nothing older than {staleness:?}; {floor} was acknowledged before that"
             )
         })
     }

@@ -14,7 +14,7 @@ use tidelog_sim::World;
 use tidelog_types::{Index, Position};
 
 /// The snapshot directory of a simulated node.
-const SNAPSHOTS: &str = "/data/node/snap";
+pub(super) const SNAPSHOTS: &str = "/data/node/snap";
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
@@ -23,6 +23,7 @@ struct Seen {
     low_water: u64,
     snapshot: Position,
     log_start: Index,
+    high_water: Index,
 }
 
 /// The last observed state of every replica.
@@ -73,12 +74,19 @@ impl Kept {
         ensure(10, low <= covered, || {
             format!("{}: it keeps entries from {low} on, {covered} is covered", here())
         })?;
+        ensure(42, low.0 <= newest || !super::catalog::is_created(partition), || {
+            format!("{}: it keeps entries from {low} on, and the log begins at {newest}", here())
+        })?;
         if snapshot > seen.snapshot {
             whole(world, node, partition, snapshot)
                 .or_else(|why| broken(10, format!("{}: its snapshot of {snapshot:?}: {why}", here())))?;
         }
+        if marks.high_water != seen.high_water {
+            commits.agrees(node, partition, replica)?;
+        }
         self.later_starts += u64::from(log_start > seen.log_start);
-        *seen = Seen { added, low_water: low.0, snapshot, log_start: log_start.max(seen.log_start) };
+        let log_start = log_start.max(seen.log_start);
+        *seen = Seen { added, low_water: low.0, snapshot, log_start, high_water: marks.high_water };
         Ok(())
     }
 }

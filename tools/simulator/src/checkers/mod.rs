@@ -8,6 +8,7 @@ mod alone;
 mod asleep;
 mod attached;
 mod behind;
+mod catalog;
 mod commit;
 mod content;
 mod decided;
@@ -18,6 +19,7 @@ mod history;
 mod holders;
 mod kept;
 mod leases;
+mod ledger;
 mod map;
 mod place;
 mod reread;
@@ -45,13 +47,15 @@ use timestamps::Timestamps;
 pub(crate) use violation::{Verdict, Violation, broken, ensure};
 use watches::Watches;
 
-use crate::cluster::Node;
+use crate::cluster::{Node, Process};
 use crate::key_history::KeyHistories;
-use crate::machine::AppliedEntry;
+use crate::machine::Step;
 use crate::members::{Added, Members, number};
 use crate::platter::{self, Item, Segment};
-use crate::profile::{Profile, with_core};
+use crate::profile::Profile;
 use crate::rot::ShardOf;
+use catalog::Catalog;
+pub(crate) use catalog::is_created;
 use commit::Commits;
 use content::Contents;
 use decided::Decided;
@@ -63,6 +67,7 @@ pub(crate) use place::Place;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog::internal::transport::{PeerBody, owner};
+use tidelog::{Outcome, RequestError};
 use tidelog_consensus::{Free, Message, Replica};
 use tidelog_io::Io;
 use tidelog_sim::World;
@@ -78,7 +83,9 @@ const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;
 /// All checkers of a run.
 pub(crate) struct Checkers {
     world: World,
-    partitions: u64,
+    pub(crate) catalog: Catalog,
+    /// The partitions of which each node had a replica after its last turn.
+    hosted: BTreeMap<u64, Vec<u64>>,
     segment_bytes: u64,
     uncommitted_max: u64,
     /// Bytes of buffers that a node may hold.
@@ -130,7 +137,8 @@ impl Checkers {
     pub(crate) fn new(world: &World, profile: &Profile) -> Checkers {
         Checkers {
             world: world.clone(),
-            partitions: profile.partitions,
+            catalog: Catalog::new(profile.partitions),
+            hosted: BTreeMap::new(),
             segment_bytes: profile.segment_bytes(),
             sizes: Sizes::new(profile),
             uncommitted_max: profile.uncommitted_entries_max(),
@@ -160,6 +168,39 @@ impl Checkers {
             applied: BTreeMap::new(),
             replicas: BTreeMap::new(),
             lives: BTreeMap::new(),
+        }
+    }
+
+    /// The partitions of all logs that exist. The core is not among them.
+    pub(crate) fn partitions(&self) -> &[u64] {
+        self.catalog.live()
+    }
+
+    /// Returns the catalog together with the committed logs.
+    pub(crate) fn logs(&mut self) -> (&mut Catalog, &Commits) {
+        (&mut self.catalog, &self.commits)
+    }
+
+    /// Checks the error with which an append has ended.
+    pub(crate) fn failed(&mut self, append: &Appending, error: &tidelog::Error) -> Verdict {
+        if let Some(refusal) = error.refusal() {
+            self.refused(append.partition, refusal)?;
+            self.commits.conditions(append, refusal)?;
+        }
+        match error.outcome() {
+            Outcome::NotDone => self.denied(append, &error.to_string()),
+            Outcome::Done | Outcome::Unknown => Ok(()),
+        }
+    }
+
+    /// Checks the refusal of any request, if it says that records are gone.
+    pub(crate) fn refused(&self, partition: u64, refusal: &RequestError) -> Verdict {
+        match refusal {
+            RequestError::LogDeleted => {
+                self.catalog.is_doomed(partition, "a client is told that it is deleted")
+            }
+            RequestError::Truncated { first } => self.history.begins_at(partition, first.0, &self.commits),
+            _ => Ok(()),
         }
     }
 
@@ -193,6 +234,11 @@ impl Checkers {
     /// The generation of a committed entry.
     pub(crate) fn committed_generation(&self, partition: u64, index: u64) -> Option<u64> {
         self.commits.get(partition, index).map(|entry| entry.generation)
+    }
+
+    /// The timestamp of a committed record, or 0.
+    pub(crate) fn timestamp(&self, partition: u64, offset: u64) -> u64 {
+        self.commits.record(partition, offset).map_or(0, |(_, entry, _)| entry.timestamp)
     }
 
     /// Returns the clients' history together with the committed log.
@@ -280,10 +326,16 @@ impl Checkers {
     /// Runs the checks after a node's turn, however the turn ended.
     pub(crate) fn after_turn(&mut self, node: &mut Node) -> Verdict {
         let id = node.id;
+        if let Some(map) = Maps::of(node) {
+            let learned = self.catalog.learn(map, self.world.now(), &mut self.commits);
+            if self.alone.is_none() {
+                learned?;
+            }
+        }
         self.read_disk(id)?;
         let segment_bytes = self.segment_bytes;
-        let partitions = self.partitions;
-        let Checkers { disks, commits, elections, asleep, kept, decided, alone, world, .. } = self;
+        let hosted: Vec<u64> = node.process.iter().flat_map(Process::partitions).collect();
+        let Checkers { catalog, disks, commits, elections, asleep, kept, decided, alone, world, .. } = self;
         if !disks.contains_key(&(id, 0)) {
             return Ok(());
         }
@@ -295,12 +347,15 @@ impl Checkers {
                 }
                 commits.removed(id, truncated.partition, truncated.index, truncated.generation)?;
             }
+            for partition in std::mem::take(&mut disk.forgotten).into_iter().filter(|_| alone.is_none()) {
+                catalog.has_ended(partition, commits, &format!("node {id} has dropped it"))?;
+            }
             disk.given_up(node.take_released(shard));
             let epoch = node.life_of(shard).1;
             disk.judge_given_up(epoch, || platter::files_of(world, id, shard), segment_bytes)?;
         }
         if let Some(process) = &node.process {
-            for partition in with_core(partitions) {
+            for &partition in &hosted {
                 let shard = process.holder(PartitionId(partition));
                 let (life, Some(disk)) = (node.life_of(shard), disks.get_mut(&(id, shard))) else { continue };
                 if let Some(replica) = process.replica(PartitionId(partition)) {
@@ -313,6 +368,7 @@ impl Checkers {
                     } else {
                         kept.observe(world, id, partition, replica, commits)?;
                         let log = disk.log(partition);
+                        catalog.observe(id, partition, replica, log, commits)?;
                         decided.observe(id, life, partition, replica, log, commits.contents())?;
                     }
                     let marks = replica.marks();
@@ -348,11 +404,16 @@ impl Checkers {
         self.applied(node, node.life_of(0))?;
         self.note_replicas(node);
         self.bounds(node)?;
-        for partition in with_core(partitions).filter(|_| self.alone.is_none()) {
+        let mut ended = self.hosted.remove(&id).unwrap_or_default();
+        if ended == hosted {
+            ended.clear();
+        }
+        for &partition in ended.iter().chain(&hosted).filter(|_| self.alone.is_none()) {
             let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
             self.leases.observe(&self.world, id, partition, replica)?;
             self.timestamps.observe(&self.world, partition, &self.commits)?;
         }
+        self.hosted.insert(id, hosted);
         Ok(())
     }
 
@@ -360,7 +421,7 @@ impl Checkers {
     /// gets a new number, but keeps its log.
     fn note_replicas(&mut self, node: &Node) {
         let Some(process) = &node.process else { return };
-        for partition in with_core(self.partitions) {
+        for partition in process.partitions() {
             let Some(replica) = process.replica(PartitionId(partition)) else { continue };
             let (key, now) = ((node.id, partition), number(replica.member().added));
             let renumbered = self.replicas.insert(key, now).is_some_and(|before| before != now);
@@ -374,6 +435,7 @@ impl Checkers {
     /// Resets the model of a node whose disk was replaced by an empty one.
     pub(crate) fn disk_is_new(&mut self, id: u64) {
         let shards = self.shards.get(&id).copied().unwrap_or(1);
+        self.catalog.wipe(id);
         self.disks.extend((0..shards).map(|shard| ((id, shard), Disk::new(id))));
     }
 
@@ -443,8 +505,13 @@ impl Checkers {
 
     /// Checks invariant 5 on the entries given to state machines.
     fn applied(&mut self, node: &Node, life: (u64, u64)) -> Verdict {
-        for step in node.take_applied() {
-            let AppliedEntry { partition, index, generation, payload_crc, restored } = step;
+        let steps = node.take_applied();
+        // The records of one entry are applied in one turn.
+        for batch in steps.chunk_by(|one, next| {
+            !one.ends_batch && (one.partition, one.index) == (next.partition, next.index)
+        }) {
+            let Step { partition, index, generation, payload_crc, restored, ends_batch, .. } =
+                batch[batch.len() - 1];
             let key = (node.id, partition);
             let previous =
                 self.applied.get(&key).filter(|(boot, _)| *boot == life.0).map_or(0, |(_, last)| *last);
@@ -460,7 +527,11 @@ impl Checkers {
                 self.applied.insert(key, (life.0, index));
                 continue;
             }
-            self.commits.applied(node.id, partition, previous, index, generation, payload_crc)?;
+            ensure(41, ends_batch, || {
+                format!("node {} partition {partition}: applied a part of entry {index}", node.id)
+            })?;
+            let records: Vec<_> = batch.iter().map(|step| (step.offset, step.payload_crc)).collect();
+            self.commits.applied(key, previous, (index, generation), &records)?;
             self.applied.insert(key, (life.0, index));
         }
         Ok(())
@@ -493,7 +564,7 @@ impl Checkers {
 
     /// Checks that every partition has a leader that all its replicas follow.
     pub(crate) fn led<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> Result<(), String> {
-        for partition in 0..self.partitions {
+        for &partition in self.partitions() {
             let id = PartitionId(partition);
             let replicas = nodes.clone().filter_map(|n| n.process.as_ref()?.replica(id).map(|r| (n.id, r)));
             let leader = replicas.clone().filter(|(_, r)| r.is_leader()).max_by_key(|(_, r)| r.generation());
@@ -519,7 +590,7 @@ impl Checkers {
     /// Checks that all replicas have the same log on disk and the same commit index.
     pub(crate) fn converged<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> Result<(), String> {
         self.left_behind(nodes.clone())?;
-        for partition in 0..self.partitions {
+        for &partition in self.partitions() {
             let committed = self.commits.len(partition);
             // Bytes that a disk never had may still be missing if no replica keeps them. The replica must then report
             // the damage.
@@ -581,9 +652,7 @@ impl Checkers {
         if self.alone.is_none() {
             self.history_is_there()?;
         }
-        self.disks
-            .iter()
-            .try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, self.partitions, lost))
+        self.disks.iter().try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, lost))
     }
 
     /// Checks that every WAL takes little more space than the entries that its replicas keep. `more` is an extra

@@ -17,7 +17,6 @@ pub(crate) fn compare(
     world: &World,
     (id, shard): (u64, u32),
     disk: &Disk,
-    partitions: u64,
     lost: &[(u64, u64, u64)],
 ) -> Verdict {
     let mut entries: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
@@ -46,8 +45,7 @@ pub(crate) fn compare(
             }
         }
     }
-    for partition in crate::profile::with_core(partitions) {
-        let log = disk.log(partition);
+    for (partition, log) in disk.logs().filter(|(_, log)| !log.forgotten) {
         for (index, followed) in log.live().filter(|(index, _)| !lost.contains(&(id, partition, *index))) {
             let found = entries.get(&(partition, index)).copied();
             ensure(8, found == Some((followed.generation, followed.hash)), || {
@@ -60,7 +58,9 @@ pub(crate) fn compare(
             })?;
         }
         let newest = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
-        ensure(2, newest == log.hard_state, || {
+        // Segments are released in any order, so the files may be left with an older hard state and a checkpoint.
+        let released = || !disk.places().iter().any(|place| place.lsn == log.promised_in);
+        ensure(2, newest == log.hard_state || newest < log.hard_state && released(), || {
             format!(
                 "node {id} partition {partition}: the last hard state of its files is {newest:?}, {:?} became durable",
                 log.hard_state

@@ -14,14 +14,14 @@ const SEGMENTS: u64 = 13;
 /// The slack for retention, which is accurate to an eighth of a reopened log and runs once a second.
 const KEPT_PART: u64 = 4;
 const KEPT_MORE: u64 = 1 << 20;
-/// The maximum overhead of an entry: the pages of a batch of its own, and of the seal that proves it.
+/// The maximum overhead of an entry: the pages of a batch of its own, and of the sync marker that proves it.
 const FRAME_BYTES: u64 = 16 << 10;
 
 /// The space limits of a WAL.
 #[derive(Debug)]
 pub(crate) struct Sizes {
     segment_bytes: u64,
-    /// The maximum bytes that a replica keeps.
+    /// The maximum bytes that a replica of the log `default` keeps.
     kept_max: Option<u64>,
     partitions: u64,
 }
@@ -48,9 +48,12 @@ impl Sizes {
         let used: u64 =
             files.iter().filter(|(path, _)| path.starts_with(&directory)).map(|(_, bytes)| bytes).sum();
         let mut kept = 0;
-        for partition in 0..self.partitions {
-            let most = self.kept_max.map_or(u64::MAX, |most| most + most / KEPT_PART + KEPT_MORE);
-            let live: Vec<u64> = disk.log(partition).live().map(|(_, entry)| entry.bytes).collect();
+        for (partition, log) in disk.logs().filter(|(id, _)| *id != tidelog_types::PartitionId::CORE.get()) {
+            let most = self
+                .kept_max
+                .filter(|_| partition < self.partitions)
+                .map_or(u64::MAX, |most| most + most / KEPT_PART + KEPT_MORE);
+            let live: Vec<u64> = log.live().map(|(_, entry)| entry.bytes).collect();
             let mut records = 0;
             for bytes in live.iter().rev().take_while(|bytes| {
                 records += **bytes;

@@ -3,9 +3,9 @@
 use super::{Asked, Client};
 use crate::checkers::{Checkers, Reading};
 use std::time::Duration;
-use tidelog::internal::request::{Level, ReadToken};
+use tidelog::internal::request::{Level, ReadToken, Start};
 use tidelog_net::{ClientRequest, Target};
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId, Position, ReplicatedMs};
 
 /// The longest staleness that a read allows.
 const STALENESS_MAX_NS: u64 = 3_000_000_000;
@@ -14,12 +14,7 @@ impl Client {
     /// Submits a read at a random consistency level, to a random node or to the leader.
     pub(super) fn read(&mut self, partition: u64, nodes: &[u64], checkers: &Checkers) {
         let history = &checkers.history;
-        let newest = history.floor(partition).max(1);
-        let from = if self.random.coin() {
-            self.random.between((1, newest))
-        } else {
-            newest.saturating_sub(10).max(1)
-        };
+        let (from, to) = self.range(partition, checkers);
         let (level, floor) = match self.random.below(5) {
             0 | 1 => (self.linearizable(), history.floor(partition)),
             2 => (Level::Local, 0),
@@ -35,14 +30,29 @@ impl Client {
                 _ => (Level::Linearizable, history.floor(partition)),
             },
         };
-        let mut request = ClientRequest::read(PartitionId(partition), Index(from).., level);
+        let mut request = ClientRequest::read_from(PartitionId(partition), from, to, level);
         if (level == Level::Local || self.random.coin())
             && let Some(node) = self.random.pick(nodes).copied()
         {
             request = request.at(Target::Node(NodeId(node)));
         }
         let (asked_ns, linearizable) = (history.now, level.is_linearizable());
-        self.submit(request, Asked::Read(Reading { partition, from, floor, asked_ns, linearizable }));
+        self.submit(request, Asked::Read(Reading { partition, from, to, floor, asked_ns, linearizable }));
+    }
+
+    /// Draws the beginning and the end of a read. Both may lie inside a batch.
+    fn range(&mut self, partition: u64, checkers: &Checkers) -> (Start, Option<Offset>) {
+        let end = checkers.history.end(partition);
+        let first = if self.random.coin() { self.random.between((0, end)) } else { end.saturating_sub(10) };
+        let to = (self.random.below(4) == 0).then(|| Offset(first + self.random.below(40)));
+        match self.random.below(10) {
+            0 => (Start::First, to),
+            1 => (Start::End, None),
+            2 | 3 => {
+                (Start::Time(ReplicatedMs(checkers.timestamp(partition, first) + self.random.below(2))), None)
+            }
+            _ => (Offset(first).into(), to),
+        }
     }
 
     /// A level that promises linearizable reads.
@@ -54,10 +64,10 @@ impl Client {
     pub(crate) fn read_at(&mut self, partitions: u64, node: u64, checkers: &Checkers) {
         let partition = self.random.below(partitions);
         let (floor, asked_ns) = (checkers.history.floor(partition), checkers.history.now);
-        let from = floor.saturating_sub(10).max(1);
+        let from = Offset(checkers.history.end(partition).saturating_sub(10));
         let level = if self.leases { Level::Lease } else { Level::Linearizable };
-        let request = ClientRequest::read(PartitionId(partition), Index(from).., level);
-        let read = Reading { partition, from, floor, asked_ns, linearizable: true };
+        let request = ClientRequest::read(PartitionId(partition), from.., level);
+        let read = Reading { partition, from: from.into(), to: None, floor, asked_ns, linearizable: true };
         self.submit(request.at(Target::Node(NodeId(node))), Asked::Read(read));
     }
 }

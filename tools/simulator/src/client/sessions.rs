@@ -2,9 +2,10 @@
 
 use super::{Asked, Client};
 use crate::checkers::{Appending, Checkers};
-use bytes::Bytes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tidelog::Batch;
 use tidelog_net::ClientRequest;
 use tidelog_types::{Monotonic, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
@@ -19,7 +20,7 @@ pub(super) struct Entry {
     pub(super) append: Appending,
     /// The session as its client names it. The append has its id in the log.
     pub(super) given: SessionId,
-    pub(super) payload: Bytes,
+    pub(super) payload: Batch,
     /// Whether the outcome of an earlier attempt is unknown.
     pub(super) unknown: bool,
 }
@@ -93,7 +94,7 @@ impl Client {
         let len = self.payload_len(payload_max);
         let session = Some((id.in_log().0, sequence));
         let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        let entry = Entry { append, given: id, payload: ident.payload(len), unknown: false };
+        let entry = Entry { append, given: id, payload: ident.batch(len), unknown: false };
         let sent = self.send(&entry);
         if let Some(session) = self.sessions.get_mut(&partition) {
             session.open.insert(sequence, entry);
@@ -110,7 +111,7 @@ impl Client {
         let ident = self.ident();
         let session = Some((id.in_log().0, sequence));
         let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        self.send(&Entry { append, given: id, payload: ident.payload(100), unknown: false });
+        self.send(&Entry { append, given: id, payload: ident.batch(100), unknown: false });
     }
 
     pub(super) fn open(&mut self, partition: u64, key: u128) {

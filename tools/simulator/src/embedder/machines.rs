@@ -66,7 +66,7 @@ impl Machines {
     ) -> Verdict {
         let mut cx = Context::from_waker(Waker::noop());
         for (id, place) in std::mem::take(&mut self.places) {
-            let Some(partition) = handles.partition_by_id(PartitionId(id)) else { continue };
+            let partition = handles.replica(PartitionId(id));
             let made = self.journal.made(PartitionId(id));
             let place = match place {
                 Place::Leaving(mut moving, before) => match Pin::new(&mut moving).poll(&mut cx) {
@@ -112,9 +112,7 @@ impl Machines {
     }
 
     pub(super) fn detach(&mut self, handles: &Handles, id: PartitionId) {
-        if let Some(partition) = handles.partition_by_id(id) {
-            self.places.insert(id.0, Place::Leaving(partition.detach(), self.journal.made(id)));
-        }
+        self.places.insert(id.0, Place::Leaving(handles.replica(id).detach(), self.journal.made(id)));
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
-use tidelog::{Partition, Permit, Reserving};
+use tidelog::{Partition, Pending, Permit};
 
 /// The maximum number of pending reservations, and of permits.
 const EACH_MAX: usize = 4;
@@ -13,7 +13,7 @@ const EACH_MAX: usize = 4;
 /// The pending reservations and the granted permits, each with its partition.
 #[derive(Default)]
 pub(super) struct Permits {
-    reserving: VecDeque<(u64, Reserving)>,
+    reserving: VecDeque<(u64, Pending<Permit>)>,
     permits: VecDeque<(u64, Permit)>,
 }
 

@@ -1,11 +1,10 @@
 //! Tails of an embedding program.
 
 use crate::checkers::{Checkers, Verdict};
-use crate::following::Following;
+use crate::following::{Following, draw_start};
 use std::task::{Context, Poll, Waker};
 use tidelog::{Partition, Tail};
 use tidelog_sim::Random;
-use tidelog_types::Index;
 
 const TAILS_MAX: usize = 3;
 /// The maximum number of records taken in one turn. It models a program that is sometimes slow.
@@ -29,14 +28,9 @@ impl Tails {
         checkers: &Checkers,
     ) {
         if self.tails.len() >= TAILS_MAX {
-            self.tails.remove(0);
+            drop(self.tails.remove(0));
         }
-        let high_water = handle.marks().high_water.0;
-        let from = match random.below(3) {
-            0 => tidelog::From::First,
-            1 => tidelog::From::Now,
-            _ => tidelog::From::Index(Index(random.between((1, high_water + 5)))),
-        };
+        let from = draw_start(random, checkers.history.end(partition));
         self.tails.push((Following::from(partition, from, checkers), handle.tail(from)));
     }
 
@@ -50,7 +44,7 @@ impl Tails {
         let mut cx = Context::from_waker(Waker::noop());
         for (following, tail) in &mut self.tails {
             for _ in 0..TAKEN_MAX {
-                let Poll::Ready(next) = tail.poll_next(&mut cx) else { break };
+                let Poll::Ready(Some(next)) = tail.poll_next(&mut cx) else { break };
                 let failed = next.is_err();
                 self.records += u64::from(following.said(next, checkers)?);
                 if failed {

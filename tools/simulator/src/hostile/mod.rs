@@ -97,7 +97,7 @@ impl Hostile {
             io,
             random,
             habits,
-            partitions: hello.partitions,
+            partitions: hello.seed.partitions,
             hello,
             others,
             listener: None,

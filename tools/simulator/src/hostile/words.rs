@@ -10,8 +10,8 @@ use tidelog_net::internal::wire::{
 use tidelog_sim::Random;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
-    ReplicatedMs, WallMs,
+    BatchHead, ClusterId, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position,
+    RecordHeader, RecordKind, ReplicatedMs, WallMs,
 };
 
 /// The usual maximum number of messages in a frame.
@@ -60,6 +60,8 @@ pub(crate) struct Habits {
     shrewd: bool,
     /// Sends a request directly after announcing a new generation.
     hurries: bool,
+    /// Sends entries that seal, delete or take over a partition, or change its settings.
+    governs: bool,
     pub(super) frames_max: u64,
     pub(super) pause_us: u64,
 }
@@ -92,6 +94,7 @@ impl Habits {
             deaf: random.below(8) == 0,
             shrewd: random.below(4) != 0,
             hurries: random.below(4) != 0,
+            governs: random.below(4) == 0,
             frames_max: random.between((1, 4)),
             pause_us: random.between((1_000, 20_000)),
         }
@@ -124,6 +127,7 @@ impl Habits {
             deaf: false,
             shrewd: true,
             hurries: false,
+            governs: false,
             frames_max: 4,
             pause_us: 5_000,
         }
@@ -208,7 +212,7 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
         0 => hello.incarnation = Incarnation(random.bits()),
         1 => hello.bootstrapped = None,
         2 => hello.excluded = true,
-        3 => hello.partitions = random.below(6),
+        3 => hello.seed.partitions = random.below(6),
         4 => hello.shard = random.below(3) as u32,
         5 => said.to_shard = random.below(3) as u32,
         6 => said.to_process = random.bits(),
@@ -563,6 +567,7 @@ impl Words<'_> {
     fn records(&mut self, prev: Position, generation: Generation) -> (Vec<u8>, u64) {
         let (mut out, mut before, mut timestamp) = (Vec::new(), prev, 0);
         let count = self.random.between((1, 4));
+        let mut end = self.replica.map_or(0, |replica| replica.log().end_at_least(prev.index).0);
         if self.habits.shrewd || self.random.coin() {
             // Roughly the current time.
             timestamp = 1_000 * self.random.below(1 << 12);
@@ -572,19 +577,24 @@ impl Words<'_> {
             let kind = self.kind(odd);
             let index = Index(if odd { self.near(before.index.0) } else { before.index.0.wrapping_add(1) });
             timestamp = if self.random.below(32) == 0 { self.near(timestamp) } else { timestamp };
-            let payload = match kind {
-                RecordKind::Data | RecordKind::Configuration => self.any_bytes(300),
-                _ => Vec::new(),
+            let (batch, payload) = match kind {
+                RecordKind::Data => self.batch(),
+                RecordKind::Configuration => (BatchHead::NONE, self.any_bytes(300)),
+                _ => (BatchHead::NONE, Vec::new()),
             };
+            let offset = if self.random.below(32) == 0 { self.near(end) } else { end };
+            end = offset.wrapping_add(batch.count.into());
             let mut header = RecordHeader {
                 index,
                 generation: if odd { self.generation() } else { generation },
                 prev_generation: before.generation,
+                offset: Offset(offset),
+                batch,
                 timestamp: ReplicatedMs(timestamp),
                 cluster: if self.random.below(64) == 0 { self.random.bits() as u32 } else { self.tag },
                 payload_len: u32::try_from(payload.len()).unwrap_or(0),
                 payload_crc: crc32c::crc32c(&payload),
-                extension: self.extension(kind, index),
+                extension: self.extension(kind, index, offset),
                 ..RecordHeader::new(kind, self.partition)
             };
             if self.random.below(64) == 0 {
@@ -604,6 +614,18 @@ impl Words<'_> {
         (out, count)
     }
 
+    /// Returns a batch. Some have a head that does not describe their payload.
+    fn batch(&mut self) -> (BatchHead, Vec<u8>) {
+        let records = Vec::from_iter((0..self.random.between((1, 4))).map(|_| self.any_bytes(100)));
+        let batch = tidelog::Batch::from_iter(records);
+        let mut head = batch.head();
+        if self.random.below(16) == 0 {
+            head =
+                BatchHead { format: self.random.below(3) as u8, count: self.near(head.count.into()) as u32 };
+        }
+        (head, batch.payload().to_vec())
+    }
+
     fn kind(&mut self, odd: bool) -> RecordKind {
         if odd {
             let kinds = [
@@ -621,27 +643,30 @@ impl Words<'_> {
             0 => RecordKind::Noop,
             1 => RecordKind::SessionOpen,
             2 if self.random.coin() => RecordKind::LogStart,
+            2 => RecordKind::Cursor,
+            3 if self.habits.governs => {
+                let kinds =
+                    [RecordKind::TakeOver, RecordKind::Seal, RecordKind::Delete, RecordKind::Settings];
+                *self.random.pick(&kinds).unwrap_or(&RecordKind::Seal)
+            }
             _ => RecordKind::Data,
         }
     }
 
-    fn extension(&mut self, kind: RecordKind, index: Index) -> Option<Extension> {
-        let any = |random: &mut Random| if random.below(4) == 0 { random.bits() } else { random.below(300) };
-        let of = match kind {
-            RecordKind::SessionOpen => {
-                let (a, b) = (any(self.random), any(self.random));
-                Extension { a, b, fence_resource: [any(self.random), 0], fence_token: 0 }
-            }
-            RecordKind::LogStart => {
-                let first = self.random.below(index.0.saturating_add(2).max(1));
-                Extension { a: first, ..Extension::default() }
-            }
-            RecordKind::Data if self.random.below(4) == 0 => {
-                let (a, b) = (any(self.random), any(self.random));
-                Extension { a, b, ..Extension::default() }
-            }
+    fn extension(&mut self, kind: RecordKind, index: Index, offset: u64) -> Option<Extension> {
+        let mut any = || if self.random.below(4) == 0 { self.random.bits() } else { self.random.below(300) };
+        let [a, b, c, d] = [any(), any(), any(), any()];
+        let mut below = |number: u64| self.random.below(number.saturating_add(2));
+        Some(Extension(match kind {
+            RecordKind::SessionOpen => [a, b, c, 0, 0, 0, 0],
+            RecordKind::TakeOver => [a, b, c, d, 0, 0, 0],
+            RecordKind::LogStart => [below(index.0), below(offset), 0, 0, 0, 0, 0],
+            RecordKind::Seal | RecordKind::Delete => [0; 7],
+            RecordKind::Settings => [a, b, c, d, below(1 << 20), below(1), 0],
+            // Most names are single letters.
+            RecordKind::Cursor => [below(offset), b, u64::from(b'a') + below(26), 0, 0, 0, 0],
+            RecordKind::Data if below(2) == 0 => [a, b, 0, 0, 0, 0, 0],
             _ => return None,
-        };
-        Some(of)
+        }))
     }
 }

@@ -27,6 +27,10 @@ impl Run {
             statements.zones.insert(id, zone.into());
             *self.dealt.entry("statements: another zone").or_insert(0) += 1;
         }
+        if self.random.below(8) == 0 {
+            statements.stale_files.insert(id);
+            *self.dealt.entry("statements: another retention").or_insert(0) += 1;
+        }
         if statements.named && self.profile.nodes.first() != Some(&id) && self.random.coin() {
             statements.rename(&self.world, id);
             *self.dealt.entry("statements: another address").or_insert(0) += 1;

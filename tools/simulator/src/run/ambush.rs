@@ -5,6 +5,7 @@
 //! state depends on.
 
 use super::{HEAL, LOSE, SECOND};
+use crate::checkers::is_created;
 use crate::cluster::Cluster;
 use crate::faults::Schedule;
 use tidelog_consensus::Replica;
@@ -27,10 +28,24 @@ pub(super) enum Prey {
     Transfer,
     /// A new leader has committed nothing of its own generation. The fault hits that leader.
     NewLeader,
+    /// A created partition has not committed its first settings. The fault hits any of its replicas.
+    Creation,
+    /// A leader has an uncommitted trim, seal, take-over, cursor or change of settings. The fault hits that leader.
+    Control,
+    /// A replica has the entry that deletes its partition. The fault hits that replica.
+    Deletion,
 }
 
 impl Prey {
-    const ALL: [Prey; 4] = [Prey::Joint, Prey::Change, Prey::Transfer, Prey::NewLeader];
+    const ALL: [Prey; 7] = [
+        Prey::Joint,
+        Prey::Change,
+        Prey::Transfer,
+        Prey::NewLeader,
+        Prey::Creation,
+        Prey::Control,
+        Prey::Deletion,
+    ];
 
     const fn name(self) -> &'static str {
         match self {
@@ -38,13 +53,26 @@ impl Prey {
             Prey::Change => "ambush: an uncommitted configuration",
             Prey::Transfer => "ambush: a transfer",
             Prey::NewLeader => "ambush: a new leader",
+            Prey::Creation => "ambush: a creation",
+            Prey::Control => "ambush: an uncommitted change of a log's state",
+            Prey::Deletion => "ambush: a deletion",
         }
     }
 
     /// Returns the node to hit, if the replica is in this state.
-    fn victim(self, replica: &Replica, random: &mut Random) -> Option<u64> {
+    fn victim(self, partition: u64, replica: &Replica, random: &mut Random) -> Option<u64> {
         let (leads, committed) = (replica.is_leader(), || replica.marks().high_water);
+        let (own, state, newest) =
+            (Some(replica.member().node.0), replica.state(), replica.log().newest_state());
         let is_there = match self {
+            // Each turn is a chance, so that the fault falls into any step.
+            Prey::Creation => {
+                return own.filter(|_| {
+                    is_created(partition) && state.settings_version().is_none() && random.below(8) == 0
+                });
+            }
+            Prey::Deletion => return own.filter(|_| newest.is_deleted() && random.below(8) == 0),
+            Prey::Control => leads && is_created(partition) && newest != state,
             Prey::Joint => !leads && replica.configuration().is_joint(),
             Prey::Change => leads && replica.log().configured_at().index > committed(),
             Prey::Transfer => match replica.status().transferring_to {
@@ -93,9 +121,10 @@ impl Ambush {
             return;
         }
         for (prey, left) in self.waits.iter_mut().filter(|(_, left)| *left > 0) {
-            let mut replicas = crate::profile::with_core(cluster.profile.partitions)
-                .filter_map(|p| cluster.replica(id, PartitionId(p)));
-            if let Some(victim) = replicas.find_map(|replica| prey.victim(replica, random)) {
+            let Some(process) = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) else { return };
+            let victim = |partition| prey.victim(partition, process.replica(PartitionId(partition))?, random);
+            let victim = process.partitions().find_map(victim);
+            if let Some(victim) = victim {
                 *left -= 1;
                 self.struck[*prey as usize] += 1;
                 self.rests_until = world.now() + random.between(REST_NS);

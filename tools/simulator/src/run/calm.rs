@@ -28,6 +28,7 @@ impl Run {
     pub(super) fn settle_down(&mut self) -> Verdict {
         self.calm = true;
         self.workload.end_lulls();
+        self.workload.let_owners_act(false);
         self.world.calm();
         for id in self.profile.nodes.clone() {
             self.put_own_disk_back(id);
@@ -47,7 +48,7 @@ impl Run {
         let limit = self.world.now() + patience;
         let led = self.until(limit, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
         match self.checkers.led(self.cluster.nodes.values()) {
-            Err(_) if !led && self.cluster.waits_rightly(self.profile.partitions) => {
+            Err(_) if !led && self.cluster.waits_rightly(self.checkers.partitions()) => {
                 self.undecided = true;
                 Ok(())
             }
@@ -83,7 +84,7 @@ impl Run {
     pub(super) fn heal(&mut self) -> Verdict {
         let limit = self.world.now() + HEAL_MAX_NS;
         loop {
-            let known = self.cluster.damaged(self.profile.partitions);
+            let known = self.cluster.damaged();
             let unhealed = self.atlas.unhealed(&self.checkers);
             let can_be_whole = |at: &(u64, u64, u64)| self.cluster.can_be_whole(at.0, at.1, at.2);
             let (hidden, lost): (Vec<_>, Vec<_>) = unhealed.into_iter().partition(can_be_whole);
@@ -91,7 +92,7 @@ impl Run {
             let as_they_were = self.atlas.not_rewritten(&self.world, &self.checkers);
             if known.is_empty() && hidden.is_empty() && checkpoints.is_empty() && as_they_were.is_empty() {
                 self.lost = lost;
-                let known = self.cluster.every_damaged(self.profile.partitions);
+                let known = self.cluster.every_damaged();
                 self.lost.extend(known.into_iter().filter(|at| !can_be_whole(at)));
                 break;
             }

@@ -113,7 +113,7 @@ impl Run {
             if let Some(node) = held.members.all().find(|node| map.is_lost(&held.members, *node)) {
                 return Err(format!("partition {partition} has a lost directory of node {node}"));
             }
-            if held.members.voters.len() < self.profile.replication {
+            if held.members.voters.len() < held.replicas as usize {
                 return Err(format!("partition {partition} lacks a replica: {held:?}"));
             }
             held.members.voters.iter().for_each(|node| *loads.entry(*node).or_default() += 1);

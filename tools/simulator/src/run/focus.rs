@@ -29,6 +29,8 @@ pub(super) enum Focus {
     LoneTail,
     /// Programs write more than the history of the key space keeps.
     Flood,
+    /// Logs are created, written and deleted, and nodes fail in each step.
+    Logs,
 }
 
 impl Focus {
@@ -41,6 +43,7 @@ impl Focus {
             9 | 10 => Focus::Damage,
             11..=13 => Focus::LoneTail,
             14 => Focus::Flood,
+            15 | 16 => Focus::Logs,
             _ => Focus::None,
         }
     }
@@ -55,12 +58,15 @@ impl Focus {
             profile.programs = Programs { count, tasks, flood: self == Focus::Flood };
         }
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
+        if self == Focus::Logs || random.coin() {
+            profile.add_owners();
+        }
         profile
     }
 
     fn suits(self, profile: &Profile) -> bool {
         match self {
-            Focus::None => true,
+            Focus::None | Focus::Logs => true,
             Focus::Members => profile.moves && profile.nodes.len() >= 4,
             Focus::LostMajority => profile.can_lose_a_majority() && profile.joined_node.is_none(),
             Focus::Damage => profile.replication >= 3,
@@ -89,6 +95,7 @@ impl Focus {
         match self {
             Focus::Members => Some(Prey::Joint),
             Focus::Transfers => Some(Prey::Transfer),
+            Focus::Logs => Some(Prey::Deletion),
             _ => None,
         }
     }

@@ -179,7 +179,7 @@ impl Run {
         })?;
         self.outlived.compared = self.checkers.compared();
         self.lost = self.atlas.unhealed(&self.checkers);
-        self.lost.extend(self.cluster.every_damaged(self.profile.partitions));
+        self.lost.extend(self.cluster.every_damaged());
         Ok(())
     }
 
@@ -189,7 +189,7 @@ impl Run {
     }
 
     /// Whether every electable replica of a partition holds the entries that the others have committed, and can catch
-    /// them up.
+    /// them up, and whether the partition still takes appends.
     fn can_agree(&self, partition: u64) -> bool {
         let id = PartitionId(partition);
         let here: Vec<_> = self
@@ -199,12 +199,24 @@ impl Run {
             .filter_map(|node| Some((self.cluster.replica(node, id)?, self.checkers.log(node, partition)?)))
             .collect();
         let end = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
-        here.iter().all(|(_, best)| {
-            here.iter().filter(|(_, log)| end(log) <= end(best)).all(|(replica, log)| {
-                let fed = best.low_water <= log.last() + 1;
-                fed && crate::checkers::holds(best, log, replica.marks().high_water.0)
+        // A false leader can seal, delete or take over a partition, or give it settings that refuse appends.
+        let refuses = |replica: &tidelog_consensus::Replica| {
+            let state = replica.log().newest_state();
+            let tidelog_types::LogSettings { retention_age_ms, retention_bytes, .. } = state.settings();
+            let usual =
+                tidelog_types::LogSettings { retention_age_ms, retention_bytes, ..Default::default() };
+            state.sealed().is_some()
+                || state.is_deleted()
+                || state.writer().is_some()
+                || state.settings() != usual
+        };
+        !here.iter().any(|(replica, _)| refuses(replica))
+            && here.iter().all(|(_, best)| {
+                here.iter().filter(|(_, log)| end(log) <= end(best)).all(|(replica, log)| {
+                    let fed = best.low_water <= log.last() + 1;
+                    fed && crate::checkers::holds(best, log, replica.marks().high_water.0)
+                })
             })
-        })
     }
 }
 

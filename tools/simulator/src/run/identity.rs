@@ -345,7 +345,7 @@ impl Run {
         }
         let limit = self.world.now() + u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
         let led = self.until(limit, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
-        if !led && self.cluster.waits_rightly(self.profile.partitions) {
+        if !led && self.cluster.waits_rightly(self.checkers.partitions()) {
             self.undecided = true;
             return Ok(());
         }

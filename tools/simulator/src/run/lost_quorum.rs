@@ -28,9 +28,9 @@ impl Run {
         // A leader is up to date most of the time.
         let partition = self.random.below(self.profile.partitions);
         let Some(kept) = self.checkers.leader(partition) else { return Ok(()) };
-        let (partitions, core) = (self.profile.partitions, PartitionId::CORE.get());
+        let core = PartitionId::CORE.get();
         let has_all = move |run: &mut Run| {
-            with_core(partitions).all(|partition| {
+            with_core(run.checkers.partitions()).all(|partition| {
                 let replica = run.cluster.replica(kept, PartitionId(partition));
                 let settled = replica.is_some_and(|replica| {
                     let voters = replica.configuration().voters().len();
@@ -62,6 +62,7 @@ impl Run {
         }
         self.workload.rest(false);
         *self.dealt.entry("members: a majority lost for good").or_insert(0) += 1;
+        self.use_logs_again()?;
         self.progress()
     }
 

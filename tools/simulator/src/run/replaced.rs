@@ -62,7 +62,7 @@ impl Run {
                 .leader(partition)
                 .map_or_else(Vec::new, |leader| run.cluster.voters(leader, partition))
         };
-        let all: Vec<Vec<u64>> = (0..self.profile.partitions).map(|p| voters(self, p)).collect();
+        let all: Vec<Vec<u64>> = self.checkers.partitions().iter().map(|p| voters(self, *p)).collect();
         let spare = |id: &u64| all.iter().all(|voters| !voters.contains(id) || voters.len() > 2);
         let spares: Vec<u64> = self.profile.nodes.iter().copied().filter(spare).collect();
         let Some(id) = self.random.pick(&spares).copied() else { return Ok(()) };
@@ -70,6 +70,7 @@ impl Run {
         self.lose_disk(id)?;
         self.let_it_in(id)?;
         *self.dealt.entry("members: a disk replaced for good").or_insert(0) += 1;
+        self.use_logs_again()?;
         self.progress()
     }
 

@@ -13,6 +13,7 @@ mod behind;
 mod core_failures;
 mod keys;
 mod leases;
+mod logs;
 mod members;
 mod quiet;
 mod reads;
@@ -35,7 +36,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_metadata::Map;
-use tidelog_net::client::{NodeStatus, Reply, RequestError, TransferReason};
+use tidelog_net::client::wire::Reply;
+use tidelog_net::client::{NodeStatus, Offset, RequestError, TransferReason};
 use tidelog_net::{ClientError, ClientOptions, ClientRequest};
 use tidelog_sim::{Random, SimEvent, World};
 use tidelog_types::{NodeId, PartitionId};
@@ -111,8 +113,8 @@ impl Scenario {
             // A kill can tear a write, and the node may have stopped before it fetched these entries again.
             let mut torn = Vec::new();
             for ((node, _), disk) in run.checkers.disks() {
-                for partition in crate::profile::with_core(run.profile.partitions) {
-                    torn.extend(disk.log(partition).lost().map(|index| (node, partition, index)));
+                for (partition, log) in disk.logs() {
+                    torn.extend(log.lost().map(|index| (node, partition, index)));
                 }
             }
             run.checkers.finish(&torn)
@@ -418,7 +420,7 @@ impl Scenario {
 
     /// All partitions. The last one is [`CORE`].
     fn partitions(&self) -> Vec<PartitionId> {
-        crate::profile::with_core(self.run.borrow().profile.partitions).map(PartitionId).collect()
+        crate::profile::with_core(self.run.borrow().checkers.partitions()).map(PartitionId).collect()
     }
 
     /// The status of a node that runs.

@@ -3,10 +3,12 @@
 
 use super::*;
 use crate::platter::{self, Item, kind};
+use std::num::NonZeroU64;
 use tidelog::internal::feature_level::SPOKEN;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::Repair;
-use tidelog_types::{Generation, Index, PartitionId};
+use tidelog_metadata::{Command, LogSpec};
+use tidelog_types::{Generation, Index, LogSettings, PartitionId};
 
 mod detached;
 mod disks;
@@ -335,7 +337,7 @@ fn what_nobody_keeps_holds_up_no_other_range() {
     let found = |stage: &Stage| lost(stage, gone);
     assert!(stage.until(60_000, found), "scrubbing finds it on every node");
     stage.run_for(60_000);
-    let left = stage.run.cluster.every_damaged(1);
+    let left = stage.run.cluster.every_damaged();
     assert!(
         left.iter().all(|(_, _, index)| lost(&stage, *index)),
         "{gone} is lost, and of {left:?} others have some"
@@ -535,13 +537,14 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
         stage.replica(leader).marks().high_water.0.saturating_sub(stage.replica(full).marks().last.0)
     };
     assert!(stage.until(120_000, |stage| is_full(stage) && lag(stage) > 30), "it fills up");
-    // No client reaches the cluster: the gap stays as it is.
-    let clients = (0..stage.run.profile.clients).map(|n| crate::profile::CLIENTS_FROM + n);
-    let links: Vec<_> = clients.flat_map(|client| [1, 2, 3].map(|id| (client, id))).collect();
-    stage.cut(&links);
+    // The clients rest: the gap stays as it is.
+    stage.run.workload.rest(true);
     stage.run_for(5_000);
     assert!(is_full(&stage) && lag(&stage) > 30, "it stays full, and behind");
-    stage.run.cluster.profile.retain(64 << 10);
+    let settings = LogSettings { retention_bytes: NonZeroU64::new(64 << 10), ..LogSettings::default() };
+    let spec = LogSpec { partitions: 1, replicas: None, settings };
+    stage.run.workload.command_core(&Command::alter_log(tidelog_metadata::DEFAULT_LOG_ID, None, spec));
+    assert!(stage.until(5_000, |stage| stage.replica(leader).state().settings() == settings));
     for id in [1, 2, 3] {
         stage.crash(id);
     }
@@ -554,7 +557,7 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
         own.low_water > Index(1) && own.last == leads.last
     });
     assert!(caught_up, "{:?}", stage.run.cluster.describe());
-    stage.heal(&links);
+    stage.run.workload.rest(false);
     stage.run.progress().unwrap();
     stage.end();
 }

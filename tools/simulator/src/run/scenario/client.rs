@@ -13,9 +13,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_net::client::internal::Driver;
+use tidelog_net::client::wire::Reply;
 use tidelog_net::client::{
-    AppendOptions, Appended, ConsistentCore, From, Index, Level, Outcome, PartitionId, Pending, Read, Record,
-    Reply, TailError, TailEvent,
+    AppendOptions, Appended, ConsistentCore, Level, Offset, Page, Partition, PartitionId, Pending, Record,
+    Start, TailError, TailEvent,
 };
 use tidelog_net::{ClientError, ClientOptions, ClientRequest, Target};
 use tidelog_sim::World;
@@ -87,7 +88,8 @@ impl Program {
                 break;
             }
         }
-        let next = deadline.into_iter().chain(self.shared.alarm.take()).min();
+        let timer = self.driver.client().cluster().backend().clock().next_timer();
+        let next = [deadline, timer, self.shared.alarm.take()].into_iter().flatten().min();
         self.shared.world.sleep_until(self.shared.id, next);
     }
 }
@@ -118,6 +120,11 @@ impl Client {
         self.handle.consistent_core()
     }
 
+    /// The production handle of a partition. The checkers do not judge its answers.
+    pub(super) fn partition(&self, id: PartitionId) -> Partition {
+        self.handle.partition_by_id(id)
+    }
+
     /// Sends any request.
     pub(super) fn request(&self, request: ClientRequest) -> Pending<Reply> {
         self.handle.request(request)
@@ -144,7 +151,7 @@ impl Client {
             ..Appending::plain(partition.0, ident, &self.run.borrow().checkers.history)
         };
         let payload = [&ident.payload(0), text.as_bytes()].concat();
-        let (answer, run) = (self.handle.append_with(partition, options, payload), self.run.clone());
+        let (answer, run) = (self.partition(partition).append_with(options, payload), self.run.clone());
         self.spawn(async move {
             let answer = answer.await;
             checked(&run, |run| match &answer {
@@ -152,26 +159,20 @@ impl Client {
                     let (history, commits) = run.checkers.clients();
                     history.acked(&append, done, commits)
                 }
-                Err(error) if error.outcome() == Outcome::Unknown => Ok(()),
-                Err(error) => {
-                    if let ClientError::Refused(refusal) = error {
-                        run.checkers.commits_mut().conditions(&append, refusal)?;
-                    }
-                    run.checkers.denied(&append, &error.to_string())
-                }
+                Err(error) => run.checkers.failed(&append, error),
             });
             answer
         })
     }
 
-    /// Sends a read of the records from an index on.
+    /// Sends a read of the records from an offset on.
     pub(super) fn read(
         &self,
         partition: PartitionId,
-        from: Index,
+        from: Offset,
         level: Level,
         target: Target,
-    ) -> Task<Result<Read, ClientError>> {
+    ) -> Task<Result<Page, ClientError>> {
         let history = &self.run.borrow().checkers.history;
         let floor = match level {
             Level::Local => 0,
@@ -182,7 +183,8 @@ impl Client {
             _ => history.floor(partition.0),
         };
         let (asked_ns, linearizable) = (history.now, level.is_linearizable());
-        let reading = Reading { partition: partition.0, from: from.0, floor, asked_ns, linearizable };
+        let reading =
+            Reading { partition: partition.0, from: from.into(), to: None, floor, asked_ns, linearizable };
         let answer = self.request(ClientRequest::read(partition, from.., level).at(target));
         let run = self.run.clone();
         self.spawn(async move {
@@ -193,7 +195,7 @@ impl Client {
                 let (history, commits) = run.checkers.clients();
                 history.read(&reading, &records, commits)
             });
-            Read::try_from(&records).map_err(ClientError::Refused)
+            Page::try_from(&*records).map_err(ClientError::Refused)
         })
     }
 
@@ -201,13 +203,13 @@ impl Client {
     pub(super) fn tail(
         &self,
         partition: PartitionId,
-        from: From,
+        from: Start,
         target: Target,
-    ) -> Load<Result<TailEvent, TailError<ClientError>>> {
+    ) -> Load<Result<TailEvent, TailError>> {
         let mut following = Following::from(partition.0, from, &self.run.borrow().checkers);
-        let mut tail = self.handle.tail(partition, from, target);
+        let mut tail = self.partition(partition).at(target).tail(from);
         self.repeat(Duration::ZERO, async move |client| {
-            let next = tail.next().await;
+            let Some(next) = tail.next().await else { return std::future::pending().await };
             checked(&client.run, |run| following.said(next.clone(), &mut run.checkers).map(drop));
             next
         })

@@ -48,12 +48,12 @@ fn an_operator_skips_an_entry_that_no_node_can_apply() {
             let entry = stalled_at(s, 1).unwrap();
 
             // The partitions go on, also after a start of all nodes.
-            s.wait(client.handle.append(P0, "a")).unwrap();
+            s.wait(client.partition(P0).append("a")).unwrap();
             s.kill_all();
             s.start_all();
             s.until(PATIENCE, "all nodes stall", || (1..=3).all(|node| stalled_at(s, node) == Some(entry)));
             s.leader(P0);
-            s.wait(s.client().handle.append(P0, "b")).unwrap();
+            s.wait(s.client().partition(P0).append("b")).unwrap();
             let refused = s.wait(core.get("before")).unwrap_err();
             assert!(refused.to_string().contains("recover skip-entry"), "{refused}");
 

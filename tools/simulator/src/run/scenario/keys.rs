@@ -6,7 +6,7 @@ use tidelog::internal::request::{InvalidReason, Request};
 use tidelog_metadata::Command;
 use tidelog_net::Target;
 use tidelog_net::client::{Conflict, Outcome};
-use tidelog_types::{AppendOptions, Index, SessionKey};
+use tidelog_types::{AppendOptions, SessionKey};
 
 /// Regression: a program counted partitions from 1, and so appended to the core. One of its records parsed as a
 /// command.
@@ -24,7 +24,7 @@ fn clients_write_to_the_core_by_its_commands_only() {
             let behind = PartitionId(2);
             let refused = refusal(ClientRequest::append(behind, drain.clone()));
             assert_eq!(refused, RequestError::NoSuchPartition(behind));
-            let conditional = AppendOptions::new().expect(Index(1));
+            let conditional = AppendOptions::new().expect(Offset(1));
             for request in [
                 ClientRequest::append(CORE, drain.clone()),
                 ClientRequest::append_with(CORE, conditional, drain),
@@ -60,7 +60,14 @@ fn a_cluster_without_replication_has_a_core() {
                 // Every node learns the core's log, so that it knows which tokens were granted.
                 let has_map = |node| s.status(node).map_version.is_some();
                 s.until(PATIENCE, "every node to have the map", || s.nodes().into_iter().all(has_map));
-                assert!(s.wait(core.move_replica(P0, NodeId(1), NodeId(2))).is_err(), "nothing moves");
+                if let Some(&to) = s.others(s.leader(P0)).first() {
+                    s.until(PATIENCE, "the leader reports", || {
+                        s.map(|map| map.all().all(|(_, held)| held.reported))
+                    });
+                    s.wait(core.move_replica(P0, NodeId(s.leader(P0)), NodeId(to))).unwrap();
+                    s.rest();
+                    assert_eq!(s.leader(P0), to, "an only replica can move");
+                }
             },
         );
     }

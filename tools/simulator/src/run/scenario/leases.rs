@@ -4,8 +4,8 @@ use super::*;
 use tidelog_metadata::Command;
 use tidelog_net::Target;
 use tidelog_net::client::{
-    AppendOptions, BusyReason, Claim, Fence, HeldTask, Index, Level, Sequence, SessionKey, SessionRef,
-    TaskEvent, WatchError,
+    AppendOptions, BusyReason, Claim, Fence, HeldTask, Level, Sequence, SessionKey, SessionRef, TaskEvent,
+    WatchError,
 };
 
 const HOUR: Duration = secs(3600);
@@ -160,7 +160,7 @@ fn five_nodes(profile: &mut Profile) {
 #[test]
 fn fences_hold_without_the_core() {
     scenario_with(five_nodes, |s| {
-        let has = |node, partition| s.status(node).partitions.iter().any(|p| p.partition == partition);
+        let has = |node, partition| s.status(node).partitions.iter().any(|p| p.partition.0 == partition);
         let partition = PartitionId((0..8).find(|p| has(4, *p) && has(5, *p)).unwrap());
         let client = s.client();
         let core = client.core();
@@ -196,7 +196,10 @@ fn a_node_that_waits_for_admission_does_not_hide_the_core() {
 #[test]
 fn every_node_tells_the_partition_of_a_key() {
     scenario_with(five_nodes, |s| {
-        let placed = |node| s.wait(s.client_with(s.options(&[node])).handle.partition_of("a key")).unwrap();
+        let placed = |node| {
+            let log = s.wait(s.client_with(s.options(&[node])).handle.cluster().open_log("default")).unwrap();
+            log.partition_for("a key").id()
+        };
         let first = placed(1);
         assert_eq!([2, 3, 4, 5].map(placed), [first; 4]);
     });
@@ -301,8 +304,8 @@ const PARTS: u32 = 12;
 
 /// The parts of the job whose results are in the log, in the order of their numbers.
 async fn results(client: &Client) -> Vec<u32> {
-    let read = client.read(P0, Index(1), Level::Linearizable, Target::Leader).await.unwrap();
-    assert!(read.next > read.high_water, "one answer holds the whole log");
+    let read = client.read(P0, Offset::ZERO, Level::Linearizable, Target::Leader).await.unwrap();
+    assert!(read.next.offset == read.bounds.end, "one answer holds the whole log");
     let mut parts: Vec<u32> =
         read.records.iter().filter_map(|record| client::text(record).parse().ok()).collect();
     parts.sort_unstable();
@@ -311,7 +314,7 @@ async fn results(client: &Client) -> Vec<u32> {
 
 /// A worker that follows the protocol of `net/examples/worker_pool`. `busy` is set while it works on a part.
 async fn work(client: Client, busy: Rc<Cell<bool>>) {
-    let session = client.handle.open_session(P0, SessionKey(client.id().into())).await.unwrap();
+    let session = client.partition(P0).open_session(SessionKey(client.id().into())).await.unwrap();
     let mut sequence = 1;
     // Returns false if another worker holds the part by now.
     let mut append = async |task: HeldTask, text: &str| {

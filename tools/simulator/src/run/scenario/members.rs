@@ -265,7 +265,7 @@ fn a_replacement_right_after_a_power_cut_admits_the_new_directory() {
         s.wipe(3);
         s.start(3);
         let early = s.wait(operator.request(ClientRequest::admit(NodeId(3), s.address(3), true)));
-        assert!(early.is_err() && s.status(1).connected.contains(&3), "{early:?}");
+        assert!(early.is_err() && s.status(1).connected.contains(&NodeId(3)), "{early:?}");
         s.heal();
         s.admit(3, true).unwrap();
         assert!(s.map(|map| map.directory(NodeId(3)).is_some()));
@@ -380,7 +380,7 @@ fn a_cluster_moves_to_nodes_that_joined_later() {
             s.until(PATIENCE, "no initial member has the partition", || {
                 (1..=3).all(|node| !has_replica(s, node, P0))
             });
-            s.wait(early.read(P0, Index(1), Level::Local, Target::Leader)).unwrap();
+            s.wait(early.read(P0, Offset::ZERO, Level::Local, Target::Leader)).unwrap();
             (1..=3).for_each(|node| s.kill(node));
             (1..=3).for_each(|node| s.start(node));
             s.leader(CORE);

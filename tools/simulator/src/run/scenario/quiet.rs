@@ -21,3 +21,29 @@ fn a_reset_between_the_last_two_nodes_deposes_no_idle_leader() {
         },
     );
 }
+
+/// Regression: an idle leader had no tick due, and its requests waited for room in the WAL. So it never learned that its
+/// disk had stalled.
+#[test]
+fn a_quiesced_leader_leaves_a_hanging_disk() {
+    scenario_with(
+        |profile| profile.partitions = 2,
+        |s| {
+            const IDLE: PartitionId = PartitionId(1);
+            let leader = s.leader(P0);
+            s.make_leader(leader, IDLE);
+            let (busy, client) = (s.client(), s.client_with(s.options(&s.nodes()).timeout(ms(500))));
+            s.wait(client.append(IDLE)).unwrap();
+            s.pass(secs(3));
+
+            s.world.hang_disk(leader, secs(60));
+            let _filling = Vec::from_iter((0..40).map(|_| busy.partition(P0).append(vec![7; 64 << 10])));
+            s.pass(ms(100));
+            let profile = s.run.borrow().profile.clone();
+            let bound = profile.stall_timeout() + 4 * profile.election_timeout;
+            s.wait_within(bound, async { while client.append(IDLE).await.is_err() {} });
+            s.world.thaw_disk(leader);
+            s.converge();
+        },
+    );
+}

@@ -2,7 +2,7 @@
 
 use super::*;
 use tidelog_net::Target;
-use tidelog_net::client::{From, Index, Level, TailEvent};
+use tidelog_net::client::{Level, Start, TailEvent};
 
 /// One follower lacks the record when it is asked.
 #[test]
@@ -11,25 +11,25 @@ fn every_node_serves_every_level() {
         let client = s.client();
         for behind in s.others(s.leader(P0)) {
             s.isolate(behind);
-            let at = s.wait(client.append(P0)).unwrap().position;
-            let token = client.handle.token(P0, at).unwrap();
+            let done = s.wait(client.append(P0)).unwrap();
+            let (at, token) = (done.offsets.start, client.partition(P0).token(done.position).unwrap());
             let levels = [Level::Linearizable, Level::Lease, Level::Session(token), Level::Stale(ms(0))];
             let mut reads = Vec::new();
             for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
                 reads.extend(
-                    levels.map(|level| (node.clone(), level, client.read(P0, at.index, level, node.clone()))),
+                    levels.map(|level| (node.clone(), level, client.read(P0, at, level, node.clone()))),
                 );
             }
             s.pass(ms(100));
             s.heal();
             for (node, level, read) in reads {
                 let read = s.wait(read).unwrap_or_else(|error| panic!("{node:?}, {level:?}: {error}"));
-                let indexes: Vec<_> = read.records.iter().map(|record| record.index).collect();
-                assert_eq!(indexes, [at.index], "{node:?}, {level:?}");
+                let offsets: Vec<_> = read.records.iter().map(|record| record.offset).collect();
+                assert_eq!(offsets, [at], "{node:?}, {level:?}");
             }
         }
         for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
-            let old = s.wait(client.read(P0, Index(1), Level::Stale(secs(3600)), node.clone())).unwrap();
+            let old = s.wait(client.read(P0, Offset::ZERO, Level::Stale(secs(3600)), node.clone())).unwrap();
             assert!(old.staleness.is_some(), "{node:?} says how old its answer is");
         }
     });
@@ -42,7 +42,7 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
         let append = || Some(s.wait(writer.append(P0)).unwrap().index);
         // `None` stands for the tail's notice that it has caught up.
         let mut expected = vec![append(), append(), None];
-        let tail = s.client_with(s.options(&[leader])).tail(P0, From::First, Target::Leader);
+        let tail = s.client_with(s.options(&[leader])).tail(P0, Start::First, Target::Leader);
         s.progress(&tail, 3);
 
         s.kill(leader);
@@ -67,11 +67,11 @@ fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
             let client = || s.client_with(s.options(&s.nodes()).timeout(secs(2)));
             let writers = [(); 2].map(|()| client().repeat(ms(10), async |client| client.append(P0).await));
             let readers = [1, 2, 3].map(|node| {
-                let (mut levels, mut from) = ([Level::Linearizable, Level::Lease], Index(1));
+                let (mut levels, mut from) = ([Level::Linearizable, Level::Lease], Offset::ZERO);
                 client().repeat(ms(10), async move |client| {
                     levels.reverse();
                     let read = client.read(P0, from, levels[0], Target::Node(NodeId(node))).await;
-                    read.map(|read| from = read.high_water)
+                    read.map(|read| from = read.bounds.end)
                 })
             });
             let reads = || readers.iter().map(Load::successes).sum::<usize>();
@@ -95,20 +95,20 @@ fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
             let leader = s.leader(P0);
             s.make_leader(leader, OTHER);
             let client = s.client_with(s.options(&[leader]).in_flight_max(4200));
-            let next = From::Index(s.wait(client.append(P0)).unwrap().index.next());
+            let next = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
             let parked = || {
                 let bounds = s.status(leader).bounds;
                 bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound").used
             };
             let kept = client.tail(P0, next, Target::Leader);
-            let mut tails = Vec::from_iter((0..4199).map(|_| client.handle.tail(P0, next, Target::Leader)));
+            let mut tails = Vec::from_iter((0..4199).map(|_| client.partition(P0).tail(next)));
             for _ in 0..20 {
                 for tail in &mut tails {
                     while tail.poll_next(&mut Context::from_waker(Waker::noop())).is_ready() {}
                 }
                 s.pass(ms(50));
             }
-            assert_eq!(parked(), 4096, "the node takes no more of one connection");
+            assert_eq!(parked(), 4095, "the last place of the connection stays free for cancellations");
             s.wait_within(ms(100), client.append(OTHER)).unwrap();
 
             drop(tails);

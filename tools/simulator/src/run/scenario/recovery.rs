@@ -20,16 +20,20 @@ fn running(s: &Scenario) -> Vec<u64> {
 }
 
 fn replica(s: &Scenario, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
-    s.status(node).partitions.into_iter().find(|p| p.partition == partition.0)
+    s.status(node).partitions.into_iter().find(|p| p.partition == partition)
 }
 
 /// Returns the wait that a node's status lists for the first partition.
 fn wait(s: &Scenario, node: u64) -> tidelog::WaitStatus {
-    s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0.0)).expect("it waits")
+    s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0)).expect("it waits")
+}
+
+fn numbers(nodes: &[NodeId]) -> Vec<u64> {
+    nodes.iter().map(|node| node.0).collect()
 }
 
 fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
-    replica(s, s.leader(partition), partition).expect("it leads").voters
+    numbers(&replica(s, s.leader(partition), partition).expect("it leads").voters)
 }
 
 /// The plan for all partitions. Leaders that were left alone have stepped down by then.
@@ -70,14 +74,18 @@ fn give_up_records(s: &Scenario) {
 }
 
 fn append(s: &Scenario) -> Index {
+    appended(s).index
+}
+
+fn appended(s: &Scenario) -> tidelog::Appended {
     s.leader(P0);
     let client = s.client_with(s.options(&running(s)));
     let is_judged = s.run.borrow().checkers.believes_clients();
-    if is_judged { s.wait(client.append(P0)) } else { s.wait(client.handle.append(P0, "a")) }.unwrap().index
+    if is_judged { s.wait(client.append(P0)) } else { s.wait(client.partition(P0).append("a")) }.unwrap()
 }
 
 fn until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, index: u64) {
-    let knows = |node: &u64| replica(s, *node, partition).is_some_and(|p| p.high_water >= index);
+    let knows = |node: &u64| replica(s, *node, partition).is_some_and(|p| p.high_water.0 >= index);
     s.until(PATIENCE, "the nodes know that the entry is committed", || nodes.iter().all(knows));
 }
 
@@ -86,21 +94,22 @@ fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64]) {
     let (client, limit) = (s.client_with(s.options(&running(s))), s.now() + PATIENCE);
     loop {
         let now = replica(s, s.leader(P0), P0).expect("it leads");
-        if (&now.voters[..], &now.learners[..]) == (voters, learners)
+        let (has_voters, has_learners) = (numbers(&now.voters), numbers(&now.learners));
+        if (&has_voters[..], &has_learners[..]) == (voters, learners)
             && now.high_water >= now.configuration
             && now.outgoing.is_empty()
         {
             return;
         }
         let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-        let new: Vec<u64> = voters.iter().copied().filter(|node| !now.voters.contains(node)).collect();
-        let (voters, learners) = if new.iter().all(|node| now.learners.contains(node)) {
+        let new: Vec<u64> = voters.iter().copied().filter(|node| !has_voters.contains(node)).collect();
+        let (voters, learners) = if new.iter().all(|node| has_learners.contains(node)) {
             (voters, learners)
         } else {
-            (&now.voters[..], &new[..])
+            (&has_voters[..], &new[..])
         };
         let answer = s.wait(client.request(
-            ClientRequest::change_members(P0, Index(now.configuration), ids(voters), ids(learners)).forced(),
+            ClientRequest::change_members(P0, now.configuration, ids(voters), ids(learners)).forced(),
         ));
         assert!(s.now() < limit, "{answer:?}");
         s.pass(ms(100));
@@ -130,11 +139,11 @@ fn until_mapped(s: &Scenario) {
 /// The leader of the first partition loses power while it writes a record that no other node gets. Returns its index.
 fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
     let client = s.client_with(s.options(&[leader]));
-    let index = s.wait(client.handle.append(P0, "whole")).unwrap().index.0 + 1;
+    let index = s.wait(client.partition(P0).append("whole")).unwrap().index.0 + 1;
     until_committed(s, &running(s), P0, index - 1);
     s.pass(ms(20));
     running(s).into_iter().filter(|node| *node != leader).for_each(|node| s.kill(node));
-    drop(client.handle.append(P0, "torn"));
+    drop(client.partition(P0).append("torn"));
     let batch = || Some(s.run.borrow().checkers.log(leader, 0)?.entry(index)?.batch);
     s.until(secs(1), "the leader writes the record", || batch().is_some());
     s.kill(client.id());
@@ -176,7 +185,7 @@ fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
         append(s);
         assert_eq!(voters(s, P0), [1, 2]);
         assert_eq!(replica(s, 1, P0).unwrap().damaged, 0);
-        assert!(s.status(1).waits.iter().all(|wait| wait.partition != Some(P0.0)));
+        assert!(s.status(1).waits.iter().all(|wait| wait.partition != Some(P0)));
     });
 }
 
@@ -305,7 +314,7 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
         [2, 3].into_iter().for_each(|node| s.kill(node));
         let own = || replica(s, 1, P0).expect("it has one");
         s.until(PATIENCE, "it has had no leader for long", || own().leaderless);
-        let promise = Generation(own().generation).plus_eras(2);
+        let promise = own().generation.plus_eras(2);
         let prepare = ClientRequest::prepare_recovery(P0, NodeId(1), promise, NodeId(4));
         s.wait(s.client_with(s.options(&[1])).request(prepare)).unwrap();
         s.kill(1);
@@ -313,7 +322,7 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
         s.pass(secs(8));
         let after = s.wait(s.client_with(s.options(&[2, 3])).append(P0)).unwrap();
         assert!(after.position.generation < promise, "the others have not learned the promise");
-        assert!(own().awaits_recovery && own().last < after.index.0, "{:?}", own());
+        assert!(own().awaits_recovery && own().last < after.index, "{:?}", own());
         assert_eq!(wait(s, 1).kind, "recovery");
         assert_eq!(first_partition(s).stranded, Nodes::from([1]));
         apply(s, []).unwrap();
@@ -329,10 +338,10 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
         give_up_records(s);
         s.kill(1);
         s.leader(P0);
-        let client = s.client().handle;
-        let open = |key| s.wait(client.open_session(P0, SessionKey(key))).unwrap();
+        let client = s.client().partition(P0);
+        let open = |key| s.wait(client.open_session(SessionKey(key))).unwrap();
         // Open the session after the indexes that the recovery will write.
-        (0..10).for_each(|_| _ = s.wait(client.append(P0, "lost")).unwrap());
+        (0..10).for_each(|_| _ = s.wait(client.append("lost")).unwrap());
         let lost = open(0);
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
@@ -341,7 +350,7 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
         let later = (1..).map(open).find(|later| later.in_log() >= lost).unwrap();
         assert_eq!(later.in_log(), lost, "it was opened at the same index");
         let append =
-            |session| s.wait(client.append_once(P0, SessionRef { session, sequence: Sequence(1) }, "same"));
+            |session| s.wait(client.append_once(SessionRef { session, sequence: Sequence(1) }, "same"));
         let first = append(later).unwrap();
         assert_eq!(append(later).unwrap().position, first.position);
         assert_eq!(append(lost), Err(ClientError::Refused(RequestError::SessionExpired)));
@@ -435,22 +444,46 @@ fn a_restored_cluster_begins_a_new_era() {
 /// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
-    use tidelog_net::client::{From, TailError, TailEvent, Target};
+    use tidelog_net::client::{Start, TailError, TailEvent};
     scenario(|s| {
         with_a_record_on_three(s);
         give_up_records(s);
         s.kill(1);
         s.leader(P0);
-        let client = s.client().handle;
-        (0..10).for_each(|_| _ = s.wait(client.append(P0, "lost")).unwrap());
-        let mut tail = client.tail(P0, From::First, Target::Leader);
-        while matches!(s.wait(tail.next()).unwrap(), TailEvent::Record(_)) {}
+        let client = s.client().partition(P0);
+        (0..10).for_each(|_| _ = s.wait(client.append("lost")).unwrap());
+        let mut tail = client.tail(Start::First);
+        while matches!(s.wait(tail.next()).unwrap().unwrap(), TailEvent::Record(_)) {}
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
         apply(s, [2, 3]).unwrap();
-        let end = append(s);
-        assert_eq!(s.wait_within(secs(10), tail.next()), Err(TailError::Replaced { next: end.next() }));
-        let next = append(s);
-        assert!(matches!(s.wait(tail.next()), Ok(TailEvent::Record(record)) if record.index == next));
+        let first = appended(s).offsets.start;
+        assert_eq!(s.wait_within(secs(10), tail.next()), Some(Err(TailError::Diverged { next: first })));
+        assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::Record(record))) if record.offset == first));
+    });
+}
+
+/// The owner's checkpoint lies behind records that a recovery has lost, and new records have taken their offsets.
+#[test]
+fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
+    scenario(|s| {
+        with_a_record_on_three(s);
+        give_up_records(s);
+        s.kill(1);
+        s.leader(P0);
+        let partition = s.client().partition(P0);
+        let checkpoint = s.wait(partition.append(tidelog::Batch::from_iter(["lost"; 3]))).unwrap().end();
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        s.start(1);
+        apply(s, [2, 3]).unwrap();
+        let new = s.wait(partition.append(tidelog::Batch::from_iter(["new"; 3]))).unwrap().offsets;
+        assert_eq!(new.end, checkpoint.offset);
+
+        let diverged = Some(ClientError::Refused(RequestError::Diverged { from: new.start }));
+        assert_eq!(s.wait(partition.trim(checkpoint)).err(), diverged);
+        assert_eq!(s.wait(partition.set_cursor("consumer", checkpoint)).err(), diverged);
+        assert_eq!(s.wait(partition.read_from(checkpoint).all()).err(), diverged);
+        let conditional = tidelog::AppendOptions::new().expect(checkpoint);
+        assert_eq!(s.wait(partition.append_with(conditional, "more")).err(), diverged);
     });
 }

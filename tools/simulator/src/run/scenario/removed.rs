@@ -46,10 +46,10 @@ impl Scenario {
 /// The node without a replica was asked a few times in a row, and the read then failed as if the partition did not exist.
 #[test]
 fn a_local_read_waits_while_only_a_node_without_a_replica_answers() {
-    after_a_removal(|s, removed, last| {
+    after_a_removal(|s, removed, _| {
         s.others(removed).into_iter().for_each(|node| s.kill(node));
         let client = s.client();
-        let read = client.read(P0, last, Level::Local, Target::Leader);
+        let read = client.read(P0, Offset::ZERO, Level::Local, Target::Leader);
         s.pass(secs(1));
         s.others(removed).into_iter().for_each(|node| s.start(node));
         s.wait(read).unwrap();
@@ -64,7 +64,7 @@ fn the_log_of_a_removed_replica_is_kept_and_serves_nobody_until_its_time_is_over
             s.start(removed);
             s.throughout(secs(10), "the node has no replica", || !s.has_replica(removed));
             assert!(s.last_on_disk(removed) >= last);
-            let read = s.client().read(P0, last, Level::Local, Target::Node(NodeId(removed)));
+            let read = s.client().read(P0, Offset::ZERO, Level::Local, Target::Node(NodeId(removed)));
             assert!(matches!(s.wait(read), Err(ClientError::Refused(RequestError::NoSuchPartition(_)))));
         }
         s.until(secs(25), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);

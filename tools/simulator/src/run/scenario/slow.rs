@@ -2,7 +2,7 @@
 
 use super::*;
 use tidelog_net::Target;
-use tidelog_net::client::{AppendOptions, Index, Level, Outcome, Sequence, SessionKey, SessionRef};
+use tidelog_net::client::{AppendOptions, Level, Outcome, Sequence, SessionKey, SessionRef};
 
 /// Regression: the handshake with the first address had three seconds, so a shorter time-out never reached the second.
 #[test]
@@ -75,7 +75,7 @@ fn a_session_goes_on_at_the_next_leader() {
     for is_a_new_program in [false, true] {
         scenario(|s| {
             let options = s.options(&s.nodes()).timeout(secs(30));
-            let open = |client: &Client| s.wait(client.handle.open_session(P0, SessionKey(7))).unwrap();
+            let open = |client: &Client| s.wait(client.partition(P0).open_session(SessionKey(7))).unwrap();
             let mut client = s.client_with(options.clone());
             let session = open(&client);
             let append_all = |client: &Client, sequences: &[u64]| {
@@ -100,7 +100,7 @@ fn a_session_goes_on_at_the_next_leader() {
                 s.now() - paused < options.link_timeout,
                 "the client does not wait for the connection to time out"
             );
-            let read = s.wait(client.read(P0, Index(1), Level::Linearizable, Target::Leader)).unwrap();
+            let read = s.wait(client.read(P0, Offset::ZERO, Level::Linearizable, Target::Leader)).unwrap();
             assert_eq!(read.records.iter().map(client::text).collect::<Vec<_>>(), ["1", "2", "3", "4", "5"]);
         });
     }

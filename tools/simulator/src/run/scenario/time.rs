@@ -24,7 +24,7 @@ impl Scenario {
     fn lead_s(&self) -> i64 {
         let client = self.client();
         let lead = |partition| {
-            let at = self.wait(client.append(partition)).unwrap().index;
+            let at = self.wait(client.append(partition)).unwrap().offsets.start;
             let read = self.wait(client.read(partition, at, Level::Linearizable, Target::Leader)).unwrap();
             let (timestamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
             (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)

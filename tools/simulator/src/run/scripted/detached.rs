@@ -41,7 +41,13 @@ fn attach_late(mut stage: Stage, node: u64, machine: Detached) {
     };
     assert!(stage.until(60_000, passed), "{:?}", stage.run.cluster.describe());
     stage.run_for(2_000);
-    assert_eq!(machine.holds_from(), Some(stage.replica(node).log().snapshot().index.next()));
+    // A log with settings has its records from its base on, which may lie before the snapshot.
+    let kept = stage.replica(node).marks().low_water..=stage.replica(node).log().snapshot().index.next();
+    assert!(
+        machine.holds_from().is_some_and(|from| kept.contains(&from)),
+        "{:?}, {kept:?}",
+        machine.holds_from()
+    );
     let handle = program(&mut stage, node).partition(PARTITION);
     let committed = handle.marks().high_water;
     answer(&mut stage, node, handle.attach(machine)).unwrap();
@@ -120,7 +126,7 @@ fn a_state_machine_that_is_detached_after_a_lost_installation_holds_the_old_log(
 fn a_replica_that_was_added_again_and_has_caught_up_refuses_the_old_state_machine() {
     let mut stage = embedded(|_| {});
     // The core would add the replica again by itself.
-    stage.run.workload.command_core(&tidelog_metadata::Command::Freeze(true));
+    stage.run.workload.command_core(&Command::Freeze(true));
     stage.run_for(2_000);
     let leader = stage.leader();
     let (stays, node) = followers(leader);

@@ -9,7 +9,7 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     let mut stage = Stage::new(3);
     stage.leader();
     // The core would make the learner a voter again.
-    stage.run.workload.command_core(&tidelog_metadata::Command::Freeze(true));
+    stage.run.workload.command_core(&Command::Freeze(true));
     stage.run_for(2000);
     let leader = stage.leader();
     let (stays, goes) = followers(leader);
@@ -46,9 +46,9 @@ fn a_beat_that_left_before_a_read_does_not_confirm_it() {
         let leader = stage.leader();
         let (one, other) = followers(leader);
         let embedder = stage.run.cluster.nodes[&leader].process.as_ref().unwrap().embedder.as_ref().unwrap();
-        let partition = embedder.handles().partition_by_id(PARTITION).unwrap();
+        let partition = embedder.partition(PARTITION);
         let is_served = |stage: &mut Stage| {
-            let read = std::pin::pin!(partition.read(.., tidelog::Level::Linearizable));
+            let read = std::pin::pin!(partition.read_page(.., tidelog::Level::Linearizable));
             stage.run.world.wake(leader);
             stage.run_for(1000);
             matches!(read.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(_)))

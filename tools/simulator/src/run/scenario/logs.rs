@@ -1,0 +1,146 @@
+//! Logs that are created, written and deleted while nodes are away, restart or lose their disks.
+
+use super::*;
+use tidelog_net::client::{Batch, Log, LogChange, LogOptions, Start, TailError, TailEvent};
+
+fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
+    s.wait(client.handle.cluster().create_log("wal", options)).unwrap()
+}
+
+fn delete(s: &Scenario, client: &Client, log: &Log) {
+    s.run.borrow_mut().checkers.catalog.dooms(log.id(), false);
+    s.wait(client.handle.cluster().delete_log(log.name())).unwrap();
+}
+
+fn until_nothing_is_left(s: &Scenario) {
+    for _ in 0..100 {
+        s.pass(ms(100));
+        if left(s).is_ok() {
+            return;
+        }
+    }
+    left(s).unwrap();
+}
+
+fn left(s: &Scenario) -> Result<(), String> {
+    let run = s.run.borrow();
+    run.checkers.nothing_is_left(run.cluster.nodes.values())
+}
+
+/// Each restart replays the creation from the log of the core, before it reaches the deletion.
+#[test]
+fn a_node_that_was_away_drops_a_deleted_log_and_never_begins_it_again() {
+    scenario_with(
+        |profile| {
+            profile.use_shards(2);
+            profile.machines = true;
+        },
+        |s| {
+            let client = s.client();
+            let log = create(s, &client, LogOptions::until_trimmed().partitions(2));
+            log.partitions().for_each(|partition| _ = s.wait(client.append(partition.id())).unwrap());
+            s.pass(secs(4));
+            s.crash(3);
+            s.leader(CORE);
+            delete(s, &client, &log);
+            s.start(3);
+            until_nothing_is_left(s);
+            for _ in 0..2 {
+                s.nodes().into_iter().for_each(|node| s.crash(node));
+                s.start_all();
+                let has = |node, id| s.run.borrow().cluster.replica(node, id).is_some();
+                let is_back = || (1..=3).any(|node| log.info().partitions.iter().any(|id| has(node, id)));
+                s.throughout(secs(2), "no replica comes back", || !is_back());
+                until_nothing_is_left(s);
+            }
+        },
+    );
+}
+
+#[test]
+fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_name() {
+    scenario(|s| {
+        let (client, deleted) = (s.client(), ClientError::Refused(RequestError::LogDeleted));
+        let log = create(s, &client, LogOptions::until_trimmed());
+        let old = log.partition(0);
+        let (mut writer, mut tail) = (s.wait(old.take_over()).unwrap(), old.tail(Start::First));
+        assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
+        delete(s, &client, &log);
+        let new = create(s, &client, LogOptions::until_trimmed()).partition(0);
+        assert_eq!(s.wait(client.append(new.id())).unwrap().offsets.start, Offset::ZERO);
+
+        assert_eq!(s.wait(tail.next()), Some(Err(TailError::Failed(deleted.clone()))));
+        assert_eq!(s.wait(writer.try_send("late").unwrap()), Err(deleted.clone()));
+        assert_eq!(s.wait(old.append("late")), Err(deleted));
+        assert_eq!(s.wait(new.describe()).unwrap().bounds.end, Offset(1));
+    });
+}
+
+/// Two nodes have acknowledged a record. If the wiped one began the partition again, it could elect the third.
+#[test]
+fn a_wiped_node_does_not_begin_a_created_partition_again() {
+    scenario(|s| {
+        let client = s.client();
+        s.kill(3);
+        s.leader(CORE);
+        let id = create(s, &client, LogOptions::until_trimmed().replicas(3)).partition(0).id();
+        s.wait(client.append(id)).unwrap();
+        s.start(3);
+        s.run.borrow().cluster.make_deaf(3, Some(id));
+        s.pass(secs(2));
+        s.wipe(2);
+        s.start(2);
+        s.admit(2, true).unwrap();
+        s.pass(secs(3));
+        s.run.borrow().cluster.make_deaf(3, None);
+        s.rest();
+        s.leader(id);
+        assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(1));
+    });
+}
+
+#[test]
+fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_by_a_base() {
+    scenario_with(Profile::leave_behind, |s| {
+        let client = s.client();
+        let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
+        let id = partition.id();
+        let behind = s.others(s.leader(id))[0];
+        s.kill(behind);
+        let mut writer = s.wait(partition.take_over()).unwrap();
+        for _ in 0..20 {
+            s.wait(writer.try_send(Batch::from_iter([[7; 1000]; 5])).unwrap()).unwrap();
+        }
+        s.wait(client.handle.cluster().alter_log("wal", LogChange::new().quota(Some(1 << 20)))).unwrap();
+        s.wait(partition.set_cursor("consumer", Offset(100))).unwrap();
+        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(100);
+        s.wait(writer.trim(Offset(100))).unwrap();
+        s.pass(secs(3));
+        let before = s.wait(partition.describe()).unwrap();
+
+        s.start(behind);
+        s.converge();
+        assert!(s.run.borrow().checkers.based() > 0);
+        s.kill_all();
+        s.start_all();
+        s.make_leader(behind, id);
+        let after = s.wait(partition.describe()).unwrap();
+        assert_eq!((after.bounds, after.settings), (before.bounds, before.settings));
+        assert_eq!((after.writer_token, after.cursors.len()), (before.writer_token, 1));
+        assert_eq!(s.wait(writer.try_send("next").unwrap()).unwrap().start, Offset(100));
+    });
+}
+
+#[test]
+fn the_retention_in_a_node_s_file_removes_nothing() {
+    scenario(|s| {
+        let client = s.client();
+        (0..20).for_each(|_| _ = s.wait(client.partition(P0).append(vec![7; 1000])).unwrap());
+        s.kill_all();
+        s.run.borrow_mut().cluster.statements.stale_files = [1, 2, 3].into();
+        s.start_all();
+        s.leader(P0);
+        s.pass(secs(3));
+        assert_eq!(s.wait(client.partition(P0).describe()).unwrap().bounds.start, Offset::ZERO);
+    });
+}
