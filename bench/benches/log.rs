@@ -11,8 +11,8 @@ use tidelog_bench::clock;
 use tidelog_bench::payload::{Payloads, Stamp};
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_types::{
-    EntryMeta, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
-    ShardId, Ticket,
+    EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
+    RecordKind, ShardId, Ticket,
 };
 use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
 
@@ -66,6 +66,7 @@ impl Log {
         self.ticket += 1;
         let header = RecordHeader {
             index: Index(self.index),
+            offset: Offset(self.index - 1),
             generation: GENERATION,
             prev_generation: if self.index == 1 { Generation::ZERO } else { GENERATION },
             payload_len: payload.len() as u32,

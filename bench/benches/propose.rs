@@ -7,7 +7,7 @@
 use core::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_consensus::{Config, Configuration, Effects, Proposal, Replica, Restored};
-use tidelog_types::{Clock, NodeId, PartitionId, RecordKind, Ticket, WallMs};
+use tidelog_types::{BatchHead, Clock, NodeId, PartitionId, Ticket, WallMs};
 
 /// A replica that is its partition's only voter, and leads it.
 fn leader() -> (Replica, Effects, Clock) {
@@ -55,12 +55,11 @@ fn last_ticket(effects: &Effects) -> Option<Ticket> {
 fn propose(c: &mut Criterion) {
     const BATCH: u64 = 256;
     let (mut replica, mut effects, clock) = leader();
-    let proposal = Proposal {
-        kind: RecordKind::Data,
+    let proposal = Proposal::Append {
+        batch: BatchHead::ONE,
         session: None,
         fence: None,
         expect: None,
-        session_key: None,
         record_bytes: 1088,
         payload_crc: 0,
     };

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{AppendOptions, Engine, Fence, Partition, ResourceId};
+use tidelog::{AppendOptions, Engine, Fence, LogOptions, Partition, ResourceId};
 use tidelog_bench::clock::now;
 
 /// The length of a turn, and the number of turns for each side of a pair.
@@ -15,19 +15,19 @@ const TURNS: u32 = 14;
 const PAYLOAD: [u8; 1024] = [7; 1024];
 
 /// Returns the records/s of one writer that waits for each record.
-fn one_writer(orders: &Partition, expect: bool) -> Result<f64, tidelog::RequestError> {
+fn one_writer(orders: &Partition, expect: bool) -> Result<f64, tidelog::Error> {
     let (begin, mut count) = (now(), 0);
-    let mut end = orders.append(PAYLOAD.to_vec()).wait()?.position;
+    let mut end = orders.append(PAYLOAD.to_vec()).wait()?.end();
     while now().since(begin) < TURN {
         let options = if expect { AppendOptions::new().expect(end) } else { AppendOptions::new() };
-        end = orders.append_with(options, PAYLOAD.to_vec()).wait()?.position;
+        end = orders.append_with(options, PAYLOAD.to_vec()).wait()?.end();
         count += 1;
     }
     Ok(f64::from(count) / now().since(begin).as_secs_f64())
 }
 
 /// Returns the records/s with many records in flight.
-fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64, tidelog::RequestError> {
+fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64, tidelog::Error> {
     let mut options = AppendOptions::new();
     options.fence = fence;
     let mut queue = engine.request_queue(256);
@@ -49,9 +49,7 @@ fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64
 }
 
 /// Records/s without the condition and with it.
-fn pair(
-    turn: impl Fn(bool) -> Result<f64, tidelog::RequestError>,
-) -> Result<(f64, f64), tidelog::RequestError> {
+fn pair(turn: impl Fn(bool) -> Result<f64, tidelog::Error>) -> Result<(f64, f64), tidelog::Error> {
     turn(false)?;
     let mut means = [0.0; 2];
     for with in [false, true, true, false].into_iter().cycle().take(2 * TURNS as usize) {
@@ -66,7 +64,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let rounds: usize = words.next().map_or(Ok(9), |rounds| rounds.parse())?;
     let data = tempfile::tempdir_in(dir)?;
     let engine = Engine::open(Config::single(data.path()))?;
-    let orders = engine.partition(b"orders");
+    let orders = engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
     let mut expecting = Vec::new();
     let mut fenced = Vec::new();
     for _ in 0..rounds {

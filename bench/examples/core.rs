@@ -14,8 +14,8 @@ use serde_json::json;
 use std::time::Duration;
 use tidelog_bench::clock::now;
 use tidelog_metadata::{Command, Outcome};
-use tidelog_net::client::Reply;
-use tidelog_net::{Client, ClientOptions, ClientRequest};
+use tidelog_net::client::wire::{ClientRequest, Reply};
+use tidelog_net::{Client, ClientOptions};
 
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Time between two changes that are watched.
@@ -57,7 +57,7 @@ fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<
         "grant" => Command::Revoke(lease),
         _ => put(worker, round),
     };
-    let mut queue = client.request_queue();
+    let mut queue = client.raw_queue();
     let begin = now().after(WARM_UP);
     let (mut sent, mut micros, mut done, mut round) =
         (vec![now(); workers as usize], Vec::new(), Vec::new(), 0);

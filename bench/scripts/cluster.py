@@ -113,7 +113,7 @@ async def hop(rig, rounds=3, reads=10000):
     await settled(rig, 2, [2])
     connection = await tidelog.Connection.open(rig.nodes[1].address)
     for p, name in [(0, 'at its shard'), (1, 'with a hop')] * rounds:
-        last = (await connection.send(tidelog.read(p, 1, 'local', 1))).high_water
+        last = (await connection.send(tidelog.read(p, 1, 'local', 1))).newest
         begun, used = now(), rig.nodes[1].usage()[0]
         for _ in range(reads):
             require((await connection.send(tidelog.read(p, last, 'local', 1))).code == 'records', 'a read has failed')

@@ -27,7 +27,7 @@ pub enum BenchError {
     BackEnd(#[from] BackEndError),
     /// The engine did not open, or stopped.
     #[error("the engine: {0}")]
-    Engine(#[from] tidelog::Error),
+    Engine(#[from] tidelog::EngineError),
     /// The configuration is wrong.
     #[error(transparent)]
     Config(#[from] tidelog::config::ConfigError),

@@ -11,7 +11,8 @@ use crate::usage::{Meter, ratio};
 use core::time::Duration;
 use serde::Serialize;
 use tidelog_net::client::Level;
-use tidelog_net::{Client, ClientOptions, ClientRequest};
+use tidelog_net::client::wire::ClientRequest;
+use tidelog_net::{Client, ClientOptions};
 
 /// Bytes of the record that is read.
 const PAYLOAD_BYTES: usize = 1024;
@@ -69,24 +70,23 @@ pub fn read(options: &ReadOptions) -> Result<ReadReport, BenchError> {
     let settings = ClientOptions::at(options.on.addresses.clone()).in_flight_max(in_flight + 1);
     let client = Client::connect(settings).map_err(|e| failed("the client", e.to_string()))?;
     let partition = options.on.partition;
-    let record = client.append(partition, vec![7; PAYLOAD_BYTES]).wait();
-    let at = record.map_err(|e| failed("the record that is to be read", e.to_string()))?.position;
+    let handle = client.partition_by_id(partition);
+    let record = handle.append(vec![7; PAYLOAD_BYTES]).wait();
+    let at = record.map_err(|e| failed("the record that is to be read", e.to_string()))?;
     let level = match options.freshness {
         Freshness::Linearizable => Level::Linearizable,
         Freshness::Lease => Level::Lease,
         Freshness::Stale(most) => Level::Stale(most),
         Freshness::Session => {
-            let token = client.token(partition, at);
+            let token = handle.token(at.position);
             Level::Session(token.ok_or_else(|| failed("the token", "the cluster is not known".into()))?)
         }
     };
     let request = || {
-        ClientRequest::read(partition, at.index..=at.index, level)
-            .at_most(ANSWER_BYTES)
-            .at(options.on.target.clone())
+        ClientRequest::read(partition, at.offsets, level).at_most(ANSWER_BYTES).at(options.on.target.clone())
     };
     let meter = Meter::new(None, options.on.servers.clone());
-    let mut queue = client.request_queue();
+    let mut queue = client.raw_queue();
     let mut sent = vec![clock::now(); in_flight];
     let mut results = Vec::new();
     let (mut errors, mut first_error) = (0, None);

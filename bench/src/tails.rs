@@ -10,9 +10,10 @@ use crate::on_cluster::OnCluster;
 use crate::usage::{Meter, ratio};
 use core::time::Duration;
 use serde::Serialize;
-use tidelog_net::client::{Level, Read, Reply, Request, Until, WaitPolicy};
-use tidelog_net::{Client, ClientOptions, ClientRequest};
-use tidelog_types::Index;
+use tidelog_net::client::wire::{ClientRequest, Reply, Request, Until, WaitPolicy};
+use tidelog_net::client::{Level, Page};
+use tidelog_net::{Client, ClientOptions};
+use tidelog_types::At;
 
 /// Bytes of each record. The first eight are the time at which it was sent.
 const PAYLOAD_BYTES: usize = 1024;
@@ -61,15 +62,15 @@ pub fn tails(options: &TailOptions) -> Result<TailReport, BenchError> {
     let settings = ClientOptions::at(options.on.addresses.clone()).in_flight_max(in_flight);
     let client = Client::connect(settings).map_err(|e| failed("the client", e.to_string()))?;
     let partition = options.on.partition;
-    let first = client.append(partition, vec![0; PAYLOAD_BYTES]).wait();
-    let first = first.map_err(|e| failed("the first record", e.to_string()))?.position.index.next();
-    let next_of = |from: Index| {
+    let first = client.partition_by_id(partition).append(vec![0; PAYLOAD_BYTES]).wait();
+    let first = first.map_err(|e| failed("the first record", e.to_string()))?.end();
+    let next_of = |from: At| {
         let wait_policy = WaitPolicy { time: WAIT, until: Until::FirstRecord };
         let (to, bytes_max, level) = (None, ANSWER_BYTES, Level::Local);
-        let read = Request::Read { partition, from, to, bytes_max, level, wait_policy };
+        let read = Request::Read { partition, from: from.into(), to, bytes_max, level, wait_policy };
         ClientRequest::new(read).at(options.on.target.clone()).within(2 * WAIT)
     };
-    let mut queue = client.request_queue();
+    let mut queue = client.raw_queue();
     for tail in 0..options.tails {
         queue.request(tail.into(), next_of(first)).map_err(|e| failed("a tail", e.to_string()))?;
     }
@@ -95,7 +96,7 @@ pub fn tails(options: &TailOptions) -> Result<TailReport, BenchError> {
         }
         for done in results.drain(..) {
             let read = match done.outcome {
-                Ok(Reply::Records(records)) => Read::try_from(&records).map_err(|e| e.to_string()),
+                Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(|e| e.to_string()),
                 Ok(_) => continue,
                 Err(error) => Err(error.to_string()),
             };

@@ -15,7 +15,7 @@ use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
 use tidelog::{Appended, Partition, PartitionId, Pending, no_machines};
 use tidelog_io::{Completion, Io, Wait};
-use tidelog_net::client::Done;
+use tidelog_net::client::wire::Done;
 use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
 use tidelog_types::Monotonic;
 
@@ -64,15 +64,13 @@ impl<I: Io> Embedded<I> {
         let (handing, commands) = commands(options.inbox_max, io.waker());
         let mut node = Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines())
             .expect("the node opens in an empty directory");
-        let handles = handing.handles(&node, cell.partitions);
+        let handles = handing.handles();
         let (mut wait, late) = (Wait::No, io.clock().now.after(PATIENCE));
         while !node.shard().is_settled() {
             assert!(io.clock().now < late, "the node leads within {PATIENCE:?}");
             wait = Wait::Until(turn(&mut node, &mut io, wait));
         }
-        let partitions = (0..cell.partitions)
-            .map(|id| handles.partition_by_id(PartitionId(id)).expect("the node has every partition"))
-            .collect();
+        let partitions = (0..cell.partitions).map(|id| handles.partition_by_id(PartitionId(id))).collect();
         Embedded { node, io, partitions, records: Records::new(cell), pending: VecDeque::new() }
     }
 

@@ -7,7 +7,8 @@ use crate::load::{Done, Outcome, Target};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_io::{BackEnd, Completion, Io, IoClass, IoOptions, Wait, open_back_end};
-use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest};
+use tidelog_net::ClientOptions;
+use tidelog_net::client::wire::{self, ClientCore, ClientRequest};
 use tidelog_types::{Address, filled};
 
 /// Most connections to one node.
@@ -39,7 +40,7 @@ pub struct ClusterTarget {
     rotation: Rotation,
     lanes: u64,
     completions: Vec<Completion>,
-    drained: Vec<tidelog_net::client::Done>,
+    drained: Vec<wire::Done>,
     refused: Vec<Done>,
 }
 
@@ -86,14 +87,6 @@ impl ClusterTarget {
     }
 }
 
-fn outcome(error: &ClientError) -> Outcome {
-    match error {
-        ClientError::Refused(error) => outcome_of(error),
-        ClientError::Unknown { .. } => Outcome::Unknown,
-        _ => Outcome::Busy,
-    }
-}
-
 impl Target for ClusterTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         // The low half of a tag is the writer. With one connection per writer, each writer gets its own.
@@ -121,7 +114,7 @@ impl Target for ClusterTarget {
             self.core.drain(&mut self.drained);
             done.extend(self.drained.drain(..).map(|end| Done {
                 tag: end.tag,
-                outcome: end.result.map_or_else(|error| outcome(&error), |_| Outcome::Acked),
+                outcome: end.result.map_or_else(|error| outcome_of(&error), |_| Outcome::Acked),
             }));
             if !done.is_empty() || clock::now() >= until {
                 return Ok(());

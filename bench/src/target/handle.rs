@@ -74,8 +74,7 @@ impl HandleTarget {
         let count = config.cluster.partitions;
         let engine = Engine::open(config)?;
         let partitions: Vec<Partition> =
-            (0..count).filter_map(|id| engine.partition_by_id(PartitionId(id))).collect();
-        assert_eq!(partitions.len() as u64, count, "a single node has every partition");
+            (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
         Ok(HandleTarget {
             engine,
             partitions,
@@ -116,7 +115,7 @@ impl Target for HandleTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let slot = self.slot();
         let partition = self.rotation.next();
-        // Partition ids are dense from 0, as `open` asserts.
+        // The partitions of the log `default` have the ids from 0 on.
         let partition = &self.partitions[partition.0 as usize];
         let answer = partition.append(payload);
         self.slots[slot].tag = tag;

@@ -40,7 +40,7 @@ struct Mailbox {
 struct Desk(Rc<RefCell<Mailbox>>);
 
 impl Transport for Desk {
-    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, tidelog::Error> {
+    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         Ok(None)
     }
     fn remember(&mut self, _: PeerOpenings) {}
@@ -69,9 +69,9 @@ impl Transport for Desk {
         0
     }
     fn respond(&mut self, client: ClientRef, response: Response) {
-        let outcome = match &response {
+        let outcome = match response {
             Ok(_) => Outcome::Acked,
-            Err(error) => outcome_of(error),
+            Err(error) => outcome_of(&error.into()),
         };
         self.0.borrow_mut().done.push(Done { tag: client.request, outcome });
     }
@@ -125,7 +125,13 @@ impl Target for InlineTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let payload_crc = tidelog_types::checksum(&payload);
         let partition = self.rotation.next();
-        let request = Request::Append { partition, session: None, conditions: None, payload, payload_crc };
+        let request = Request::Append {
+            partition,
+            session: None,
+            conditions: None,
+            batch: payload.into(),
+            payload_crc,
+        };
         self.mailbox.borrow_mut().requests.push((tag, request));
     }
 
@@ -149,7 +155,11 @@ impl Target for InlineTarget {
     }
 
     fn batches(&mut self) -> Option<u64> {
-        self.node.shard().wal().map(|wal| wal.stats()).map(|stats| stats.batches.saturating_sub(stats.seals))
+        self.node
+            .shard()
+            .wal()
+            .map(|wal| wal.stats())
+            .map(|stats| stats.batches.saturating_sub(stats.markers))
     }
 
     fn close(mut self: Box<Self>) -> Result<(), BenchError> {

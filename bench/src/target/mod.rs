@@ -13,17 +13,17 @@ pub use queue::QueueTarget;
 pub use threads::{THREADS_MAX, ThreadsTarget};
 
 use crate::load::Outcome;
-use tidelog::RequestError;
+use tidelog::{Error, RequestError};
 use tidelog_types::PartitionId;
 
-/// Maps an engine's refusal to the outcome that a load counts.
-fn outcome_of(error: &RequestError) -> Outcome {
+/// Maps an error to the outcome that a load counts.
+fn outcome_of(error: &Error) -> Outcome {
+    use RequestError::{Busy, NotLeader, Unavailable};
     match error {
-        RequestError::Busy { .. } | RequestError::NotLeader { .. } | RequestError::Unavailable { .. } => {
-            Outcome::Busy
-        }
-        RequestError::Unknown => Outcome::Unknown,
-        _ => Outcome::Refused,
+        Error::Refused(Busy { .. } | NotLeader { .. } | Unavailable { .. }) => Outcome::Busy,
+        Error::Refused(_) => Outcome::Refused,
+        Error::Unknown { .. } => Outcome::Unknown,
+        _ => Outcome::Busy,
     }
 }
 

@@ -29,8 +29,7 @@ impl QueueTarget {
         let count = config.cluster.partitions;
         let engine = Engine::open(config)?;
         let partitions: Vec<Partition> =
-            (0..count).filter_map(|id| engine.partition_by_id(PartitionId(id))).collect();
-        assert_eq!(partitions.len() as u64, count, "a single node has every partition");
+            (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
         Ok(QueueTarget {
             queue: engine.request_queue(in_flight_max as usize),
             engine,
@@ -45,7 +44,7 @@ impl QueueTarget {
 impl Target for QueueTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let partition = self.rotation.next();
-        // Partition ids are dense from 0, as `open` asserts.
+        // The partitions of the log `default` have the ids from 0 on.
         let partition = &self.partitions[partition.0 as usize];
         if let Err(error) = self.queue.append(partition, tag, payload) {
             self.refused.push(Done { tag, outcome: outcome_of(&error) });

@@ -53,7 +53,7 @@ impl ThreadsTarget {
         }
         let count = config.cluster.partitions;
         let engine = Engine::open(config)?;
-        let partitions = (0..count).filter_map(|id| engine.partition_by_id(PartitionId(id))).collect();
+        let partitions = (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
         Ok(ThreadsTarget { engine, partitions, writers, payload_bytes })
     }
 
