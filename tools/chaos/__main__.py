@@ -7,5 +7,6 @@ import rig
 from commands import proxy, replace, tails
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops
 from members import members
+from store import remote_wal
 
-rig.main(__doc__, [selftest, mix, cuts, stops, restarts, hang, levels, shards, replace, tails, proxy, members])
+rig.main(__doc__, [selftest, mix, cuts, stops, restarts, hang, levels, shards, replace, tails, proxy, members, remote_wal])

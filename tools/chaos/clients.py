@@ -16,6 +16,8 @@ class Clients:
         self.rig, self.counts, self.pace, self.silence, self.sizes = rig, rig.counts, pace, silence, sizes
         self.ledger, self.numbers, self.connections, self.leaders, self.tails = Ledger(**ledger), itertools.count(1), {}, {}, {}
         self.last_acked, self.ack_times, self.tasks, self.recovered = {}, collections.defaultdict(list), [], False
+        # The index and the generation of each acknowledged record's entry, by partition and ordinal.
+        self.entries = {}
         # Failures after which the run can go on.
         self.wrong = set()
 
@@ -96,15 +98,17 @@ class Clients:
             self.leaders[p] = answer.extra.decode()
         else:
             self.leaders[p] = None if answer.code in ('unsent', 'unknown', 'unavailable', 'nopart') else address
-        unfounded = 'invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full'
+        unfounded = 'invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full', 'mismatch', 'diverged', 'sealed', 'deleted', 'quota', 'unfenced'
         require(answer.code not in unfounded, 'a refusal has no reason', address, request[:4], answer)
         return answer
 
-    def told(self, p, payload, answer, kind='append', fence=None):
-        """Notes the outcome of an append, from the wire or from the command line. Returns whether it was acknowledged."""
+    def told(self, p, payload, answer, kind='append', fence=None, nth=0):
+        """Notes the outcome of an append, from the wire or from the command line, for its `nth` record. Returns whether it was acknowledged."""
         if acked := answer.code in ('appended', 'acked'):
-            self.note('acked', log=p, index=answer.index, entry=(answer.generation, payload), fence=fence)
-            self.last_acked[p] = max(answer.index, self.last_acked.get(p, 0))
+            ordinal = answer.ordinal + nth
+            self.entries[p, ordinal] = answer.index, answer.generation
+            self.note('acked', log=p, ordinal=ordinal, entry=(answer.generation, payload), fence=fence)
+            self.last_acked[p] = max(ordinal, self.last_acked.get(p, 0))
             self.ack_times[p].append(now())
         elif answer.code != 'unknown':
             self.note('refused', payload=payload)
@@ -115,7 +119,7 @@ class Clients:
     async def append(self, p, fence=None, size=None):
         """Each attempt has a payload of its own, so the ledger checks every refusal."""
         payload = self.payload(size)
-        answer = await self.ask_leader(p, tidelog.append(p, payload, fence=fence))
+        answer = await self.ask_leader(p, tidelog.append(p, [payload], fence=fence))
         return self.told(p, payload, answer, 'append with a fence' if fence else 'append', fence)
 
     async def writer(self, p):
@@ -124,15 +128,16 @@ class Clients:
             await self.pause()
 
     async def session(self, p):
-        """Repeats each append until it is acknowledged."""
+        """Repeats each batch of up to three records until it is acknowledged."""
         request = tidelog.open_session(p, next(self.numbers))
         while (opened := await self.ask_leader(p, request)).code != 'opened':
             await self.pause(0.5)
         for sequence in itertools.count(1):
-            payload = self.payload()
-            while (answer := await self.ask_leader(p, tidelog.append(p, payload, opened.extra, sequence))).code != 'appended':
+            batch = [self.payload() for _ in range(random.randint(1, 3))]
+            while (answer := await self.ask_leader(p, tidelog.append(p, batch, opened.extra, sequence))).code != 'appended':
                 await self.pause(0.5)
-            self.told(p, payload, answer, 'append in a session')
+            for nth, payload in enumerate(batch):
+                self.told(p, payload, answer, 'append in a session', nth=nth)
             await self.pause()
 
     async def pipeline(self, interval, work, *arguments):
@@ -144,7 +149,7 @@ class Clients:
 
     async def pinned_append(self, p, address):
         payload = self.payload()
-        self.told(p, payload, await self.ask(address, tidelog.append(p, payload), pinned=True))
+        self.told(p, payload, await self.ask(address, tidelog.append(p, [payload]), pinned=True))
 
     async def pinned_read(self, p, address):
         begun, first = now(), max(1, self.last_acked.get(p, 0) - 5)
@@ -168,13 +173,13 @@ class Clients:
             self.told(0, payloads[said.sequence - 1], said)
 
     def read(self, p, address, begun, first, answer, fresh=True):
-        """Notes the answer to a read. Returns where the next read begins: at an entry that is known to be committed."""
+        """Notes the answer to a read. Returns where the next read begins: at a record that is known to be committed."""
         if answer.code == 'truncated':
             self.note('begins', log=p, first=answer.first)
             return answer.first
-        if answer.code in ('records', 'ahead'):
+        if answer.code in ('records', 'beyond'):
             end, records = (answer.end, answer.records) if answer.code == 'records' else (first, [])
-            self.note('read', log=p, node=address, begun=begun, first=first, end=end, high_water=answer.high_water, records=records, fresh=fresh)
+            self.note('read', log=p, node=address, begun=begun, first=first, end=end, newest=answer.newest, records=records, fresh=fresh)
             self.counts['read'] += answer.code == 'records'
             return max(first, end - 1)
         return first
@@ -195,10 +200,10 @@ class Clients:
             if answer.code == 'truncated':
                 first = start = self.read(p, address, begun, first, answer)
                 continue
-            if answer.code != 'records' or answer.high_water < self.ledger.committed[p].before(begun):
+            if answer.code != 'records' or answer.newest < self.ledger.committed[p].before(begun):
                 return False
             self.read(p, address, begun, first, answer)
-            if (first := answer.end) > answer.high_water:
+            if (first := answer.end) > answer.newest:
                 break
         self.counts['replica compared'] += 1
         self.counts['replica shortened by retention'] += start > 1
@@ -263,10 +268,10 @@ class Clients:
                 process = self.tails[log] = await started
             while (line := await process.stdout.readline()).endswith(b'\n'):
                 if isinstance(said := tidelog.printed(line), Record):
-                    self.note('tailed', log=log, index=said.index, entry=(said.generation, said.payload))
+                    self.note('tailed', log=log, ordinal=said.ordinal, entry=(said.generation, said.payload))
                     self.counts['change watched' if log == KEYS else 'record tailed'] += 1
                 elif said['event'] == 'lagged':
-                    self.note('lagged', log=log, first=said['first'])
+                    self.note('lagged', log=log, first=said['first'] + (log != KEYS))
                     self.counts['tail overtaken by retention'] += 1
                 else:
                     require(said['event'] == 'caught_up' or self.recovered, 'a tail reports an event, and nothing was recovered', log, said)

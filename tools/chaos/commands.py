@@ -112,12 +112,12 @@ async def tails(rig, failovers=4):
     stopped = True
     await asyncio.gather(*writers)
     require(read := await rig.commands.read(), 'the log cannot be read')
-    log, places = read[0], {record.payload: record.index for record in read[0]}
+    log, places = read[0], {record.payload: record.ordinal for record in read[0]}
     rig.counts.update(f'append {said.code}' for said in answers.values())
     for count, record in enumerate(log, 1):
         require(int(record.payload.split()[0]) == count, 'an update was lost', count, record)
     for payload, said in answers.items():
-        require(said.code == 'unknown' or places.get(payload) == said.index, 'a writer was misinformed', payload, places.get(payload), said)
+        require(said.code == 'unknown' or places.get(payload) == said.ordinal, 'a writer was misinformed', payload, places.get(payload), said)
     conflicts = [said for said in answers.values() if said.code != 'unknown' and said.conflict]
     require(conflicts and len(set(acked)) == 2, 'the writers did not compete, so the run proves nothing')
     for node, lines in outputs:

@@ -220,14 +220,14 @@ async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
     def judge(level, node, floor, future):
         answer = future.result()
         counts[level] += answer.code == 'records'
-        old = answer.high_water < floor if answer.code == 'records' else answer.code == 'ahead' and level != 'session'
+        old = answer.code in ('records', 'beyond') and answer.newest < floor
         if level == 'local':
             counts['old local read'] += old
         elif old:
             stale.append((level, node.id, floor, answer))
 
     async def reader(level, node):
-        """Asks for the entry after the newest one that the read must reflect, and does not wait for the answers."""
+        """Asks for the record after the newest one that the read must reflect, and does not wait for the answers."""
         connection, bound = None, 0.2 if level == 'stale' else 0
         while True:
             await asyncio.sleep(0.025)
@@ -235,7 +235,7 @@ async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
                 connection = await tidelog.Connection.open(node.address)
             floor = clients.ledger.highest[0].before(now() - bound)
             if connection and floor and len(connection.pending) < 2048:
-                token = [connection.token(0, floor, clients.ledger.logs[0][floor][0])] * (level == 'session')
+                token = [connection.token(0, *clients.entries[0, floor])] * (level == 'session')
                 # Only leaders answer a lease read that does not wait.
                 request = tidelog.read(0, floor + 1, level, 64, b'' if level in ('lease', 'local') else tidelog.patience(bound, *token))
                 for _ in range(1 if level == 'local' else 16):

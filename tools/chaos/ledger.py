@@ -1,7 +1,7 @@
 """Judges what clients were told, event by event. It knows nothing of the nodes but their answers.
 
-A log is a partition, or KEYS: the changes of the key space, with versions for indexes. An entry is (generation, payload). Each
-payload is sent by one operation only, and is None for an entry that Tidelog has made. Times are monotonic."""
+A log is a partition, or KEYS: the changes of the key space. Both count from 1, by *ordinals*: a record has its offset plus 1, and a change
+its version. An entry is (generation, payload). Each payload is sent by one operation only. Times are monotonic."""
 
 import bisect, collections
 from rig import Failure, require
@@ -48,14 +48,13 @@ class Ledger:
         require(value >= floor + by, rule, what, value, floor, *facts)
         self.highest[what].add(self.now, value)
 
-    def entry(self, log, index, entry):
-        known, payload = self.logs[log].setdefault(index, entry), entry[1]
-        require(known == entry, 'two entries at one index', log, index, known, entry)
-        if payload is not None:
-            require(payload in self.sent_at, 'a record that nobody sent', log, index, payload)
-            require(payload not in self.refusals, 'a refused record is in the log', log, index, payload)
-            require(self.places.setdefault(payload, (log, index)) == (log, index), 'a record is in the log twice', log, index, payload)
-            require(index > self.committed[log].before(self.sent_at[payload]), 'an index was committed before its record was sent', log, index)
+    def entry(self, log, ordinal, entry):
+        known, payload = self.logs[log].setdefault(ordinal, entry), entry[1]
+        require(known == entry, 'two entries at one ordinal', log, ordinal, known, entry)
+        require(payload in self.sent_at, 'a record that nobody sent', log, ordinal, payload)
+        require(payload not in self.refusals, 'a refused record is in the log', log, ordinal, payload)
+        require(self.places.setdefault(payload, (log, ordinal)) == (log, ordinal), 'a record is in the log twice', log, ordinal, payload)
+        require(ordinal > self.committed[log].before(self.sent_at[payload]), 'an ordinal was committed before its record was sent', log, ordinal)
 
     def sent(self, payload):
         self.sent_at[payload] = self.now
@@ -64,37 +63,37 @@ class Ledger:
         require(payload not in self.places, 'a refused record is in the log', self.places.get(payload), payload)
         self.refusals.add(payload)
 
-    def acked(self, log, index, entry, fence=None):
+    def acked(self, log, ordinal, entry, fence=None):
         begun = self.sent_at[entry[1]]
-        self.rises(log, begun, index, 'an index or version does not rise', by=1)
-        self.entry(log, index, entry)
-        self.committed[log].add(self.now, index)
+        self.rises(log, begun, ordinal, 'an ordinal does not rise', by=1)
+        self.entry(log, ordinal, entry)
+        self.committed[log].add(self.now, ordinal)
         if fence:
             self.rises((log, fence[0]), begun, fence[1], 'a stale fence was accepted')
 
-    def read(self, log, node, begun, first, end, high_water, records, fresh):
-        """The answer stops before `end`. A linearizable read is `fresh`, and so is a read of a replica that has caught up."""
+    def read(self, log, node, begun, first, end, newest, records, fresh):
+        """The answer stops before `end`, and `newest` is the last committed record. A linearizable read is `fresh`, and so is a read of a replica that has caught up."""
         if fresh:
-            self.rises(log, begun, high_water, 'a stale read', node)
-        self.committed[log].add(self.now, high_water)
-        require([record.index for record in records] == list(range(first, end)), 'a read has a gap', log, node, first, end)
-        for index, generation, payload, rest in records:
-            self.entry(log, index, (generation, payload))
-            require(self.rests.setdefault((log, index), rest) == rest, 'two replicas differ', log, index, node)
+            self.rises(log, begun, newest, 'a stale read', node)
+        self.committed[log].add(self.now, newest)
+        require([record.ordinal for record in records] == list(range(first, end)), 'a read has a gap', log, node, first, end)
+        for ordinal, generation, payload, rest in records:
+            self.entry(log, ordinal, (generation, payload))
+            require(self.rests.setdefault((log, ordinal), rest) == rest, 'two replicas differ', log, ordinal, node)
 
     def records(self, log):
-        return sorted((index, *entry) for index, entry in self.logs[log].items() if entry[1] is not None)
+        return sorted((ordinal, *entry) for ordinal, entry in self.logs[log].items())
 
     def begins(self, log, first):
         """Retention has removed the entries before `first`. Replicated time may differ a little from the clients' time."""
         young = self.highest[log].before(self.now - self.retention * 0.75) + 1
-        for index in range(young, first):
-            _, payload = self.logs[log].get(index, (0, None))
-            require(self.now - self.sent_at.get(payload, float('-inf')) > self.retention * 0.75, 'a record was removed early', log, index)
+        for ordinal in range(young, first):
+            _, payload = self.logs[log].get(ordinal, (0, None))
+            require(self.now - self.sent_at.get(payload, float('-inf')) > self.retention * 0.75, 'a record was removed early', log, ordinal)
 
     def put(self, key, value, expected, version):
         self.acked(KEYS, version, (key, value))
-        self.rises(key, self.sent_at[value], version, 'an index or version does not rise', by=1)
+        self.rises(key, self.sent_at[value], version, 'an ordinal does not rise', by=1)
         if expected is not None:
             require(self.highest[key].before(self.sent_at[value]) <= expected, 'a put with an old version was made', key, expected)
             require(self.successors.setdefault((key, expected), version) == version, 'a put with an old version was made', key, expected)
@@ -113,10 +112,10 @@ class Ledger:
             require(min(until, other[2]) <= max(since, other[1]), 'two holders at one time', resource, token, other[0])
         self.holdings[resource].append((token, since, until))
 
-    def tailed(self, log, index, entry):
-        require(index > self.position(log), 'a tail repeats a record or goes back', log, index, self.position(log))
-        self.tails[log].append(index)
-        self.entry(log, index, entry)
+    def tailed(self, log, ordinal, entry):
+        require(ordinal > self.position(log), 'a tail repeats a record or goes back', log, ordinal, self.position(log))
+        self.tails[log].append(ordinal)
+        self.entry(log, ordinal, entry)
 
     def position(self, log):
         return self.tails[log][-1] if self.tails[log] else 0
@@ -129,7 +128,7 @@ class Ledger:
         """Each tail has given every record up to its position."""
         for log, entries in self.logs.items():
             last, given = self.position(log), {*self.tails[log], *self.left_out[log]}
-            missed = [index for index, entry in entries.items() if index < last and entry[1] is not None and index not in given]
+            missed = [ordinal for ordinal in entries if ordinal < last and ordinal not in given]
             require(not missed, 'a tail has left out a record', log, missed[:5])
 
 
@@ -164,20 +163,20 @@ def falsify(history, **settings):
         return lambda a, b: [b, {**b, 'records': [record._replace(**fields) for record in b['records']]}]
 
     def unsent(log, fence=None):
-        return [extra('sent', payload=b'false'), extra('acked', log=log, index=1 << 60, entry=(1, b'false'), fence=fence)]
+        return [extra('sent', payload=b'false'), extra('acked', log=log, ordinal=1 << 60, entry=(1, b'false'), fence=fence)]
 
     ways = [
-        ('two entries at one index', changed('tailed', lambda a, b: [{**b, 'entry': (b['entry'][0] + 1, b['entry'][1])}], of_0)),
-        ('a record is in the log twice', changed('tailed', lambda a, b: [b, {**b, 'index': 1 << 60}], of_0)),
+        ('two entries at one ordinal', changed('tailed', lambda a, b: [{**b, 'entry': (b['entry'][0] + 1, b['entry'][1])}], of_0)),
+        ('a record is in the log twice', changed('tailed', lambda a, b: [b, {**b, 'ordinal': 1 << 60}], of_0)),
         ('a refused record is in the log', changed('acked', lambda a, b: [extra('refused', payload=b['entry'][1])], of_0)),
-        ('an index or version does not rise', changed('put', lambda a, b: [{**b, 'version': a['version']}])),
-        ('an index or version does not rise', changed('acked', lambda a, b: [b, extra('sent', payload=b['entry'][1]), dict(b)])),
-        ('two entries at one index', changed('read', again(payload=None), with_payload)),
+        ('an ordinal does not rise', changed('put', lambda a, b: [{**b, 'version': a['version']}])),
+        ('an ordinal does not rise', changed('acked', lambda a, b: [b, extra('sent', payload=b['entry'][1]), dict(b)])),
+        ('two entries at one ordinal', changed('read', again(payload=None), with_payload)),
         ('two replicas differ', changed('read', again(rest=None), with_payload)),
         ('a stale read', changed('read', lambda a, b: [{**a, 'begun': b['begun']}], fresh)),
-        ('an index was committed before its record was sent', changed('read', lambda a, b: [{**b, 'high_water': 1 << 61, 'fresh': False}, *unsent(0)], of_0)),
+        ('an ordinal was committed before its record was sent', changed('read', lambda a, b: [{**b, 'newest': 1 << 61, 'fresh': False}, *unsent(0)], of_0)),
         ('a read has a gap', changed('read', lambda a, b: [{**b, 'records': b['records'][1:]}], with_payload)),
-        ('a record was removed early', changed('acked', lambda a, b: [b, extra('begins', log=0, first=b['index'] + 1)], of_0)),
+        ('a record was removed early', changed('acked', lambda a, b: [b, extra('begins', log=0, first=b['ordinal'] + 1)], of_0)),
         ('a stale read of a key', changed('got', lambda a, b: [{**b, 'version': 0}], lambda facts: facts['version'])),
         ('a put with an old version was made', changed('put', lambda a, b: [{**b, 'expected': 0}], lambda facts: facts['expected'])),
         ('a token was given twice', changed('granted', lambda a, b: [{**b, 'token': a['token']}])),

@@ -241,7 +241,7 @@ class Run:
             if p == CORE:
                 right = {*voters, *learners} == members and len(voters) in ((3,) if len(undrained) < 5 else (3, 5) if self.zones else (5,))
             else:
-                place = {key: value for key, value in places.get(p, {}).items() if key not in ('partition', 'configuration')}
+                place = {key: value for key, value in places.get(p, {}).items() if key not in ('partition', 'log', 'number', 'configuration')}
                 right = len(voters) == 3 and not learners and place == {'voters': list(voters), 'learners': []}
             if not right or unfinished or leader not in voters or not undrained >= set(voters) or replicas[p].keys() != {*voters, *learners}:
                 return f'partition {p} is on {list(replicas[p])}: leader {leader}, voters {voters}, learners {learners}, in the map {places.get(p)}'
@@ -272,7 +272,7 @@ class Run:
                 why = f'nothing was acknowledged in {idle}'
             if not why:
                 wanted = wanted or (now(), dict(self.clients.last_acked))
-                if behind := [log for log, index in wanted[1].items() if self.clients.ledger.position(log) < index]:
+                if behind := [log for log, ordinal in wanted[1].items() if self.clients.ledger.position(log) < ordinal]:
                     why = f'the tails of {behind} are behind'
             if not why:
                 each = [(p, id) for p in range(PARTITIONS) for id in self.replicas[p]]

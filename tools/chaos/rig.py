@@ -382,7 +382,7 @@ def main(about, scenarios):
     parser = argparse.ArgumentParser(description=about)
     choice = parser.add_subparsers(required=True, metavar='SCENARIO')
     for scenario in scenarios:
-        own = choice.add_parser(scenario.__name__, help=scenario.__doc__.splitlines()[0], description=scenario.__doc__)
+        own = choice.add_parser(scenario.__name__.replace('_', '-'), help=scenario.__doc__.splitlines()[0], description=scenario.__doc__)
         own.set_defaults(scenario=scenario)
         own.add_argument('--seed', type=int, default=1, help='draws the faults; default: 1')
         own.add_argument('--keep', action='store_true', help='keep the work folder, with the data directories after a failure')

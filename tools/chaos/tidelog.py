@@ -8,9 +8,10 @@ from types import SimpleNamespace as Answer
 from google_crc32c import value as crc
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
-CORE = 2**64 - 1
-# `payload` is None for an entry that Tidelog has made. `rest` has the other fields that all replicas must agree on.
-Record = collections.namedtuple('Record', 'index generation payload rest', defaults=[None])
+REMOTE_WAL = os.environ.get('REMOTE_WAL', os.path.join(os.path.dirname(BIN), 'examples/remote_wal'))
+CORE = NO_END = 2**64 - 1
+# The ordinal of a record is its offset plus 1. The other modules know no offsets. `rest` has the other fields that all replicas must agree on.
+Record = collections.namedtuple('Record', 'ordinal generation payload rest', defaults=[None])
 
 # The command line
 
@@ -57,6 +58,10 @@ def serve(config, seeds):
     return BIN, 'serve', *options(config=config, join=','.join(seeds) or None)
 
 
+def remote_wal(addresses, directory):
+    return REMOTE_WAL, ','.join(addresses), directory
+
+
 def verify(directory):
     return BIN, 'wal', 'verify', directory
 
@@ -79,14 +84,14 @@ def printed(line):
     said = json.loads(line)
     if 'key' in said:
         return Record(said['version'], said['key'].encode(), said['value'].encode())
-    return Record(said['index'], said['generation'], base64.b64decode(said['payload'])) if 'payload' in said else said
+    return Record(said['offset'] + 1, said['generation'], base64.b64decode(said['payload'])) if 'payload' in said else said
 
 
 def outcome(line):
     """A line of `append`. Its `code` is acked, refused or unknown."""
     said = json.loads(line)
     fields = {name: said.get(name) for name in ('sequence', 'index', 'generation', 'error')}
-    return Answer(code=said['outcome'], conflict='end_index' in said, **fields)
+    return Answer(code=said['outcome'], ordinal=said['offset'] + 1 if 'offset' in said else None, conflict='end' in said, **fields)
 
 
 class Commands:
@@ -122,11 +127,16 @@ class Commands:
     async def places(self, moving=False):
         return await self.json('partition', 'list', *['--moving'] * moving)
 
+    async def describe(self, log):
+        """The first partition of a log, or None if it does not answer."""
+        partitions = [partition for line in await self.json('log', 'describe', log) for partition in line['partitions']]
+        return partitions[0] if partitions and 'end' in partitions[0] else None
+
     async def read(self, first=None, node=None):
-        """The records and the high-water mark, or None after a failure. With `node`, it reads that node's own copy."""
-        code, out, _ = await run(*self.line('read', **{'from': first}, node=node, level=node and 'local', output='json'))
+        """The records and the ordinal of the newest one, or None after a failure. With `node`, it reads that node's own copy."""
+        code, out, _ = await run(*self.line('read', **{'from': first and first - 1}, node=node, level=node and 'local', output='json'))
         lines = [printed(line) for line in out.splitlines()]
-        return None if code else (lines[:-1], lines[-1]['high_water'])
+        return None if code else (lines[:-1], lines[-1]['end'])
 
     async def append(self, payloads, seconds=None, in_flight=None, expect=None, sequence=None):
         """The outcomes. With `sequence`, the records go into a session, from that number on."""
@@ -138,8 +148,9 @@ class Commands:
         """A process that takes a record on each line, and prints an `outcome` for each."""
         return await self.spawn('append', in_flight=16, timeout='30s')
 
-    async def tail(self, partition=0, first='first', node=None, seconds=None, errors=None):
-        return await self.spawn('tail', partition=partition, **{'from': first}, node=node, timeout=seconds and f'{seconds}s', errors=errors)
+    async def tail(self, partition=0, first=None, node=None, seconds=None, errors=None):
+        start = {'from': first - 1 if first else 'first'}
+        return await self.spawn('tail', partition=partition, **start, node=node, timeout=seconds and f'{seconds}s', errors=errors)
 
     async def watch(self, prefix, first, errors):
         return await self.spawn('core', 'watch', prefix, **{'from': first}, errors=errors)
@@ -152,12 +163,12 @@ class Commands:
 
 # The wire format
 
-HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ'), struct.Struct('<8xIBxH8xQQ24x')
+HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ'), struct.Struct('<8xIBxBB8xQQQQ4xI')
 REFUSED, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 16, 17, 48, 49
 LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
-CODES |= {30: 'full', 31: 'full', 32: 'reused'}
+CODES |= {30: 'full', 31: 'full', 32: 'reused', 40: 'mismatch', 42: 'beyond', 43: 'diverged', 44: 'sealed', 45: 'deleted', 46: 'quota', 47: 'unfenced'}
 UNKNOWN, UNSENT = Answer(code='unknown'), Answer(code='unsent')
 
 
@@ -166,7 +177,7 @@ def padded(data, unit=64):
 
 
 def frame(kind, fields=(0, 0, 0, 0, 0), meta=b'', payload=b''):
-    header = HEADER.pack(b'TIDW', 1, kind, 0, len(meta), crc(padded(meta)), len(payload), *fields)
+    header = HEADER.pack(b'TIDW', 2, kind, 0, len(meta), crc(padded(meta)), len(payload), *fields)
     return struct.pack('<I', crc(header)) + header + padded(meta) + padded(payload)
 
 
@@ -184,20 +195,25 @@ def answers(meta):
         request, code, length, a, b = ANSWER.unpack_from(meta, at)
         raw = meta[at : at + ANSWER.size + length]
         code, extra = CODES.get(code, f'code {code}'), raw[ANSWER.size :]
-        fields = {'appended': dict(index=a, generation=b), 'truncated': dict(first=a), 'ahead': dict(high_water=b)}.get(code, {})
+        fields = {'truncated': dict(first=a + 1), 'beyond': dict(newest=b)}.get(code, {})
+        if code == 'appended':
+            fields, extra = dict(ordinal=int.from_bytes(extra[:8], 'little') + 1, index=a, generation=b), extra[8:]
         yield request, Answer(code=code, extra=extra, **fields), padded(raw, 8)
         at += len(padded(raw, 8))
 
 
 def records(data):
+    """The records of whole entries."""
     at = 0
     while at < len(data):
-        length, kind, flags, index, generation = RECORD.unpack_from(data, at)
+        length, kind, flags, framed, index, generation, offset, timestamp, count = RECORD.unpack_from(data, at)
         at += 64
         session = data[at : at + 16] if flags & 1 else b''
-        at += 64 * (flags & 1)
+        at += 64 * bool(flags)
         payload = data[at : at + length]
-        yield Record(index, generation, payload if kind == 2 else None, (kind, session, crc(payload)))
+        if kind == 2:
+            for ordinal, record in enumerate(decode(payload, 'b' * count) if framed else [payload], offset + 1):
+                yield Record(ordinal, generation, record, (index, timestamp, session))
         at += length + -length % 64
 
 
@@ -208,10 +224,13 @@ def relayed(kind, fields, meta, payload, rename, keep):
     return frame(kind, fields, rename(meta), payload), kind == ANSWERS
 
 
-def patience(staleness=0, token=(0, 0, 0, 0)):
-    """The payload of a read that any replica may keep waiting for a second."""
-    words = struct.pack('<6Q', 1_000_000, int(staleness * 1e6), *token)
+def checked(words):
     return words + struct.pack('<Q', crc(words))
+
+
+def patience(staleness=0, token=(0, 0, 0, 0), seconds=1):
+    """The payload of a read that any replica may keep waiting."""
+    return checked(struct.pack('<6Q8x', seconds * 1_000_000, int(staleness * 1e6), *token))
 
 
 # A request is its kind, the fields f1 to f4, and its payload.
@@ -221,23 +240,23 @@ def open_session(partition, key):
     return 33, partition, key, 1, 0, b''
 
 
-def append(partition, payload, session=b'', sequence=0, fence=None):
-    """`session` is the `extra` of the answer to `open_session`. A fence is (resource, token)."""
-    if not fence:
-        return 32, partition, int.from_bytes(session, 'little'), sequence, crc(payload), payload
-    conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q16x', fence[1])
-    return 44, partition, 0, 0, crc(payload) | crc(conditions) << 32, conditions + payload
+def append(partition, batch, session=b'', sequence=0, fence=None):
+    """`batch` is a list of records. `session` is the `extra` of the answer to `open_session`. A fence is (resource, token)."""
+    framed, payload = (0, batch[0]) if len(batch) == 1 else (1, encode(*batch))
+    conditions = checked(bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q8x', fence[1])) if fence else b''
+    head = crc(payload) | len(batch) << 32 | framed << 56
+    return 44 if fence else 32, partition, int.from_bytes(session, 'little'), sequence, head, conditions + payload
 
 
 def read(partition, first, level='linearizable', most=2 << 20, wait=b''):
     """`wait` comes from `patience`."""
-    return 52 if wait else 34, partition, first, 0, most | LEVELS.index(level) << 32, wait
+    return 34, partition, first - 1, NO_END, most | LEVELS.index(level) << 32, wait or patience(seconds=0)
 
 
 def flood(count):
     """The bytes of a client that asks `count` times for the whole of partition 0."""
-    kind, *fields, _ = read(0, 1, most=3 << 20)
-    return frame(CLIENT_HELLO) + b''.join(frame(kind, (number, *fields)) for number in range(count))
+    kind, *fields, payload = read(0, 1, most=3 << 20)
+    return frame(CLIENT_HELLO) + b''.join(frame(kind, (number, *fields), payload=payload) for number in range(count))
 
 
 def encode(*fields):
@@ -325,7 +344,8 @@ class Connection:
             while (got := await read_frame(reader))[0] != REFUSED:
                 (kind, fields, meta, payload), self.heard = got, now()
                 if kind == RECORDS:
-                    self.resolve(fields[0], Answer(code='records', end=fields[1], high_water=fields[2], records=list(records(payload))))
+                    wanted = [record for record in records(payload) if fields[1] < record.ordinal <= fields[2]]
+                    self.resolve(fields[0], Answer(code='records', end=fields[2] + 1, newest=struct.unpack_from('<8xQ', meta)[0], records=wanted))
                 elif kind == ANSWERS:
                     for request, answer, _ in answers(meta):
                         self.resolve(request, answer)

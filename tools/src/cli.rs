@@ -1,8 +1,8 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, bench, cluster, config, demo, doctor, init, keys, leader, leases, member, node, read, serve, sim,
-    snapshot, status, tail, wal,
+    append, bench, cluster, config, cursor, demo, doctor, init, keys, leader, leases, log, member, node,
+    read, serve, sim, snapshot, status, tail, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{Parser, Subcommand};
@@ -36,6 +36,9 @@ pub(crate) enum Command {
     /// Run one node in the foreground, until SIGTERM or SIGINT
     #[command(after_help = serve::EXAMPLES)]
     Serve(serve::Args),
+    /// Create, alter, list, describe, trim, seal and delete logs
+    #[command(subcommand, after_help = log::EXAMPLES)]
+    Log(log::Command),
     /// Append records from a file or from standard input, and report the outcome of each
     #[command(after_help = append::EXAMPLES)]
     Append(append::Args),
@@ -45,6 +48,9 @@ pub(crate) enum Command {
     /// Follow a partition: print committed records, and each new one when it is committed
     #[command(after_help = tail::EXAMPLES)]
     Tail(tail::Args),
+    /// Set, list and delete cursors: named offsets that hold records back
+    #[command(subcommand, after_help = cursor::EXAMPLES)]
+    Cursor(cursor::Command),
     /// Show each node and each partition: roles, commit indexes, nodes that do not answer
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
@@ -113,6 +119,8 @@ impl Command {
             Command::Demo(args) => demo::run(args),
             Command::Init(args) => init::run(&args),
             Command::Serve(args) => serve::run(args),
+            Command::Log(command) => log::run(command),
+            Command::Cursor(command) => cursor::run(command),
             Command::Append(args) => append::run(args),
             Command::Read(args) => read::run(args),
             Command::Tail(args) => tail::run(args),

@@ -3,8 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 use tidelog::Address;
+use tidelog::Start;
 use tidelog::config::unit;
-use tidelog_types::PartitionId;
+use tidelog_bench::clock;
+use tidelog_types::{At, Era, Offset, PartitionId, ReplicatedMs};
 
 /// A duration with its unit: `5s`, `50ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -14,6 +16,54 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// Bytes: a bare number, or a size with its unit: `1024`, `16KiB`.
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
     text.parse::<u64>().or_else(|_| unit::size(text).map_err(|e| e.to_string()))
+}
+
+/// A duration of a millisecond or more.
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?)
+        .filter(|time| time.as_millis() > 0)
+        .ok_or_else(|| "the time must be 1ms or more".into())
+}
+
+/// A limit, or its absence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Limit<T>(pub(crate) Option<T>);
+
+/// A duration of a millisecond or more, or `none`.
+pub(crate) fn duration_limit(text: &str) -> Result<Limit<Duration>, String> {
+    (text != "none").then(|| positive_duration(text)).transpose().map(Limit)
+}
+
+/// One byte or more, or `none`.
+pub(crate) fn bytes_limit(text: &str) -> Result<Limit<u64>, String> {
+    match (text != "none").then(|| bytes(text)).transpose()? {
+        Some(0) => Err("the size must be 1 byte or more; `none` means no limit".into()),
+        limit => Ok(Limit(limit)),
+    }
+}
+
+/// An offset, with the era in which the records below it were seen: `17`, `17@2`.
+pub(crate) fn place(text: &str) -> Result<At, String> {
+    let (offset, era) = text.split_once('@').map_or((text, None), |(offset, era)| (offset, Some(era)));
+    let number =
+        |text: &str| text.parse().map_err(|_| "write OFFSET or OFFSET@ERA, such as 17 or 17@0".to_owned());
+    Ok(At { offset: Offset(number(offset)?), era: era.map(number).transpose()?.map(Era) })
+}
+
+/// The start of a read: a [`place`], `first`, `now`, a time ago, or `@` and milliseconds since 1970.
+pub(crate) fn start(text: &str) -> Result<Start, String> {
+    let wrong = || "expected an offset, `first`, `now`, a time ago such as `10min`, or `@` and milliseconds since 1970";
+    let ms = match (text, text.strip_prefix('@'), place(text)) {
+        ("first", ..) => return Ok(Start::First),
+        ("now", ..) => return Ok(Start::End),
+        (.., Ok(at)) => return Ok(Start::At(at)),
+        (_, Some(since_1970), _) => since_1970.parse().map_err(|_| wrong())?,
+        _ => {
+            let at = clock::wall().saturating_sub(duration(text).map_err(|_| wrong())?);
+            u64::try_from(at.as_millis()).unwrap_or(u64::MAX)
+        }
+    };
+    Ok(Start::Time(ReplicatedMs(ms)))
 }
 
 /// The address of a node: `IP:port` or `host:port`.
@@ -63,6 +113,26 @@ mod tests {
     fn addresses_and_what_is_wrong_with_them() {
         assert_eq!(address("127.0.0.1:7101"), Ok("127.0.0.1:7101".parse().unwrap()));
         assert!(address("127.0.0.1").unwrap_err().contains("IP:port"));
+    }
+
+    #[test]
+    fn a_read_begins_where_the_words_say() {
+        assert_eq!((start("first"), start("now")), (Ok(Start::First), Ok(Start::End)));
+        assert_eq!(
+            (start("0"), start("17@2")),
+            (Ok(Offset(0).into()), Ok(At::new(Offset(17), Era(2)).into()))
+        );
+        assert_eq!(start("@1760000000000"), Ok(Start::Time(ReplicatedMs(1_760_000_000_000))));
+        assert!(matches!(start("10min"), Ok(Start::Time(ReplicatedMs(1..)))));
+        for wrong in ["", "later", "@noon", "-3", "3@"] {
+            assert!(start(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_limit_of_zero_is_not_taken_for_no_limit() {
+        assert_eq!((bytes_limit("none"), bytes_limit("1KiB")), (Ok(Limit(None)), Ok(Limit(Some(1024)))));
+        assert!(bytes_limit("0").is_err() && duration_limit("0s").is_err());
     }
 
     #[test]

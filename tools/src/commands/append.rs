@@ -1,5 +1,6 @@
 //! `tidelog append`: appends records and prints the outcome of each.
 
+use super::log::Found;
 use super::{ClusterArgs, Framing, RecordArgs};
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -17,20 +18,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::Level;
-use tidelog::internal::request::{Reply, RequestError};
+use tidelog::internal::request::Reply;
+use tidelog::{Batch, Completed, Error, Level, RequestError, RequestQueue};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue};
+use tidelog_net::{Client, ClientRequest};
+use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, PartitionId, Position, RecordHeader, ResourceId,
-    Sequence, SessionId, SessionKey, SessionRef,
+    AppendOptions, At, Fence, LogName, Offset, PartitionId, ResourceId, Sequence, SessionKey, SessionRef,
+    framed_bytes,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog append --cluster 127.0.0.1:7101,127.0.0.1:7102 --input events.log --output json
   echo hello | tidelog append --cluster 127.0.0.1:7101
+  tidelog append --cluster 127.0.0.1:7101 --log orders --key customer-7 --batch 2 --input pairs.log
   tidelog append --cluster 127.0.0.1:7101 --input events.log --session import-7 --first-sequence 1
-  echo decided | tidelog append --cluster 127.0.0.1:7101 --expect 17@2 --fence 7:3
+  echo decided | tidelog append --cluster 127.0.0.1:7101 --expect 17 --fence 7:3
 
 Exit code 0 if every record was acknowledged. The outcome of a record is unknown if no answer came in time: it may or may \
 not be in the log. With --session, send the same records again under the same sequence numbers: each is in the log once.";
@@ -47,7 +50,10 @@ pub(crate) struct Args {
     /// File with the records. Default: standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) input: Option<PathBuf>,
-    /// Maximum number of records in flight
+    /// Append each N records as one batch: all of them, or none. A batch has at most 2MiB, and takes one sequence number
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RECORDS_MAX)))]
+    pub(crate) batch: u32,
+    /// Maximum number of batches in flight
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) in_flight: u32,
     /// Append in the session of this name: each sequence number enters the log at most once. A session that
@@ -58,13 +64,12 @@ pub(crate) struct Args {
     /// Sequence number of the first record in the session; the others follow it
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=SEQUENCE_MAX))]
     pub(crate) first_sequence: Option<u64>,
-    /// Append only if the log ends at this index, or at this index and generation. Each further record must directly
-    /// follow the previous one, and the first failure stops the rest. The entry that opens a new --session may lie in
-    /// between
-    #[arg(long, value_name = "INDEX[@GENERATION]", value_parser = expected)]
-    pub(crate) expect: Option<Expect>,
+    /// Append only if the first record gets this offset. Each further record must directly follow the previous one, and
+    /// the first failure stops the rest
+    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
+    pub(crate) expect: Option<At>,
     /// Append only if the log has no higher fencing token for this resource. The resource is a name from
-    /// `tidelog lease grant`, or a number of your own
+    /// `tidelog lease grant`, or a number of your own. `@writer` is the writer that has taken the partition over
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
     pub(crate) fence: Option<Fenced>,
     /// Time-out for one record, including retries. After it the record's outcome is unknown
@@ -72,15 +77,6 @@ pub(crate) struct Args {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-}
-
-fn expected(text: &str) -> Result<Expect, String> {
-    let (index, generation) = text.split_once('@').map_or((text, None), |(index, g)| (index, Some(g)));
-    let wrong =
-        || "write INDEX or INDEX@GENERATION, such as 17 or 17@2; 0 stands for an empty log".to_owned();
-    let number = |text: &str| text.parse::<u64>().map_err(|_| wrong());
-    let generation = generation.map(number).transpose()?.map(Generation);
-    Ok(Expect { index: Index(number(index)?), generation })
 }
 
 /// A resource by its name or number, and a token.
@@ -106,6 +102,7 @@ impl Fenced {
     fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
         let Fenced { resource, token } = self;
         let number = match resource.parse().ok().and_then(ResourceId::new) {
+            _ if resource == "@writer" => ResourceId::WRITER,
             Some(number) if !resource.starts_with('+') => number,
             _ => {
                 let known =
@@ -121,15 +118,18 @@ impl Fenced {
     }
 }
 
-/// The most records that are read ahead of those in flight.
+/// The most batches that are read ahead of those in flight.
 const AHEAD: usize = 16;
 
-/// The output line for one record.
-#[derive(Serialize)]
+/// The outcome of a batch. Each of its records gets such a line.
+#[derive(Serialize, Default)]
 struct Line {
     sequence: u64,
     outcome: &'static str,
+    log: LogName,
     partition: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     generation: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,50 +142,32 @@ struct Line {
     result: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// The last entry of the log, if the record was refused because of --expect.
+    /// The offset that the next record gets, if the record was refused because of --expect or a seal.
     #[serde(skip_serializing_if = "Option::is_none")]
-    end_index: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    end_generation: Option<u64>,
+    end: Option<u64>,
     /// The highest fencing token in the log, if the record was refused because of --fence.
     #[serde(skip_serializing_if = "Option::is_none")]
     newest_token: Option<u64>,
 }
 
 impl Line {
-    fn refused(sequence: u64, partition: u64, error: String) -> Line {
-        Line { error: Some(error), ..Line::of(sequence, partition) }
+    fn refused(error: String) -> Line {
+        Line { outcome: "refused", error: Some(error), ..Line::default() }
     }
 
     /// Returns the line for a record that had to follow the refused record `before`.
-    fn behind(sequence: u64, partition: u64, before: u64) -> Line {
-        let error =
-            format!("the record was not appended, because record {before} was not appended before it");
-        Line::refused(sequence, partition, error)
+    fn behind(before: u64) -> Line {
+        Line::refused(format!(
+            "the record was not appended, because record {before} was not appended before it"
+        ))
     }
 
-    /// Returns the default line, which says that the record was refused.
-    fn of(sequence: u64, partition: u64) -> Line {
-        Line {
-            sequence,
-            outcome: "refused",
-            partition,
-            generation: None,
-            index: None,
-            token: None,
-            result: None,
-            error: None,
-            end_index: None,
-            end_generation: None,
-            newest_token: None,
-        }
-    }
-
-    fn new(sequence: u64, partition: u64, result: &Result<Reply, ClientError>) -> Line {
-        let line = Line::of(sequence, partition);
+    fn of(result: &Result<Reply, Error>) -> Line {
+        let line = Line::default();
         match result {
-            Ok(Reply::Appended { position, result }) => Line {
+            Ok(Reply::Appended { offsets, position, result }) => Line {
                 outcome: "acked",
+                offset: Some(offsets.start.get()),
                 generation: Some(position.generation.get()),
                 index: Some(position.index.get()),
                 result: result.as_deref().map(base64),
@@ -194,19 +176,16 @@ impl Line {
             Ok(_) => {
                 Line { outcome: "unknown", error: Some("the node sent an answer that does not belong to an append: check that it runs the same version. The record may or may not be in the log".into()), ..line }
             }
-            Err(e @ ClientError::Unknown { .. }) => {
+            Err(e @ Error::Unknown { .. }) => {
                 Line { outcome: "unknown", error: Some(e.to_string()), ..line }
             }
             // An earlier run of this session appended the record. Its position is no longer known.
-            Err(ClientError::Refused(RequestError::SequenceTooOld)) => Line { outcome: "acked", ..line },
+            Err(Error::Refused(RequestError::SequenceTooOld)) => Line { outcome: "acked", ..line },
             Err(e) => {
-                let mut line = Line { error: Some(e.to_string()), ..line };
+                let mut line = Line::refused(e.to_string());
                 match e {
-                    ClientError::Refused(RequestError::Mismatch { end }) => {
-                        (line.end_index, line.end_generation) =
-                            (Some(end.index.get()), Some(end.generation.get()));
-                    }
-                    ClientError::Refused(RequestError::TokenTooOld { newest }) => {
+                    Error::Refused(RequestError::Mismatch { end } | RequestError::Sealed { end }) => line.end = Some(end.get()),
+                    Error::Refused(RequestError::TokenTooOld { newest }) => {
                         line.newest_token = Some(*newest);
                     }
                     _ => {}
@@ -227,46 +206,6 @@ pub(crate) fn session_key(name: &str) -> SessionKey {
     SessionKey(half(1) << 64 | half(2))
 }
 
-/// Opens or finds the session named `name`, within `time`. Returns its id and the entry that opened it.
-pub(crate) fn open_session(
-    client: &Client,
-    partition: PartitionId,
-    name: &str,
-    time: Duration,
-) -> Result<(SessionId, Position), Failure> {
-    let request = ClientRequest::open_session(partition, session_key(name)).within(time);
-    match client.request(request).wait() {
-        Ok(Reply::SessionOpened { session, position }) => Ok((session, position)),
-        Ok(_) => Err(Failure::failed(
-            "the node sent an answer that does not belong to the opening of a session: check that it runs the same version",
-        )),
-        Err(e) => Err(Failure::failed(format!("cannot open the session {name:?}: {e}"))),
-    }
-}
-
-/// Whether the entry that opened a session directly follows the expected end.
-fn follows(
-    client: &Client,
-    partition: PartitionId,
-    opened: Position,
-    expected: Expect,
-) -> Result<bool, Failure> {
-    if expected.generation.is_none() {
-        return Ok(true);
-    }
-    let read = ClientRequest::read(partition, opened.index..=opened.index, Level::Linearizable);
-    match client.request(read).wait() {
-        Ok(Reply::Records(records)) => {
-            let header = records.records.first().and_then(|piece| RecordHeader::decode(piece).ok());
-            let before = header.map(|header| Position::new(header.index.prev(), header.prev_generation));
-            Ok(before.is_some_and(|before| expected.is(before)))
-        }
-        // The log has grown since. Records that it already has are recognised regardless of their expected end.
-        Ok(_) | Err(ClientError::Refused(RequestError::Truncated { .. })) => Ok(false),
-        Err(error) => Err(Failure::failed(error)),
-    }
-}
-
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let input: Box<dyn Read + Send> = match &args.input {
         Some(path) => Box::new(
@@ -275,22 +214,25 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         ),
         None => Box::new(std::io::stdin()),
     };
-    let partition = PartitionId(args.records.partition);
-    // One extra slot is for the probe of `Silence`.
-    let options = args.cluster.options().timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
-    let client = Client::connect(options).map_err(Failure::failed)?;
-    let session = match &args.session {
-        Some(name) => Some(open_session(&client, partition, name, args.timeout)?),
-        None => None,
+    let client = Client::connect(
+        args.cluster.options().timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
+    );
+    let client = client.map_err(Failure::failed)?; // one extra slot is for the probe of `Silence`
+    let found = args.records.partition.find(&client.cluster(), args.timeout)?;
+    let (handle, partition) = (found.partition.within(args.timeout), found.partition.id());
+    let open = |name: &String| {
+        let opened = handle.open_session(session_key(name)).wait();
+        opened.map_err(|error| Failure::failed(format!("cannot open the session {name:?}: {error}")))
     };
+    let session = args.session.as_ref().map(open).transpose()?;
     let first = args.first_sequence.unwrap_or(1);
-    let mut report = Report::new(args.output.output, args.records.partition, first);
+    let mut report = Report::new(args.output.output, found, first);
     let known = report.known.clone();
     interrupted::on_interruption(move || {
         logging::say(&format!("error: interrupted: {}", known.words()));
         Exit::Failed
     })?;
-    let mut queue = client.request_queue();
+    let mut queue = client.raw_queue();
     let mut next = first;
     let mut failure = None;
     let mut silence = Silence::new(partition, args.timeout);
@@ -298,48 +240,42 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut options = AppendOptions::new();
     options.expected = args.expect;
     options.fence = args.fence.as_ref().map(|fence| fence.numbered(&client)).transpose()?;
-    if let (Some((_, opened)), Some(expected)) = (session, args.expect)
-        && opened.index.prev() == expected.index
-        && follows(&client, partition, opened, expected)?
-    {
-        options.expected = Some(opened.into()); // the log ended there when this command opened the session
-    }
     // The failed record after which no more are sent, because they could not follow it.
     let mut stopped = None;
     let in_flight = if args.expect.is_some() { 1 } else { args.in_flight as usize };
     // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
-    let mut records = Some(read_ahead(input, args.records.framing));
+    let mut records = Some(read_ahead(input, args.records.framing, args.batch));
     while records.is_some() || queue.in_flight() > 0 {
         silence.ask(&mut queue, records.is_some() && stopped.is_none());
         let wants = stopped.is_some() || !silence.holds() && silence.appends_in(&queue) < in_flight;
         match next_of(records.as_ref().filter(|_| wants), &mut queue, &mut results) {
-            Next::Record(Ok(_)) if silence.since.is_some() => {
-                report.done(next, Line::refused(next, args.records.partition, silence.words()))?;
-                next += 1;
-            }
-            Next::Record(Ok(_)) if let Some(before) = stopped => {
-                report.done(next, Line::behind(next, args.records.partition, before))?;
-                next += 1;
-            }
-            Next::Record(Ok(record)) => {
-                silence.sends();
-                options.session =
-                    session.map(|(session, _)| SessionRef { session, sequence: Sequence(next) });
-                let request = ClientRequest::append_with(partition, options, record);
-                if queue.request(next, request).is_err() {
-                    return Err(Failure::failed(
-                        "the client refused a request although fewer than --in-flight are under way: this is an error in tidelog",
-                    ));
+            Next::Input(Ok((count, batch))) => {
+                report.expect(count);
+                match (batch, stopped) {
+                    (Ok(_), _) if silence.since.is_some() => {
+                        report.done(next, Line::refused(silence.words()))?
+                    }
+                    (Ok(_), Some(before)) => report.done(next, Line::behind(before))?,
+                    (Ok(batch), None) => {
+                        silence.sends();
+                        options.session =
+                            session.map(|session| SessionRef { session, sequence: Sequence(next) });
+                        if queue.request(next, ClientRequest::append_with(partition, options, batch)).is_err()
+                        {
+                            return Err(Failure::failed(
+                                "the client refused a request although fewer than --in-flight are under way: this is an error in tidelog",
+                            ));
+                        }
+                    }
+                    // Only this batch is refused. Later ones are still sent, unless --expect is given.
+                    (Err(too_large), _) => {
+                        stopped = stopped.or(args.expect.map(|_| next));
+                        report.done(next, Line::refused(too_large))?;
+                    }
                 }
                 next += 1;
             }
-            // Only this record is refused. Later ones are still sent, unless --expect is given.
-            Next::Record(Err(error @ InputError::TooLarge { .. })) => {
-                stopped = stopped.or(args.expect.map(|_| next));
-                report.done(next, Line::refused(next, args.records.partition, error.to_string()))?;
-                next += 1;
-            }
-            Next::Record(Err(error)) => failure = Some(Failure::failed(error)),
+            Next::Input(Err(error)) => failure = Some(Failure::failed(error)),
             Next::InputEnded => records = None,
             Next::Results => {
                 for done in results.drain(..) {
@@ -349,18 +285,18 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                     }
                     if args.expect.is_some() {
                         match &done.outcome {
-                            Ok(Reply::Appended { position, .. }) => {
-                                options.expected = Some((*position).into())
+                            Ok(Reply::Appended { offsets, position, .. }) => {
+                                options.expected = Some(At::new(offsets.end, position.generation.era()));
                             }
                             _ => stopped = Some(done.tag),
                         }
                     }
-                    let mut line = Line::new(done.tag, args.records.partition, &done.outcome);
+                    let mut line = Line::of(&done.outcome);
                     match (&done.outcome, stopped) {
-                        (Err(ClientError::Refused(RequestError::SequenceGap { .. })), Some(before))
+                        (Err(Error::Refused(RequestError::SequenceGap { .. })), Some(before))
                             if before < done.tag =>
                         {
-                            line = Line::behind(done.tag, args.records.partition, before);
+                            line = Line::behind(before);
                         }
                         (_, None) if session.is_some() && line.newest_token.is_some() => {
                             stopped = Some(done.tag)
@@ -368,7 +304,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                         _ => {}
                     }
                     if let Ok(Reply::Appended { position, .. }) = &done.outcome {
-                        line.token = client.token(partition, *position).map(|token| token.to_string());
+                        line.token = handle.token(*position).map(|token| token.to_string());
                     }
                     report.done(done.tag, line)?;
                 }
@@ -410,7 +346,7 @@ impl Silence {
     }
 
     /// Appends whose results have not been taken.
-    fn appends_in(&self, queue: &RequestQueue) -> usize {
+    fn appends_in(&self, queue: &RequestQueue<Reply>) -> usize {
         // The probe's result may have been taken with a batch, but not handled yet.
         queue.in_flight().saturating_sub(usize::from(self.asking))
     }
@@ -421,19 +357,19 @@ impl Silence {
     }
 
     /// Sends a probe during a silence, as long as there is `more` to append.
-    fn ask(&mut self, queue: &mut RequestQueue, more: bool) {
+    fn ask(&mut self, queue: &mut RequestQueue<Reply>, more: bool) {
         if more && self.since.is_some() && !self.asking {
-            let read = ClientRequest::read(self.partition, ..=Index(1), Level::Linearizable);
+            let read = ClientRequest::read(self.partition, ..Offset::ZERO, Level::Linearizable);
             self.asking = queue.request(QUESTION, read.within(QUESTION_TIMEOUT)).is_ok();
         }
     }
 
     /// Handles the result of a request. `more` says whether other appends are in flight.
-    fn heard(&mut self, tag: u64, result: &Result<Reply, ClientError>, more: bool) {
+    fn heard(&mut self, tag: u64, result: &Result<Reply, Error>, more: bool) {
         if tag == QUESTION {
             self.asking = false;
         }
-        let silent = matches!(result, Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }));
+        let silent = matches!(result, Err(Error::Unavailable { .. } | Error::Unknown { .. }));
         if !silent {
             self.since = None;
             self.waits = more.then(clock::now);
@@ -458,22 +394,25 @@ impl Silence {
     }
 }
 
+/// The number of records of a batch, and the batch or the reason why it is too large. An error ends the input.
+type Input = Result<(u32, Result<Batch, String>), InputError>;
+
 /// The next thing to do.
 enum Next {
-    Record(Result<Vec<u8>, InputError>),
+    Input(Input),
     InputEnded,
     Results,
 }
 
 /// Waits for a record, if `records` are wanted, or for results, which are put into `results`.
 fn next_of(
-    records: Option<&Receiver<Result<Vec<u8>, InputError>>>,
-    queue: &mut RequestQueue,
-    results: &mut Vec<Completed>,
+    records: Option<&Receiver<Input>>,
+    queue: &mut RequestQueue<Reply>,
+    results: &mut Vec<Completed<Reply>>,
 ) -> Next {
     let next = tidelog_io::wait_on_this_thread(None, |cx| {
         match records.map(Receiver::try_recv) {
-            Some(Ok(record)) => return Poll::Ready(Next::Record(record)),
+            Some(Ok(record)) => return Poll::Ready(Next::Input(record)),
             Some(Err(TryRecvError::Disconnected)) => return Poll::Ready(Next::InputEnded),
             Some(Err(TryRecvError::Empty)) | None => {}
         }
@@ -483,16 +422,39 @@ fn next_of(
     next.expect("a wait without a bound ends with a value")
 }
 
-/// Reads records on a separate thread, at most [`AHEAD`] ahead, and wakes this thread for each. The channel closes
-/// after the last record, or after an error that ends the input.
-fn read_ahead(input: Box<dyn Read + Send>, framing: Framing) -> Receiver<Result<Vec<u8>, InputError>> {
+/// Reads the next `size` records, or the last ones. A batch that the input breaks off is not returned.
+fn next_batch(input: &mut Records<impl std::io::BufRead>, size: u32) -> Option<Input> {
+    let (mut records, mut count, mut bytes, mut too_large) = (Vec::new(), 0, 0, None);
+    while count < size {
+        match input.next() {
+            Ok(Some(record)) if size == 1 => return Some(Ok((1, Ok(record.into())))),
+            Ok(Some(record)) => {
+                bytes += framed_bytes(record.len());
+                records.extend((bytes <= PAYLOAD_BYTES_MAX).then_some(record));
+            }
+            Ok(None) => break,
+            Err(error @ InputError::TooLarge { .. }) => too_large = too_large.or(Some(error.to_string())),
+            Err(error) => return Some(Err(error)),
+        }
+        count += 1;
+    }
+    let over = || {
+        format!("the batch has {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; use a smaller --batch")
+    };
+    let too_large = too_large.or_else(|| (bytes > PAYLOAD_BYTES_MAX).then(over));
+    (count > 0).then(|| Ok((count, too_large.map_or_else(|| Ok(Batch::from_iter(records)), Err))))
+}
+
+/// Reads batches on a separate thread, at most [`AHEAD`] ahead, and wakes this thread for each. The channel closes
+/// after the last batch, or after an error that ends the input.
+fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, size: u32) -> Receiver<Input> {
     let (sender, records) = bounded(AHEAD);
     let waker = tidelog_io::on_this_thread(|cx| cx.waker().clone());
     std::thread::spawn(move || {
         let mut input = Records::new(BufReader::with_capacity(1 << 20, input), framing);
-        while let Some(record) = input.next().transpose() {
-            let last = matches!(record, Err(InputError::Io(_) | InputError::Cut { .. }));
-            if sender.send(record).is_err() || last {
+        while let Some(batch) = next_batch(&mut input, size) {
+            let last = batch.is_err();
+            if sender.send(batch).is_err() || last {
                 break;
             }
             waker.wake_by_ref();
@@ -527,10 +489,11 @@ impl Known {
 struct Report {
     out: Printer,
     output: Output,
-    partition: u64,
-    first: u64,
+    found: Found,
+    /// The sequence number of the first waiting batch.
     next: u64,
-    waiting: VecDeque<Option<Line>>,
+    /// The batches that are not printed yet: the number of their records, and their outcome.
+    waiting: VecDeque<(u32, Option<Line>)>,
     acked: u64,
     unknown: u64,
     refused: u64,
@@ -540,12 +503,11 @@ struct Report {
 }
 
 impl Report {
-    fn new(output: Output, partition: u64, first: u64) -> Report {
+    fn new(output: Output, found: Found, first: u64) -> Report {
         Report {
             out: Printer::new(),
             output,
-            partition,
-            first,
+            found,
             next: first,
             waiting: VecDeque::new(),
             acked: 0,
@@ -557,21 +519,22 @@ impl Report {
         }
     }
 
+    /// Adds the next batch, which has `records` records.
+    fn expect(&mut self, records: u32) {
+        self.waiting.push_back((records, None));
+    }
+
     fn done(&mut self, sequence: u64, line: Line) -> std::io::Result<()> {
-        let at = (sequence - self.next) as usize;
-        while self.waiting.len() <= at {
-            self.waiting.push_back(None);
-        }
-        self.waiting[at] = Some(line);
+        let (log, partition) = (self.found.log.clone(), self.found.number);
+        self.waiting[(sequence - self.next) as usize].1 = Some(Line { sequence, log, partition, ..line });
         let mut printed = false;
-        while let Some(Some(_)) = self.waiting.front() {
-            let Some(line) = self.waiting.pop_front().flatten() else { break };
+        while let Some((records, Some(mut line))) = self.waiting.pop_front_if(|(_, line)| line.is_some()) {
             self.next += 1;
-            match line.outcome {
-                "acked" => self.acked += 1,
-                "unknown" => self.unknown += 1,
-                _ => self.refused += 1,
-            }
+            *match line.outcome {
+                "acked" => &mut self.acked,
+                "unknown" => &mut self.unknown,
+                _ => &mut self.refused,
+            } += u64::from(records);
             let known = &*self.known;
             for (told, now) in [
                 (&known.acked, self.acked),
@@ -582,16 +545,25 @@ impl Report {
                 told.store(now, Ordering::Relaxed);
             }
             match (self.output, &line.error) {
-                (Output::Json, _) => self.out.object(&line)?,
+                (Output::Json, _) => {
+                    // The state machine's result is that of the last record.
+                    let mut result = line.result.take();
+                    for left in (0..records).rev() {
+                        line.result = result.take_if(|_| left == 0);
+                        self.out.object(&line)?;
+                        line.offset = line.offset.map(|offset| offset + 1);
+                    }
+                }
                 (Output::Text, Some(error)) => {
-                    self.out.line(format!("record {}: {}: {error}", line.sequence, line.outcome))?;
+                    let noun = if records == 1 { "record" } else { "batch" };
+                    self.out.line(format!("{noun} {}: {}: {error}", line.sequence, line.outcome))?;
                 }
                 (Output::Text, None) => {}
             }
             printed = true;
         }
         // Flush when caught up, so that a reader sees each outcome at once and a bulk load is not slowed.
-        if printed && self.waiting.is_empty() { self.out.flush() } else { Ok(()) }
+        if printed && self.waiting.iter().all(|(_, line)| line.is_none()) { self.out.flush() } else { Ok(()) }
     }
 
     fn progress(&mut self) {
@@ -613,10 +585,10 @@ impl Report {
             let _ = writeln!(std::io::stderr());
         }
         if self.output == Output::Text {
-            let (records, partition) = (count(self.next - self.first, "record"), PartitionId(self.partition));
+            let records = count(self.acked + self.unknown + self.refused, "record");
             self.out.line(format!(
-                "{} to partition {partition}: {} acknowledged, {} unknown, {} refused",
-                records, self.acked, self.unknown, self.refused
+                "{records} to {}: {} acknowledged, {} unknown, {} refused",
+                self.found, self.acked, self.unknown, self.refused
             ))?;
         }
         self.out.flush()?;
@@ -627,16 +599,38 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Index, Position};
+    use tidelog_types::{Generation, Index, Offsets, Position};
+
+    #[test]
+    fn a_batch_is_never_sent_in_part() {
+        let batches = |input: &[u8], framing| {
+            let mut input = Records::new(input, framing);
+            let sizes =
+                |(count, batch): (u32, Result<Batch, String>)| (count, batch.ok().map(|batch| batch.len()));
+            std::iter::from_fn(|| next_batch(&mut input, 2))
+                .map(|batch| batch.ok().map(sizes))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(batches(b"a\nb\nc\n", Framing::Lines), [Some((2, Some(2))), Some((1, Some(1)))]);
+        assert_eq!(batches(b"\x01\0\0\0a\x05\0\0\0b", Framing::Length), [None]);
+        for long in [PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX + 1] {
+            let input = [&b"a\n"[..], &vec![b'x'; long], b"\nc\n"].concat();
+            assert_eq!(batches(&input, Framing::Lines), [Some((2, None)), Some((1, Some(1)))]);
+        }
+    }
 
     #[test]
     fn a_line_has_the_result_if_there_is_one() {
         let line = |result: Option<&'static str>| {
             let position = Position::new(Index(7), Generation(2));
-            let reply = Ok(Reply::Appended { position, result: result.map(Into::into) });
-            serde_json::to_string(&Line::new(1, 0, &reply)).unwrap()
+            let reply = Ok(Reply::Appended {
+                offsets: Offsets::new(Offset(5), 1),
+                position,
+                result: result.map(Into::into),
+            });
+            serde_json::to_string(&Line::of(&reply)).unwrap()
         };
-        let plain = r#"{"sequence":1,"outcome":"acked","partition":0,"generation":2,"index":7}"#;
+        let plain = r#"{"sequence":0,"outcome":"acked","log":"default","partition":0,"offset":5,"generation":2,"index":7}"#;
         assert_eq!(line(None), plain);
         assert_eq!(line(Some("old")), plain.replace('}', r#","result":"b2xk"}"#));
         assert_eq!(line(Some("")), plain.replace('}', r#","result":""}"#));

@@ -12,7 +12,6 @@ use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest};
-use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cluster raise --cluster 127.0.0.1:7101
@@ -85,7 +84,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         let mut why = String::new();
         for node in behind {
-            let request = ClientRequest::raise(NodeId(node.node)).within(LOOK * 20);
+            let request = ClientRequest::raise(node.node).within(LOOK * 20);
             if let Err(error) = client.request(request).wait() {
                 why = error.to_string();
             }
@@ -102,7 +101,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
     let lines = ask_all(client, &args.cluster)?;
     if let Some(line) = lines.iter().find(|line| !line.reachable) {
-        let name = match line.status.node {
+        let name = match line.status.node.get() {
             0 => format!("the node at {}", line.status.address),
             node => format!("node {node}"),
         };
@@ -115,7 +114,7 @@ fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Fai
 fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
-        let (id, used) = (node.node, node.feature_level);
+        let (id, used) = (node.node.get(), node.feature_level);
         match args.output.output {
             Output::Json => {
                 out.object(&Raised { node: id, level: used, spoken: node.feature_level_spoken })?

@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use tidelog::Error;
+use tidelog::EngineError;
 use tidelog::config::{Complaint, Config, ConfigError, Explanation, keys, reference};
 use tidelog::internal::Options;
 use tidelog::internal::directory::{inspect, shards};
@@ -149,7 +149,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
             config.warnings.push(warning);
         }
         Ok(_) => {}
-        Err(Error::Directory { why, .. }) => return Err(refused(why)),
+        Err(EngineError::Directory { why, .. }) => return Err(refused(why)),
         Err(error) => return Err(refused(error.to_string())),
     }
     Ok(config)

@@ -1,7 +1,7 @@
 //! `tidelog demo`: runs a cluster on this machine, kills its leader, and compares all copies.
 //!
-//! The nodes are processes of this program on loopback, with real data directories. They are under open-loop
-//! load, and the leader gets SIGKILL half-way. The verdict compares the clients' own list ([`ledger`]) with
+//! The nodes are processes of this program on loopback, with real data directories. The demo creates a log, and writes
+//! to it under open-loop load. The leader gets SIGKILL half-way. The verdict compares the clients' own list ([`ledger`]) with
 //! the answers of each node from its own log, and with the files after the nodes have stopped.
 
 mod check;
@@ -10,6 +10,7 @@ mod ledger;
 mod lines;
 mod report;
 mod tour;
+mod writers;
 
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -20,7 +21,9 @@ use crate::output::{Output, OutputArgs, count};
 use crate::preflight::Preflight;
 use std::path::PathBuf;
 use std::time::Duration;
+use tidelog::LogOptions;
 use tidelog::config::Config;
+use tidelog_net::{Client, ClientOptions};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo
@@ -33,8 +36,10 @@ of the records offered outside the fail-over were acknowledged.";
 
 /// The default number of records offered per second.
 const RATE: u64 = 2000;
-/// Partitions of the cluster under load, unless the nodes have more shards.
-const PARTITIONS: u64 = 3;
+/// The name of the log.
+const LOG: &str = "demo";
+/// Partitions of the log under load, unless the nodes have more shards.
+const PARTITIONS: u32 = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -121,28 +126,33 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         name: "demo".into(),
         nodes: args.nodes,
         shards: args.shards,
-        partitions: if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards.into()) },
+        partitions: 1,
         profiles: vec!["laptop".into(), "balanced".into()],
         extra: String::new(),
     };
+    let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
     talk.say(format!(
-        "\n{}{}, {}, replicated to every node",
+        "\n{}{}, the log `{LOG}` with {}, replicated to every node",
         if shape.nodes == 1 {
             "1 node process".to_owned()
         } else {
             format!("{} node processes", shape.nodes)
         },
         if shape.shards == 1 { String::new() } else { format!(" of {} shards", shape.shards) },
-        count(shape.partitions, "partition")
+        count(partitions.into(), "partition")
     ));
     let mut cluster = LocalCluster::start(&program, &dir, &shape, nodes).map_err(Failure::failed)?;
     let config = std::fs::read_to_string(cluster.config_path(1)).map_err(Failure::failed)?;
+    let options = ClientOptions::new(cluster.addresses().to_vec()).timeout(writers::TIMEOUT);
+    let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
+    let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
+    let log = client.cluster().create_log(LOG, options).wait();
+    let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG}: {error}")))?;
+    let subject = check::Subject { client, log };
     let outcome = match &source {
-        _ if args.tour => {
-            tour::run(&args, args.rate.unwrap_or(RATE / 4), shape.partitions, &mut cluster, &talk)
-        }
-        Some(source) => lines::run(&args, source, &mut cluster, &talk),
-        None => drive::run(&args, args.rate.unwrap_or(RATE), shape.partitions, &mut cluster, &talk),
+        _ if args.tour => tour::run(&args, args.rate.unwrap_or(RATE / 4), &subject, &mut cluster, &talk),
+        Some(source) => lines::run(&args, source, &subject, &mut cluster, &talk),
+        None => drive::run(&args, args.rate.unwrap_or(RATE), &subject, &mut cluster, &talk),
     }?;
     let written = report::write(&report_dir, &outcome, &preflight, &config)?;
     report::show(&outcome, &written, args.output.output, &talk)?;

@@ -1,5 +1,6 @@
 //! `tidelog leader`: moves the leadership of partitions.
 
+use super::log::LogArgs;
 use super::{ClusterArgs, status};
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -18,7 +19,7 @@ pub(crate) const EXAMPLES: &str = "Example:
 const TRANSFER_EXAMPLES: &str = "Examples:
   tidelog leader transfer --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog leader transfer --all --to 2 --cluster 127.0.0.1:7101 --output json
-  tidelog leader transfer --partition 0 --cluster 127.0.0.1:7101
+  tidelog leader transfer --log orders --partition 0 --cluster 127.0.0.1:7101
 
 Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
 it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
@@ -43,10 +44,12 @@ pub(crate) enum Command {
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(long, value_name = "P", value_parser = crate::flag::partition, required_unless_present = "all", conflicts_with = "all")]
     partition: Option<u64>,
-    /// All partitions; with --to, those that have a replica on that node
+    /// All partitions of the cluster, or of --log; with --to, those that have a replica on that node
     #[arg(long)]
     all: bool,
     /// The node that is to lead
@@ -83,7 +86,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     // Each partition comes with whether it may have a known leader.
     let mut partitions = match args.partition {
-        Some(partition) if !args.dry_run => vec![(partition, true)],
+        Some(partition) if !args.dry_run => vec![(args.log.id(&client, partition)?, true)],
         _ => {
             let leaders = leaders(&client, &args)?;
             if args.dry_run {
@@ -93,7 +96,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
     };
     partitions.reverse();
-    let mut queue = client.request_queue();
+    let mut queue = client.raw_queue();
     let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
     let mut all = true;
@@ -159,7 +162,12 @@ fn may_pass(outcome: &Result<Reply, ClientError>, args: &Args) -> bool {
     }
 }
 
-fn submit(queue: &mut RequestQueue, partition: u64, to: Option<u64>, time: Duration) -> Result<(), Failure> {
+fn submit(
+    queue: &mut RequestQueue<Reply>,
+    partition: u64,
+    to: Option<u64>,
+    time: Duration,
+) -> Result<(), Failure> {
     let request = ClientRequest::transfer_leadership(PartitionId(partition), to.map(NodeId)).within(time);
     queue
         .request(partition, request)
@@ -168,14 +176,15 @@ fn submit(queue: &mut RequestQueue, partition: u64, to: Option<u64>, time: Durat
 
 /// Returns the selected partitions, each with its leader as far as the nodes know it.
 fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
+    let named = args.log.ids(client, args.partition)?;
     let lines = status::ask_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| line.partitions()) {
-        let meant = args.partition.is_none_or(|partition| partition == p.partition)
-            && (args.partition.is_some() || args.to.is_none_or(|to| p.voters.contains(&to)));
+        let meant = named.as_ref().is_none_or(|named| named.contains(&p.partition.get()))
+            && (args.partition.is_some() || args.to.is_none_or(|to| p.voters.contains(&NodeId(to))));
         if meant {
-            let known = leaders.entry(p.partition).or_default();
-            *known = (*known).max((p.generation, p.leader));
+            let known = leaders.entry(p.partition.get()).or_default();
+            *known = (*known).max((p.generation.get(), p.leader.map(NodeId::get)));
         }
     }
     if leaders.is_empty() {

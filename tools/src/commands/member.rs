@@ -9,6 +9,7 @@ pub(crate) mod partitions;
 pub(crate) mod recover;
 
 use super::ClusterArgs;
+use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
 use super::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -18,10 +19,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, Reply, RequestError};
+use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientRequest, Target};
-use tidelog_types::{Index, NodeId, PartitionId, Position};
+use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog member list --cluster 127.0.0.1:7101
@@ -69,7 +70,9 @@ pub(crate) enum Command {
 pub(crate) struct ListArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// The partition; all if absent
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition; all of the cluster, or of --log, if absent
     #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
     partition: Option<u64>,
     #[command(flatten)]
@@ -124,6 +127,9 @@ impl Members {
 #[derive(Clone, Debug, Serialize)]
 struct View {
     partition: u64,
+    /// The partition's log, which is empty for the consistent core, and its number there.
+    log: String,
+    number: u32,
     configuration: u64,
     leader: u64,
     voters: Nodes,
@@ -143,10 +149,12 @@ struct Plan<'a> {
 
 impl View {
     fn of(status: &PartitionStatus, leader: u64) -> View {
-        let set = |nodes: &[u64]| nodes.iter().copied().collect();
+        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
         View {
-            partition: status.partition,
-            configuration: status.configuration,
+            partition: status.partition.get(),
+            log: status.log.clone(),
+            number: status.number,
+            configuration: status.configuration.get(),
             leader,
             voters: set(&status.voters),
             outgoing: set(&status.outgoing),
@@ -168,8 +176,8 @@ impl View {
             false => format!(" (changing from {})", names(&self.outgoing)),
         };
         format!(
-            "partition {}: voters {}{outgoing}{learners}, led by node {}, configuration {}",
-            PartitionId(self.partition),
+            "{}: voters {}{outgoing}{learners}, led by node {}, configuration {}",
+            named(self.partition, &self.log, self.number),
             names(&self.voters),
             self.leader,
             self.configuration
@@ -178,10 +186,9 @@ impl View {
 }
 
 /// The partitions among `wanted` that have no view, in words; empty if there are none.
-fn without(wanted: impl Iterator<Item = u64>, views: &[View]) -> String {
+fn without(wanted: &BTreeSet<u64>, views: &[View]) -> String {
     let led: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let missing: Vec<String> =
-        wanted.filter(|id| !led.contains(id)).map(|id| PartitionId(id).to_string()).collect();
+    let missing: Vec<String> = wanted.difference(&led).map(|id| PartitionId(*id).to_string()).collect();
     match &missing[..] {
         [] => String::new(),
         [one] => format!("partition {one}"),
@@ -214,9 +221,15 @@ impl Cluster<'_> {
     }
 
     /// Returns every partition of the cluster, including those without a leader. The consistent core comes last.
-    fn partitions(&self) -> Result<std::vec::IntoIter<u64>, Failure> {
-        let count = self.nodes()?.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
-        Ok((0..count).chain([PartitionId::CORE.get()]).collect::<Vec<_>>().into_iter())
+    fn partitions(&self) -> Result<BTreeSet<u64>, Failure> {
+        let (nodes, core) = (self.nodes()?, self.client.consistent_core());
+        let map = core.partitions().wait_timeout(CORE_TIMEOUT);
+        let ids: Vec<PartitionId> = match map.or_else(|_| core.partitions_known().wait_timeout(COPY_TIMEOUT))
+        {
+            Ok(views) => views.iter().map(|view| view.partition).collect(),
+            Err(_) => nodes.iter().flat_map(|node| &node.partitions).map(|p| p.partition).collect(),
+        };
+        Ok(ids.into_iter().chain([PartitionId::CORE]).map(PartitionId::get).collect())
     }
 
     /// Returns the status of each node that answers.
@@ -267,37 +280,37 @@ impl Cluster<'_> {
         if let Some(leader) = before {
             let status = ClientRequest::status_from(Target::Node(NodeId(leader)), PartitionId(partition));
             if let Ok(Reply::Status(node)) = self.client.request(status.within(LEADER)).wait() {
-                let own = node.partitions.iter().find(|p| p.partition == partition && p.role == "leader");
+                let own = node
+                    .partitions
+                    .iter()
+                    .find(|p| p.partition.get() == partition && p.role == ReplicaRole::Leader);
                 if let Some(own) = own {
                     return Ok(Some(View::of(own, leader)));
                 }
             }
         }
-        let view = self.views(Some(partition))?.into_iter().next();
+        let view = self.views(Some(&[partition].into()))?.into_iter().next();
         if let Some(view) = &view {
             self.leaders.borrow_mut().insert(partition, view.leader);
         }
         Ok(view)
     }
 
-    /// The partitions that some node leads, or one of them.
-    fn views(&self, partition: Option<u64>) -> Result<Vec<View>, Failure> {
+    /// The partitions that some node leads: all, or those among `only`.
+    fn views(&self, only: Option<&BTreeSet<u64>>) -> Result<Vec<View>, Failure> {
         let nodes = nodes_of(&self.client, &self.args.cluster)?;
-        let mut led: Vec<(u64, View)> = Vec::new();
+        let mut led = BTreeMap::new();
         for node in &nodes {
-            let replicas = node.partitions.iter().filter(|p| partition.is_none_or(|one| one == p.partition));
-            for p in replicas.filter(|p| p.role == "leader") {
-                let view = (p.generation, View::of(p, node.node));
-                match led.iter_mut().find(|(_, there)| there.partition == p.partition) {
-                    // The earlier entry is from a deposed leader that does not know it yet.
-                    Some(there) if there.0 < p.generation => *there = view,
-                    Some(_) => {}
-                    None => led.push(view),
+            let replicas =
+                node.partitions.iter().filter(|p| only.is_none_or(|only| only.contains(&p.partition.get())));
+            for p in replicas.filter(|p| p.role == ReplicaRole::Leader) {
+                // A leader of an earlier generation is deposed, and does not know it yet.
+                if led.get(&p.partition).is_none_or(|(generation, _)| *generation < p.generation) {
+                    led.insert(p.partition, (p.generation, View::of(p, node.node.get())));
                 }
             }
         }
-        led.sort_by_key(|(_, view)| view.partition);
-        Ok(led.into_iter().map(|(_, view)| view).collect())
+        Ok(led.into_values().map(|(_, view)| view).collect())
     }
 }
 
@@ -312,13 +325,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(vec![one].into_iter()))?;
+    let only = args.log.ids(&cluster.client, args.partition)?;
+    let wanted = only.clone().map_or_else(|| cluster.partitions(), Ok)?;
     // A leadership transfer may be in progress.
     let until = clock::now().after(ELECTION);
-    let mut views = cluster.views(args.partition)?;
-    while !without(wanted.clone(), &views).is_empty() && clock::now() < until {
+    let mut views = cluster.views(only.as_ref())?;
+    while !without(&wanted, &views).is_empty() && clock::now() < until {
         std::thread::park_timeout(LOOK);
-        views = cluster.views(args.partition)?;
+        views = cluster.views(only.as_ref())?;
     }
     let mut out = Printer::new();
     for view in &views {
@@ -328,7 +342,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    let missing = without(wanted, &views);
+    let missing = without(&wanted, &views);
     if !missing.is_empty() {
         return Err(Failure::failed(format!("no node that answers leads {missing}")));
     }
@@ -352,9 +366,12 @@ fn request_time(until: clock::Moment) -> Duration {
 
 /// Fails if the cluster says that there is no such partition. Any other answer, or none, passes.
 fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
-    let read = ClientRequest::read(PartitionId(partition), Index(1).., Level::Linearizable).within(REQUEST);
+    let read =
+        ClientRequest::read(PartitionId(partition), ..Offset::ZERO, Level::Linearizable).within(REQUEST);
     match client.request(read).wait() {
-        Err(ClientError::Refused(error @ RequestError::NoSuchPartition(_))) => Err(Failure::failed(error)),
+        Err(ClientError::Refused(error @ (RequestError::NoSuchPartition(_) | RequestError::LogDeleted))) => {
+            Err(Failure::failed(error))
+        }
         _ => Ok(()),
     }
 }
@@ -501,7 +518,9 @@ fn asked(answer: Result<Reply, ClientError>, expect: Option<Index>) -> Result<Po
         }
         Err(ClientError::Refused(RequestError::MembersUnchanged { why, .. })) => Err(Refused::Never(why)),
         Err(ClientError::Refused(
-            error @ (RequestError::Invalid { .. } | RequestError::NoSuchPartition(_)),
+            error @ (RequestError::Invalid { .. }
+            | RequestError::NoSuchPartition(_)
+            | RequestError::LogDeleted),
         )) => Err(Refused::Never(error.to_string())),
         Err(error) => Err(Refused::Later(error.to_string())),
     }

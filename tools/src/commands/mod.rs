@@ -4,12 +4,14 @@ pub(crate) mod append;
 pub(crate) mod bench;
 pub(crate) mod cluster;
 pub(crate) mod config;
+pub(crate) mod cursor;
 pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod init;
 pub(crate) mod keys;
 pub(crate) mod leader;
 pub(crate) mod leases;
+pub(crate) mod log;
 pub(crate) mod member;
 pub(crate) mod node;
 pub(crate) mod read;
@@ -51,11 +53,10 @@ fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
 }
 
 /// The partition of the records, and their framing in a byte stream.
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RecordArgs {
-    /// Number of the partition
-    #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
-    pub(crate) partition: u64,
+    #[command(flatten)]
+    pub(crate) partition: log::PartitionArgs,
     /// Format of the records in the input, or on stdout with --output text
     #[arg(long, value_enum, default_value_t = Framing::Lines)]
     pub(crate) framing: Framing,

@@ -92,7 +92,7 @@ struct Drained {
     drained: bool,
     /// The number of partitions that the node leads.
     leads: u64,
-    /// The number of its replicas that other nodes can take. `None` without replication, or with `--keep-replicas`.
+    /// The number of its replicas that other nodes can take. `None` with `--keep-replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
     holds: Option<u64>,
     /// The number of its replicas that no other node can take.
@@ -186,13 +186,13 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
     let (watch, node) = (Watch::new(&cluster, args.timeout), args.node);
     let nodes = watch.nodes()?;
     let replication = nodes.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
-    let moves = !keep_replicas && replication > 1;
+    let moves = !keep_replicas;
     let others = match moves {
         true => watch.until(|| watch.others(node))?.map(|others| others.len()),
-        false => Some(nodes.iter().filter(|other| other.node != node && !other.drained).count()),
+        false => Some(nodes.iter().filter(|other| other.node.get() != node && !other.drained).count()),
     };
     let others = others.ok_or_else(|| Failure::failed(format!("node {node} is no member of the cluster")))?;
-    if drained && (others == 0 || replication == 1) {
+    if drained && others == 0 {
         return Err(Failure::failed(format!(
             "node {node} is not drained: no other node could take over its partitions"
         ))
@@ -211,9 +211,14 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
             Err(error) => return Err(Refused::Later(error.to_string())),
         };
         let held = if moves && drained { Some(watch.progress(node)?.holds) } else { None };
-        let stay = others < replication;
-        let (holds, keeps) =
-            (held.map(|held| if stay { 0 } else { held }), held.map(|held| if stay { held } else { 0 }));
+        // A replica stays if its partition has more replicas than there are other nodes.
+        let keeps = match held {
+            Some(1..) => {
+                Some(watch.replicas_wanted(node)?.iter().filter(|wanted| **wanted > others).count() as u64)
+            }
+            none => none,
+        };
+        let holds = held.zip(keeps).map(|(held, keeps)| held.saturating_sub(keeps));
         last = Some(Drained { node, drained, leads, holds, keeps });
         Err(Refused::Later(match holds {
             _ if !drained => return Ok(()),

@@ -9,14 +9,18 @@ use base64::Engine as _;
 use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Level as EngineLevel, ReadToken, Record, Reply, RequestError, WaitPolicy};
-use tidelog_net::{Client, ClientError, ClientRequest, Target};
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog::internal::request::{Reply, Request, WaitPolicy};
+use tidelog::{Error, Level as EngineLevel, Page, Partition, ReadToken, Record, RequestError, Start};
+use tidelog_net::{Client, ClientRequest, Target};
+use tidelog_types::{NodeId, Offset, PartitionId};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:
-  tidelog read --cluster 127.0.0.1:7101 --partition 0 --from 1 --output json
+  tidelog read --cluster 127.0.0.1:7101 --log orders --from 100 --to 200 --output json
+  tidelog read --cluster 127.0.0.1:7101 --log orders --last 10
   tidelog read --cluster 127.0.0.1:7101,127.0.0.1:7102 --node 2 --framing length > copy
-  tidelog read --cluster 127.0.0.1:7101 --node 2 --max-staleness 200ms --output json";
+  tidelog read --cluster 127.0.0.1:7101 --node 2 --max-staleness 200ms --output json
+
+Without --from or --last the command begins at the first record that is kept.";
 
 /// Most bytes asked for at a time.
 const PIECE_BYTES: u32 = 2 << 20;
@@ -36,17 +40,38 @@ pub(crate) enum Level {
     Local,
 }
 
+/// The first record of a read or a tail.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartArgs {
+    /// Where to begin: an offset (`17`, or `17@2` with its era), `first`, `now`, a time ago (`10min`), or milliseconds
+    /// since 1970 (`@1760000000000`)
+    #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
+    from: Option<Start>,
+    /// Begin with the last N records
+    #[arg(long, value_name = "N", conflicts_with = "from")]
+    last: Option<u64>,
+}
+
+impl StartArgs {
+    /// Returns the start that the flags name, if they name one.
+    pub(super) fn resolve(&self, partition: &Partition, level: EngineLevel) -> Result<Option<Start>, Error> {
+        let Some(last) = self.last else { return Ok(self.from) };
+        let bounds = partition.read_page(..Offset::ZERO, level).wait()?.bounds;
+        let first = Offset(bounds.end.0.saturating_sub(last));
+        Ok(Some(if first > bounds.start { first.into() } else { Start::First }))
+    }
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
     #[command(flatten)]
     pub(crate) records: RecordArgs,
-    /// Index of the first record. Default: the first that is kept
-    #[arg(long, value_name = "I", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) from: Option<u64>,
-    /// Index of the last record. Default: the last that is committed
-    #[arg(long, value_name = "I", value_parser = clap::value_parser!(u64).range(1..))]
+    #[command(flatten)]
+    pub(crate) start: StartArgs,
+    /// Offset after the last record. Default: the end of the committed records
+    #[arg(long, value_name = "OFFSET")]
     pub(crate) to: Option<u64>,
     /// Consistency of the read. Every node serves every level. Default: linearizable, or stale with --node
     #[arg(long, value_enum)]
@@ -70,6 +95,8 @@ pub(crate) struct Args {
 /// The line of one record.
 #[derive(Serialize)]
 pub(super) struct Line {
+    offset: u64,
+    era: u64,
     index: u64,
     generation: u64,
     timestamp_ms: u64,
@@ -79,6 +106,8 @@ pub(super) struct Line {
 impl Line {
     pub(super) fn of(record: &Record) -> Line {
         Line {
+            offset: record.offset.get(),
+            era: record.generation.era().get(),
             index: record.index.get(),
             generation: record.generation.get(),
             timestamp_ms: record.timestamp.get(),
@@ -90,6 +119,9 @@ impl Line {
 #[derive(Serialize)]
 struct End {
     event: &'static str,
+    /// The offset after the last committed record.
+    end: u64,
+    sealed: bool,
     high_water: u64,
     /// The read includes all records acknowledged longer ago than this. Absent if the node does not know.
     staleness_ms: Option<u64>,
@@ -98,82 +130,71 @@ struct End {
 /// The parameters of a read.
 pub(crate) struct Reading {
     pub(crate) partition: PartitionId,
-    /// The first index, or `None` for the first one that is kept.
-    pub(crate) from: Option<Index>,
-    pub(crate) to: Option<Index>,
+    pub(crate) from: Start,
+    pub(crate) to: Option<Offset>,
     pub(crate) level: EngineLevel,
     pub(crate) target: Target,
     /// Time for one piece, retries included.
     pub(crate) timeout: Duration,
 }
 
-/// Reads piece by piece up to `to`, or to the high-water mark of the first answer, and gives each data record
-/// to `each`. Returns that mark, and the staleness of the first answer.
+/// Reads piece by piece up to `to`, or to the end that the first answer names, and gives each record to `each`. Returns
+/// the first answer without its records.
 pub(crate) fn read_all(
     client: &Client,
     reading: &Reading,
     mut each: impl FnMut(Record) -> Result<(), Failure>,
-) -> Result<(Index, Option<Duration>), Failure> {
-    let mut from = reading.from.unwrap_or(Index(1));
-    let mut mark = None;
-    let mut staleness = None;
+) -> Result<Page, Failure> {
+    let Reading { partition, mut from, mut to, level, .. } = *reading;
+    let mut first = None;
     loop {
-        let request = ClientRequest::new(tidelog::internal::request::Request::Read {
-            partition: reading.partition,
+        let read = Request::Read {
+            partition,
             from,
-            to: reading.to.into_iter().chain(mark).min(),
+            to,
             bytes_max: PIECE_BYTES,
-            level: reading.level,
+            level,
             wait_policy: WaitPolicy::NONE,
-        });
-        let answer = client.request(request.at(reading.target.clone()).within(reading.timeout)).wait();
-        let records = match answer {
-            Ok(Reply::Records(records)) => records,
-            Err(ClientError::Refused(RequestError::Truncated { first }))
-                if reading.from.is_none() && mark.is_none() && first > from =>
-            {
-                from = first;
-                continue;
-            }
+        };
+        let request = ClientRequest::new(read).at(reading.target.clone()).within(reading.timeout);
+        let mut page = match client.request(request).wait() {
+            Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,
             Ok(_) => {
                 return Err(Failure::failed(
                     "the node sent an answer that does not belong to a read: check that it runs the same version",
                 ));
             }
-            Err(ClientError::Refused(error @ RequestError::NotLeader { .. }))
+            Err(Error::Refused(error @ RequestError::NotLeader { .. }))
                 if let Target::Node(node) = reading.target =>
             {
-                let partition = reading.partition;
                 return Err(Failure::failed(format!("node {node} cannot answer for partition {partition}: {error}")).advise(
                     "it may have no replica: `tidelog member list` names the nodes that have one. Without --node the leader answers",
                 ));
             }
-            Err(e) => {
-                return Err(Failure::failed(format!(
-                    "partition {} from index {from}: {e}",
-                    reading.partition
-                )));
+            Err(error) => {
+                let at = if let Start::At(at) = from {
+                    format!(" from offset {}", at.offset)
+                } else {
+                    String::new()
+                };
+                return Err(Failure::failed(format!("cannot read{at}: {error}")));
             }
         };
-        if mark.is_none() {
-            staleness = records.staleness;
-        }
-        let mark = *mark.get_or_insert(records.high_water);
-        let last = reading.to.map_or(mark, |to| to.min(mark));
-        let piece = tidelog::Read::try_from(&records).map_err(Failure::failed)?;
-        let stuck = piece.next <= from;
-        from = piece.next;
-        for record in piece {
-            each(record)?;
-        }
-        if from > last {
-            return Ok((mark, staleness));
+        let (records, next) = (std::mem::take(&mut page.records), page.next);
+        let stuck = records.is_empty() && from == Start::At(next);
+        records.into_iter().try_for_each(&mut each)?;
+        let page = first.take().unwrap_or(page);
+        let end = to.map_or(page.bounds.end, |to| to.min(page.bounds.end));
+        if next.offset >= end {
+            return Ok(page);
         }
         if stuck {
             return Err(Failure::failed(format!(
-                "the node returned no record from index {from} on, although entries up to {mark} are committed. Try again, or read from another node (--node)"
+                "the node returned no record from offset {} on, although records up to {end} are committed. Try again, or read from another node (--node)",
+                next.offset
             )));
         }
+        (from, to, first) = (next.into(), Some(end), Some(page));
     }
 }
 
@@ -207,23 +228,26 @@ pub(crate) fn milliseconds(time: Duration) -> u64 {
 
 fn read(args: Args) -> Result<Exit, Failure> {
     let level = level_of(&args)?;
-    if let (Some(from), Some(to)) = (args.from, args.to)
-        && from > to
+    if let (Some(Start::At(from)), Some(to)) = (args.start.from, args.to)
+        && from.offset.0 > to
     {
-        return Err(Failure::usage(format!("--from {from} is behind --to {to}")));
+        return Err(Failure::usage(format!("--from {} is behind --to {to}", from.offset)));
     }
     let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let found = args.records.partition.find(&client.cluster(), args.timeout)?;
+    let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
+    let from = args.start.resolve(&found.partition.at(target.clone()).within(args.timeout), level);
     let reading = Reading {
-        partition: PartitionId(args.records.partition),
-        from: args.from.map(Index),
-        to: args.to.map(Index),
+        partition: found.partition.id(),
+        from: from.map_err(|error| Failure::failed(format!("{found}: {error}")))?.unwrap_or(Start::First),
+        to: args.to.map(Offset),
         level,
-        target: args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n))),
+        target,
         timeout: args.timeout,
     };
     let mut out = Printer::new();
     let json = args.output.output == Output::Json;
-    let (high_water, staleness) = read_all(&client, &reading, |record| {
+    let Page { bounds, high_water, staleness, .. } = read_all(&client, &reading, |record| {
         if json {
             out.object(&Line::of(&record))?;
         } else {
@@ -235,7 +259,13 @@ fn read(args: Args) -> Result<Exit, Failure> {
         // A linearizable read includes everything from before it began.
         let staleness = if level.is_linearizable() { Some(Duration::ZERO) } else { staleness };
         let staleness_ms = staleness.map(milliseconds);
-        out.object(&End { event: "end", high_water: high_water.get(), staleness_ms })?;
+        out.object(&End {
+            event: "end",
+            end: bounds.end.get(),
+            sealed: bounds.sealed,
+            high_water: high_water.get(),
+            staleness_ms,
+        })?;
     }
     out.flush()?;
     std::io::stdout().flush()?;

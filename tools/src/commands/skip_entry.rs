@@ -5,8 +5,8 @@ use super::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
+use tidelog::NodeStatus;
 use tidelog_net::Client;
-use tidelog_net::client::NodeStatus;
 use tidelog_types::{Index, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -36,8 +36,8 @@ struct Skipped {
 pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
     let client = Client::connect(cluster.options()).map_err(Failure::failed)?;
     let is_past = |node: &&NodeStatus| {
-        let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE.get());
-        core.is_some_and(|core| core.applied >= Some(*entry))
+        let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
+        core.is_some_and(|core| core.applied >= Some(Index(*entry)))
     };
     if let Some(past) = nodes_of(&client, &cluster.cluster)?.iter().find(is_past) {
         return Err(Failure::failed(format!(

@@ -1,6 +1,7 @@
 //! `tidelog snapshot`: snapshots of state machines.
 
 use super::ClusterArgs;
+use super::log::LogArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -33,7 +34,9 @@ pub(crate) enum Command {
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Number of the partition
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
     #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
     partition: u64,
     /// Time to wait for the snapshots. Progress is reported on stderr
@@ -67,10 +70,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
     let options = args.cluster.options();
     let client = Client::connect(options).map_err(Failure::failed)?;
-    let mut queue = client.request_queue();
+    let partition = args.log.id(&client, args.partition)?;
+    let mut queue = client.raw_queue();
     let mut asked: Vec<Asked> = args.cluster.cluster.iter().cloned().map(Asked::new).collect();
     for (tag, node) in (0..).zip(&asked) {
-        let request = ClientRequest::snapshot(PartitionId(args.partition), node.target());
+        let request = ClientRequest::snapshot(PartitionId(partition), node.target());
         submit(&mut queue, tag, request.within(args.timeout))?;
     }
     let count = asked.len() as u64;
@@ -86,7 +90,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
                 node.seen = Some(result);
                 continue;
             }
-            let line = node.line.insert(Line::new(&node.address, args.partition, result, args.timeout));
+            let line = node.line.insert(Line::new(&node.address, partition, result, args.timeout));
             progress.clear();
             match args.output.output {
                 Output::Json => out.object(line)?,
@@ -95,7 +99,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             out.flush()?;
         }
         if progress.is_due() && asked.iter().any(|node| node.line.is_none()) {
-            progress.tell(args.partition, &asked);
+            progress.tell(partition, &asked);
             ask_how_they_are(&mut queue, &asked)?;
         }
     }
@@ -105,14 +109,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 /// Requests the status of the unfinished nodes, for the next line of [`Progress`]. The tags follow those of the
 /// snapshot requests.
-fn ask_how_they_are(queue: &mut RequestQueue, asked: &[Asked]) -> Result<(), Failure> {
+fn ask_how_they_are(queue: &mut RequestQueue<Reply>, asked: &[Asked]) -> Result<(), Failure> {
     for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
         submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
     }
     Ok(())
 }
 
-fn submit(queue: &mut RequestQueue, tag: u64, request: ClientRequest) -> Result<(), Failure> {
+fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> Result<(), Failure> {
     queue
         .request(tag, request)
         .map_err(|_| Failure::failed("--cluster has more nodes than a client can ask at the same time"))

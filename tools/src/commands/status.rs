@@ -10,13 +10,14 @@ use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog::ReplicaRole;
 use tidelog::internal::request::{
     FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress, WaitStatus,
 };
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientRequest, RequestQueue, Target};
-use tidelog_types::{Address, Generation, PartitionId, filled, is_before_recovery};
+use tidelog_types::{Address, Index, NodeId, PartitionId, filled, is_before_recovery};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -86,16 +87,16 @@ impl Asked {
     }
 
     /// Asks for the partitions from `first` on.
-    fn ask(&mut self, bulk: &mut RequestQueue, tag: u64, first: u64) -> Result<(), Failure> {
+    fn ask(&mut self, bulk: &mut RequestQueue<Reply>, tag: u64, first: PartitionId) -> Result<(), Failure> {
         (self.sent, self.sent_wall) = (clock::now(), clock::wall());
-        let request = ClientRequest::status_from(Target::Address(self.address.clone()), PartitionId(first));
+        let request = ClientRequest::status_from(Target::Address(self.address.clone()), first);
         let timeout = if self.line.reachable { PIECE_TIMEOUT } else { TIMEOUT };
         bulk.request(tag, request.within(timeout))
             .map_err(|_| Failure::failed("the cluster has more nodes than a client can ask at the same time"))
     }
 
     /// Handles a piece of the node's answer. Returns the partition to ask for next.
-    fn answered(&mut self, result: Result<Reply, ClientError>) -> Option<u64> {
+    fn answered(&mut self, result: Result<Reply, ClientError>) -> Option<PartitionId> {
         self.done = true;
         let status = match result {
             Ok(Reply::Status(status)) => *status,
@@ -155,7 +156,6 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     out.flush()?;
     if let Some((partition, [old, new])) = two_logs(&lines) {
-        let partition = PartitionId(partition);
         let why = format!(
             "partition {partition} has two logs that serve clients, led by the nodes {old} and {new}"
         );
@@ -174,14 +174,14 @@ pub(super) fn nodes_of(client: &Client, given: &[Address]) -> Result<Vec<NodeSta
 
 /// Returns the lines of the given nodes in that order, followed by those of the nodes that the cluster names.
 pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
-    let mut bulk = client.request_queue();
+    let mut bulk = client.raw_queue();
     let mut asked: Vec<Asked> = Vec::new();
     let (mut wanted, mut results) = (given.to_vec(), Vec::new());
     loop {
         for address in wanted.drain(..) {
             if !asked.iter().any(|a| a.address == address) {
                 let mut node = Asked::new(address);
-                node.ask(&mut bulk, asked.len() as u64, 0)?;
+                node.ask(&mut bulk, asked.len() as u64, PartitionId(0))?;
                 asked.push(node);
             }
         }
@@ -200,17 +200,17 @@ pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, F
     }
     // A node may have been given under another address than the one that the cluster names.
     let mut lines: Vec<Line> = Vec::new();
-    let met: Vec<u64> = asked.iter().filter(|a| a.line.reachable).map(|a| a.line.status.node).collect();
+    let met: Vec<NodeId> = asked.iter().filter(|a| a.line.reachable).map(|a| a.line.status.node).collect();
     for node in asked {
         let id = node.line.status.node;
         let twice = node.line.reachable && lines.iter().any(|l| l.reachable && l.status.node == id);
-        let named = client.nodes().into_iter().find(|(_, at)| *at == node.address).map(|(n, _)| n.get());
+        let named = client.nodes().into_iter().find(|(_, at)| *at == node.address).map(|(n, _)| n);
         let other_name =
             !node.line.reachable && !given.contains(&node.address) && named.is_some_and(|n| met.contains(&n));
         if !twice && !other_name {
             let mut line = node.line;
             if !line.reachable {
-                line.status.node = named.unwrap_or(0);
+                line.status.node = named.unwrap_or_default();
             }
             lines.push(line);
         }
@@ -222,39 +222,39 @@ pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, F
 fn forget_who_left(lines: &mut Vec<Line>, given: &[Address]) {
     let leads = |line: &Line| {
         let core = line.status.core_partition?;
-        line.partitions().iter().find(|p| p.partition == core && p.role == "leader").cloned()
+        line.partitions().iter().find(|p| p.partition == core && p.role == ReplicaRole::Leader).cloned()
     };
     let Some(core) = lines.iter().find_map(leads) else { return };
     let is_member =
-        |node: u64| [&core.voters, &core.outgoing, &core.learners].iter().any(|of| of.contains(&node));
+        |node: NodeId| [&core.voters, &core.outgoing, &core.learners].iter().any(|of| of.contains(&node));
     let is_given = |line: &Line| given.iter().any(|address| address.to_string() == line.status.address);
     lines.retain(|line| {
-        line.reachable || line.status.node == 0 || is_member(line.status.node) || is_given(line)
+        line.reachable || line.status.node == NodeId(0) || is_member(line.status.node) || is_given(line)
     });
 }
 
 /// Sets each replica's lag: the distance of its high-water mark from the highest one seen.
 fn add_lag(lines: &mut [Line]) {
-    let mut highest: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut highest: BTreeMap<PartitionId, Index> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| &line.status.partitions) {
         let mark = highest.entry(p.partition).or_default();
         *mark = p.high_water.max(*mark);
     }
     for p in lines.iter_mut().flat_map(|line| &mut line.status.partitions) {
-        p.lag = highest.get(&p.partition).map(|mark| mark - p.high_water);
+        p.lag = highest.get(&p.partition).map(|mark| mark.get() - p.high_water.get());
     }
 }
 
 /// Finds a partition with one leader from before a recovery and one from after it, and returns them in that order. Two
 /// leaders with closer generations share one log, and the older one is about to step down.
-fn two_logs(lines: &[Line]) -> Option<(u64, [u64; 2])> {
+fn two_logs(lines: &[Line]) -> Option<(PartitionId, [NodeId; 2])> {
     let mut leaders = BTreeMap::new();
     for line in lines {
-        for p in line.partitions().iter().filter(|p| p.role == "leader") {
+        for p in line.partitions().iter().filter(|p| p.role == ReplicaRole::Leader) {
             let one = (p.generation, line.status.node);
             let Some(other) = leaders.insert(p.partition, one) else { continue };
             let (old, new) = (one.min(other), one.max(other));
-            if is_before_recovery(Generation(old.0), Generation(new.0)) {
+            if is_before_recovery(old.0, new.0) {
                 return Some((p.partition, [old.1, new.1]));
             }
         }
@@ -296,7 +296,7 @@ fn print_bounds(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
 fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
     let s = &line.status;
     if !line.reachable {
-        let node = if s.node == 0 { String::new() } else { format!("node {} at ", s.node) };
+        let node = if s.node == NodeId(0) { String::new() } else { format!("node {} at ", s.node) };
         return out.line(format!(
             "{node}{}: not reachable: {}",
             s.address,
@@ -310,7 +310,7 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
         s.address,
         s.version,
         s.uptime_ms as f64 / 1000.0,
-        s.connected
+        ids(&s.connected)
     ))?;
     if !s.waiting.is_empty() {
         out.line(format!("  waiting: {}", s.waiting))?;
@@ -360,26 +360,38 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
             scrub.last
         ))?;
     }
+    let log = |p: &PartitionStatus| {
+        if p.log.is_empty() { "-".to_owned() } else { format!("{}/{}", p.log, p.number) }
+    };
+    let offsets = |p: &PartitionStatus| format!("{}..{}", p.start, p.end);
+    let width = |least: usize, of: &dyn Fn(&PartitionStatus) -> String| {
+        s.partitions.iter().map(|p| of(p).len()).fold(least, usize::max)
+    };
+    let (id_width, log_width, offsets_width) =
+        (width(9, &|p| p.partition.to_string()), width(10, &log), width(7, &offsets));
     if !s.partitions.is_empty() {
-        out.line(
-            "  partition  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
-        )?;
+        out.line(format!(
+            "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
+            "partition", "log/number", "offsets"
+        ))?;
     }
     for p in &s.partitions {
         let leader = p.leader.map_or("-".to_owned(), |n| n.to_string());
         out.line(format!(
-            "  {:<9}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
-            PartitionId(p.partition).to_string(),
+            "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
+            p.partition.to_string(),
+            log(p),
+            offsets(p),
             p.role,
             leader,
-            p.generation,
-            p.first_readable,
-            p.low_water,
+            p.generation.get(),
+            p.first_readable.get(),
+            p.low_water.get(),
             p.low_water_held_by,
-            p.snapshot,
+            p.snapshot.get(),
             p.applied.map_or("none".to_owned(), |applied| applied.to_string()),
-            p.durable,
-            p.high_water,
+            p.durable.get(),
+            p.high_water.get(),
             p.lag.unwrap_or(0),
             p.last
         ))?;
@@ -404,6 +416,10 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
     Ok(())
 }
 
+fn ids(nodes: &[NodeId]) -> Vec<u64> {
+    nodes.iter().map(|node| node.get()).collect()
+}
+
 fn wait_text(wait: &WaitStatus) -> String {
     let WaitStatus { subject, waits_for, waited_ms, command, .. } = wait;
     let seconds = *waited_ms as f64 / 1000.0;
@@ -415,7 +431,7 @@ fn behind(follower: &FollowerStatus) -> String {
     let FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms, .. } = follower;
     let time = behind_ms.map_or(String::new(), |ms| format!(", {:.1} s", ms as f64 / 1000.0));
     match bytes_behind {
-        _ if *confirmed == 0 => format!("node {node} has confirmed nothing to this leader yet"),
+        _ if *confirmed == Index::ZERO => format!("node {node} has confirmed nothing to this leader yet"),
         Some(bytes) => format!("node {node} is {entries_behind} entries ({}{time}) behind", about(*bytes)),
         None => {
             format!("node {node} is {entries_behind} entries behind, some of which the leader has removed")
@@ -426,8 +442,8 @@ fn behind(follower: &FollowerStatus) -> String {
 /// Returns the notes for an operator that go with a partition's numbers.
 fn notes(p: &PartitionStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    if p.role == "leader" {
-        let nodes = |nodes: &[u64]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    if p.role == ReplicaRole::Leader {
+        let nodes = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut members = format!("configuration {}: voters {}", p.configuration, nodes(&p.voters));
         if !p.outgoing.is_empty() {
             members += &format!(", changing from {}", nodes(&p.outgoing));
@@ -441,7 +457,7 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     if !p.dismissed_by.is_empty() {
         notes.push(format!(
             "nodes {:?} say that this replica was removed from the partition. If `tidelog member list` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
-            p.dismissed_by, PartitionId(p.partition)
+            ids(&p.dismissed_by), p.partition
         ));
     }
     if p.damaged > 0 {
@@ -450,7 +466,7 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     if !p.needs_snapshot.is_empty() {
         notes.push(format!(
             "nodes {:?} need a snapshot, because the entries that they lack have been removed: they fetch it from a node that has one",
-            p.needs_snapshot
+            ids(&p.needs_snapshot)
         ));
     }
     if let Some(SnapshotProgress { from, received_bytes, bytes, running_ms, .. }) = &p.receives_snapshot {
@@ -465,7 +481,7 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     if !p.lost.is_empty() {
         notes.push(format!(
             "nodes {:?} lack entries that they had confirmed, and no longer count for majorities: see docs/operations.md",
-            p.lost
+            ids(&p.lost)
         ));
     }
     if p.contradicted {
@@ -486,10 +502,11 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidelog_types::Generation;
 
     fn line(node: u64, skew: i64, error: u64, high_water: u64) -> Line {
-        let partition = filled!(PartitionStatus { partition: 3, high_water });
-        let status = filled!(NodeStatus { node, partitions: vec![partition] });
+        let partition = filled!(PartitionStatus { partition: PartitionId(3), high_water: Index(high_water) });
+        let status = filled!(NodeStatus { node: NodeId(node), partitions: vec![partition] });
         let (clock_skew_ms, clock_skew_error_ms) = (Some(skew), Some(error));
         Line { reachable: true, status, clock_skew_ms, clock_skew_error_ms, error: None }
     }
@@ -506,27 +523,30 @@ mod tests {
         let leads = |node, generation| {
             let mut line = line(node, 0, 1, 0);
             (line.status.partitions[0].role, line.status.partitions[0].generation) =
-                ("leader".into(), generation);
+                (ReplicaRole::Leader, Generation(generation));
             line
         };
         assert_eq!(two_logs(&[leads(1, 8), leads(2, 7), line(3, 0, 1, 0)]), None);
-        assert_eq!(two_logs(&[leads(1, 8 + Generation::ERA), leads(2, 9)]), Some((3, [2, 1])));
+        assert_eq!(
+            two_logs(&[leads(1, 8 + Generation::ERA), leads(2, 9)]),
+            Some((PartitionId(3), [2, 1].map(NodeId)))
+        );
     }
 
     #[test]
     fn trouble_is_shown_in_the_text_too() {
         assert!(notes(&PartitionStatus::default()).is_empty());
         let trouble = filled!(PartitionStatus {
-            dismissed_by: vec![1],
+            dismissed_by: vec![NodeId(1)],
             damaged: 3,
-            needs_snapshot: vec![2],
+            needs_snapshot: vec![NodeId(2)],
             receives_snapshot: Some(filled!(SnapshotProgress {
-                from: 4,
+                from: NodeId(4),
                 received_bytes: 1 << 20,
                 bytes: 5 << 20,
                 running_ms: 2000,
             })),
-            lost: vec![3],
+            lost: vec![NodeId(3)],
             contradicted: true,
             refused_messages: 7
         });
@@ -548,6 +568,7 @@ mod tests {
     #[test]
     fn a_leader_says_how_far_the_others_are_behind() {
         let follower = |node, confirmed, entries_behind, bytes_behind: Option<u64>| {
+            let (node, confirmed) = (NodeId(node), Index(confirmed));
             let behind_ms = bytes_behind.map(|_| 1500);
             filled!(FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms })
         };
@@ -557,7 +578,7 @@ mod tests {
             follower(4, 5, 85, None),
             follower(5, 0, 90, None),
         ];
-        let mut leader = filled!(PartitionStatus { role: "leader".into(), last: 90, followers });
+        let mut leader = filled!(PartitionStatus { role: ReplicaRole::Leader, last: Index(90), followers });
         let said = notes(&leader);
         let said: Vec<&str> = said.iter().skip(1).map(String::as_str).collect();
         assert_eq!(
@@ -568,7 +589,7 @@ mod tests {
                 "node 5 has confirmed nothing to this leader yet"
             ]
         );
-        leader.role = "follower".into();
+        leader.role = ReplicaRole::Follower;
         assert!(notes(&leader).is_empty());
     }
 

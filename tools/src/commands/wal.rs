@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use tidelog::Error;
+use tidelog::EngineError;
 use tidelog::internal::identity::{Flaw, Found, Identity};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
@@ -35,7 +35,8 @@ pub(crate) enum Command {
 
 The node may run. Records are shown as they were written, including entries that a later `cut` record removed. With a \
 filter, only the segments and batches with a matching record are shown. --from and --to select entries in this range of \
-indexes, and the control records that concern it.")]
+indexes, and the control records that concern it. `at` is a byte position in the file, and `offsets` are those of the \
+records in an entry. Partitions are named by their ids, which `tidelog log describe` shows.")]
     Dump(DumpArgs),
     /// Check every byte of the WAL, and report damage with file, offset, partition and index
     #[command(after_help = "Examples:
@@ -43,7 +44,7 @@ indexes, and the control records that concern it.")]
   tidelog wal verify data/n1 data/n2 data/n3 --output json
 
 Exit code 1 on damage: bytes that may belong to an acknowledged record are not whole. Two findings are reported and are no \
-failure. A torn or suspect tail is left by a crash; the next start removes it. Superseded damage concerns records that are \
+failure. A torn or suspect tail is left by a crash; the next start deals with it. Superseded damage concerns records that are \
 no longer needed.\n\nThe node may run. The batch that it is writing then looks like a torn tail.")]
     Verify(VerifyArgs),
     /// List the damage that can be repaired without another node; repair it with --apply
@@ -53,8 +54,8 @@ no longer needed.\n\nThe node may run. The batch that it is writing then looks l
   tidelog wal repair data/n1 --apply --backup /mnt/elsewhere
 
 Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
-The command restores damaged segment headers from their second copies, removes files that are not part of the WAL, and \
-removes the torn or suspect tail of a WAL that has no other replica, as the next start would do.\n\n\
+The command restores damaged segment headers from their second copies, and removes files that are not part of the WAL. A \
+torn or suspect tail is left to the next start, where each partition decides by its own voters.\n\n\
 It never removes an entry that may be committed. Damaged entries are fetched from the other replicas when the node runs. \
 Exit code 1 if damage is left.")]
     Repair(RepairArgs),
@@ -183,7 +184,6 @@ fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
 fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> InspectOptions {
     let identity = found.map(|found| &found.identity);
     InspectOptions {
-        single_voter: identity.is_some_and(|identity| identity.replication == 1),
         cluster_tag: identity
             .and_then(|identity| identity.bootstrapped.as_ref())
             .map(|bootstrapped| bootstrapped.cluster.tag()),
@@ -215,7 +215,7 @@ fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, Str
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
     match Identity::load(&mut Foreground::new(io), data_dir) {
         Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.found))),
-        Err(Error::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
+        Err(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
         Err(error) => Ok(Some(Err(error.to_string()))),
     }
 }
@@ -241,6 +241,11 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::SessionOpen => "session_open",
         RecordKind::LogStart => "log_start",
         RecordKind::Configuration => "configuration",
+        RecordKind::TakeOver => "take_over",
+        RecordKind::Seal => "seal",
+        RecordKind::Delete => "delete",
+        RecordKind::Settings => "settings",
+        RecordKind::Cursor => "cursor",
         RecordKind::HardState => "promise",
         RecordKind::Truncate => "cut",
         RecordKind::HighWater => "high_water",
@@ -259,6 +264,9 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Left => "left",
         RecordKind::Base => "base",
         RecordKind::KnownBase => "known_base",
+        RecordKind::Forget => "forget",
+        RecordKind::CatalogMark => "catalog_mark",
+        RecordKind::Created => "created",
     }
 }
 

@@ -148,7 +148,10 @@ impl Layers {
             path.retain(|segment| !["crate", "self"].contains(segment));
             (path[path.len() - 1].to_owned(), path[0].to_owned())
         });
-        Layers { order: folders.map(str::to_owned).collect(), homes: homes.collect() }
+        Layers {
+            order: folders.map(str::to_owned).collect(),
+            homes: homes.filter(|(name, _)| name != "*").collect(),
+        }
     }
 
     /// Returns the paths in the source of `file` that lead neither into its own layer, nor into a lower one, nor into
@@ -226,7 +229,7 @@ fn an_upward_import_is_found_in_every_spelling() {
         ("replica/a.rs", "use super::shard::Inner; pub(crate) use crate::replica::B;", 0),
         (
             "replica/a.rs",
-            "use crate::{Error, Event, config::Config, request::Request, state_machine::Fatal};",
+            "use crate::{EngineError, Event, config::Config, request::Request, state_machine::Fatal};",
             0,
         ),
         (

@@ -147,7 +147,7 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
             ],
             "--first-sequence",
         ),
-        (&["read", "--cluster", "127.0.0.1:1", "--from", "0"], "--from"),
+        (&["read", "--cluster", "127.0.0.1:1", "--from", "later"], "--from"),
         (&["status"], "--cluster"),
         (&["serve"], "--config"),
         (&["serve", "--dev"], "--dir"),
@@ -229,7 +229,7 @@ fn help_lists_the_commands() {
     assert_eq!(code, 0);
     for command in [
         "demo", "serve", "append", "read", "tail", "status", "leader", "wal", "config", "bench", "doctor",
-        "sim",
+        "sim", "log", "cursor",
     ] {
         assert!(stdout.contains(&format!("\n  {command} ")), "{stdout}");
     }

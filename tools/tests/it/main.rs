@@ -7,6 +7,7 @@ mod processes;
 mod architecture;
 mod cli;
 mod links;
+mod logs;
 mod replication;
 mod wal;
 

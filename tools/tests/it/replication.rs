@@ -32,7 +32,12 @@ fn a_round_trip_through_three_nodes() {
     assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
     let acks = said.json();
     for (sequence, ack) in (1..).zip(&acks) {
-        assert_eq!(keys(ack), ["generation", "index", "outcome", "partition", "sequence", "token"], "{ack}");
+        assert_eq!((&ack["log"], &ack["offset"]), (&json!("default"), &json!(sequence - 1)));
+        assert_eq!(
+            keys(ack),
+            ["generation", "index", "log", "offset", "outcome", "partition", "sequence", "token"],
+            "{ack}"
+        );
         assert_eq!(
             (&ack["sequence"], &ack["outcome"], &ack["partition"]),
             (&json!(sequence), &json!("acked"), &json!(1))
@@ -46,11 +51,11 @@ fn a_round_trip_through_three_nodes() {
         assert_eq!((said.code, said.stderr.as_str()), (0, ""));
         let lines = said.json();
         for (payload, (ack, line)) in ["b25l", "", "dGhyZWUgw7w="].into_iter().zip(acks.iter().zip(&lines)) {
-            assert_eq!(keys(line), ["generation", "index", "payload", "timestamp_ms"]);
+            assert_eq!(keys(line), ["era", "generation", "index", "offset", "payload", "timestamp_ms"]);
             assert_eq!((&line["payload"], &line["index"]), (&json!(payload), &ack["index"]), "node {node}");
-            assert_eq!(line["generation"], ack["generation"]);
+            assert_eq!((&line["offset"], &line["generation"]), (&ack["offset"], &ack["generation"]));
         }
-        assert_eq!(keys(&lines[3]), ["event", "high_water", "staleness_ms"]);
+        assert_eq!(keys(&lines[3]), ["end", "event", "high_water", "sealed", "staleness_ms"]);
         assert_eq!((&lines[3]["event"], lines.len()), (&json!("end"), 4));
     }
 
@@ -59,8 +64,7 @@ fn a_round_trip_through_three_nodes() {
         let contact = cluster.address(node).to_string();
         let read = ["read", "--cluster", &contact, "--partition", "1"];
         assert_eq!(tidelog(&read).stdout, "one\n\nthree \u{fc}\n");
-        let from = last.to_string();
-        let framed = tidelog(&[&read[..], &["--framing", "length", "--from", &from, "--to", &from]].concat());
+        let framed = tidelog(&[&read[..], &["--framing", "length", "--from", "2", "--to", "3"]].concat());
         assert_eq!(framed.stdout, "\u{8}\0\0\0three \u{fc}");
         let said = tidelog_with(&["append", "--cluster", &contact, "--timeout", "40s"], b"plain\n".to_vec());
         assert_eq!((said.code, said.stderr.as_str()), (0, ""));
@@ -75,6 +79,10 @@ fn a_round_trip_through_three_nodes() {
         for partition in status["partitions"].as_array().expect("partitions") {
             for key in [
                 "partition",
+                "log",
+                "number",
+                "start",
+                "end",
                 "role",
                 "leader",
                 "generation",
@@ -97,18 +105,13 @@ fn a_round_trip_through_three_nodes() {
 #[test]
 fn wrong_requests_are_refused_in_words() {
     let cluster = Cluster::start(&Shape { nodes: 1, partitions: 2, ..Shape::default() });
-    let index = cluster.append_all("here\n", &[])[0];
-    let beyond = (index + 1000).to_string();
-    cluster
-        .tidelog("read", &["--from", &beyond])
-        .refused(1, &[&format!("index {beyond} is not committed yet")]);
-    cluster.tidelog("read", &["--partition", "2"]).refused(1, &["this node has no partition 2"]);
+    cluster.append_all("here\n", &[]);
+    cluster.tidelog("read", &["--from", "1000"]).refused(1, &["offset 1000 lies behind the end of the log"]);
+    cluster.tidelog("read", &["--partition", "2"]).refused(1, &["the log default has no partition 2"]);
     cluster.tidelog("read", &["--node", "9"]).refused(1, &["node 9"]);
-    let said = cluster.append("x\n", &["--partition", "2"]);
-    assert_eq!((said.code, &said.json()[0]["outcome"]), (1, &json!("refused")), "{said:?}");
-    assert!(said.stdout.contains("this node has no partition 2"), "{said:?}");
-    // A `--to` above the high-water mark is not an error.
-    assert_eq!(cluster.tidelog("read", &["--to", &beyond]).code, 0);
+    cluster.append("x\n", &["--partition", "2"]).refused(1, &["the log default has no partition 2"]);
+    // A `--to` behind the end is not an error.
+    assert_eq!(cluster.tidelog("read", &["--to", "1000"]).code, 0);
 
     let nobody = crate::node::free_address().to_string();
     let said = tidelog_with(
@@ -204,7 +207,7 @@ fn the_demo_with_a_file() {
     let copies = verdict["copies"].as_array().expect("copies");
     assert_eq!(copies.len(), 6, "three from the nodes, three from their files");
     assert!(copies.iter().all(|copy| copy["sha256"] == verdict["input_sha256"]), "{verdict}");
-    assert!(verdict["kill"]["node"].is_u64(), "{verdict}");
+    assert!(verdict["kill"]["node"].is_u64() && verdict["unknown"] == 0, "{verdict}");
     for file in ["report.json", "latency.hlog", "config.toml"] {
         assert!(std::path::Path::new(&report).join(file).exists(), "{file}");
     }

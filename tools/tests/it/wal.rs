@@ -4,10 +4,11 @@ use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use tidelog::internal::Seed;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_types::{
-    EntryMeta, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
-    ShardId, Ticket,
+    EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
+    RecordKind, ShardId, Ticket,
 };
 use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
 
@@ -42,8 +43,8 @@ impl Writing {
         let options = Options {
             segment_bytes: 16 << 20,
             spares: 1,
-            // Long after the test: a seal would prove the last batch.
-            seal_after: std::time::Duration::from_secs(3600),
+            // Long after the test: a sync marker would prove the last batch.
+            marker_after: std::time::Duration::from_secs(3600),
             ..Options::new(dir, NodeId(1), ShardId(0), Incarnation(7))
         };
         let (wal, _, _) = Wal::open(io.as_mut(), options, &mut Nothing).expect("a new log");
@@ -69,6 +70,7 @@ impl Writing {
         let generation = self.generation[at];
         let header = RecordHeader {
             index: Index(self.last[at] + 1),
+            offset: Offset(self.last[at]),
             generation: Generation(generation),
             prev_generation: Generation(std::mem::replace(&mut self.last_generation[at], generation)),
             payload_len: u32::try_from(payload.len()).expect("small"),
@@ -79,7 +81,7 @@ impl Writing {
         self.wal.append_entry(ticket, header, payload).expect("room");
     }
 
-    /// Closes the WAL as a clean stop does. Hints are written, and a seal proves the last batch.
+    /// Closes the WAL as a clean stop does. Hints are written, and a sync marker proves the last batch.
     fn close(&mut self) {
         self.wal.close(self.io.as_mut());
     }
@@ -181,6 +183,7 @@ fn a_whole_log_is_shown_and_sound() {
     assert_eq!(kinds[..7], ["promise", "data", "data", "promise", "data", "data", "cut"]);
     assert_eq!(records[1]["payload"], "b25l");
     assert_eq!((&records[2]["index"], &records[2]["payload_bytes"]), (&2.into(), &5000.into()));
+    assert_eq!((&records[2]["first_offset"], &records[2]["count"]), (&1.into(), &1.into()));
 
     let of_one = dump(dir.path(), &["--partition", "1"]);
     let shown: Vec<&str> = of_one.iter().filter_map(|l| l["event"].as_str()).collect();
@@ -188,9 +191,14 @@ fn a_whole_log_is_shown_and_sound() {
 
     let (code, text, _) = tidelog(&["wal", "dump", name(dir.path())]);
     assert_eq!(code, 0);
-    for part in
-        ["promise at ", "generation 1, vote for node 1", "3 bytes \"one\"", "\\xff", "keeps up to index 2"]
-    {
+    for part in [
+        "promise at ",
+        "generation 1, vote for node 1",
+        "3 bytes \"one\"",
+        "\\xff",
+        "keeps up to index 2",
+        "offsets 1..2",
+    ] {
         assert!(text.contains(part), "{part}: {text}");
     }
 
@@ -456,8 +464,11 @@ fn with_identity(data_dir: &Path, replication: u64) {
         node: NodeId(1),
         incarnation: Incarnation(7),
         shard_count: 1,
-        partitions: 2,
-        replication: u32::try_from(replication).expect("few"),
+        seed: Seed {
+            partitions: 2,
+            replication: u32::try_from(replication).expect("few"),
+            ..Seed::default()
+        },
         key_hash: tidelog::internal::MAP_VERSION,
         bootstrapped: Some(Bootstrapped { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
         wal_epoch: 1,
@@ -507,7 +518,7 @@ fn tear(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_repair_plans_backs_up_and_cuts_the_tail_of_an_only_copy() {
+fn a_repair_plans_backs_up_and_leaves_the_tail_to_the_next_start() {
     let dir = tempfile::tempdir().expect("a directory");
     drop(three_batches(dir.path()));
     with_identity(dir.path(), 1);
@@ -519,7 +530,7 @@ fn a_repair_plans_backs_up_and_cuts_the_tail_of_an_only_copy() {
 
     let (code, plan) = repair(dir.path(), &[]);
     assert_eq!((code, &plan["outcome"]), (0, &"planned".into()), "{plan}");
-    assert_eq!(steps(&plan), ["rewrite_header", "remove_file", "cut_tail"], "{plan}");
+    assert_eq!(steps(&plan), ["rewrite_header", "remove_file"], "{plan}");
     assert!(files(dir.path()) == before, "a plan changes nothing");
 
     let elsewhere = tempfile::tempdir().expect("a directory");
@@ -534,13 +545,14 @@ fn a_repair_plans_backs_up_and_cuts_the_tail_of_an_only_copy() {
     assert!(!unfinished.exists());
     let (code, verdict) = verify(dir.path());
     assert_eq!(
-        (code, &verdict["findings"], &verdict["headers_bad"]),
-        (0, &Value::Array(vec![]), &Value::Array(vec![]))
+        (code, verdict["findings"].as_array().map(Vec::len), &verdict["headers_bad"]),
+        (0, Some(1), &Value::Array(vec![]))
     );
     assert_eq!(
         (&verdict["partitions"][0]["last"], &verdict["partitions"][1]["last"]),
         (&2.into(), &1.into())
     );
+    assert_eq!(verdict["partitions"][1]["end_offset"], 1, "{verdict}");
     let (code, again) = repair(dir.path(), &["--apply"]);
     assert_eq!((code, &again["outcome"], &again["backup"]), (0, &"sound".into(), &Value::Null), "{again}");
 }

@@ -220,7 +220,7 @@ impl Cluster {
         tidelog_with(&[&fixed, timeout, args].concat(), lines.as_bytes().to_vec())
     }
 
-    /// Appends lines, each of which must be acknowledged, and returns their indexes.
+    /// Appends lines, each of which must be acknowledged, and returns the indexes of their entries.
     pub(crate) fn append_all(&self, lines: &str, args: &[&str]) -> Vec<u64> {
         let said = self.append(lines, args);
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");

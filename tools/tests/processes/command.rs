@@ -89,10 +89,15 @@ impl Running {
         json_lines(&line).pop().expect("the command goes on")
     }
 
+    /// Waits until the command ends by itself, and returns its exit code.
+    pub(crate) fn wait_end(mut self) -> Option<i32> {
+        ended_in_time(&mut self.child)?.code()
+    }
+
     /// Closes the pipe, waits for the command's end, and returns its exit code.
     pub(crate) fn stop_reading(mut self) -> Option<i32> {
         self.output = None;
-        ended_in_time(&mut self.child)?.code()
+        self.wait_end()
     }
 }
 

@@ -17,8 +17,18 @@ use std::thread::JoinHandle;
 pub(crate) struct Told {
     pub(crate) payload: String,
     pub(crate) outcome: String,
+    pub(crate) offset: Option<u64>,
     pub(crate) index: Option<u64>,
     pub(crate) generation: Option<u64>,
+}
+
+impl Told {
+    /// Pairs a record with its line in the output of `append`.
+    pub(crate) fn of(payload: impl Into<String>, line: &Value) -> Told {
+        let [offset, index, generation] = ["offset", "index", "generation"].map(|field| line[field].as_u64());
+        let outcome = line["outcome"].as_str().expect("an outcome").to_owned();
+        Told { payload: payload.into(), outcome, offset, index, generation }
+    }
 }
 
 /// A running `tidelog append` that sends an endless stream of records, as fast as they are acknowledged.
@@ -105,12 +115,7 @@ impl Load {
         let lines = json_lines(&printed.expect("UTF-8"));
         let told = |(sequence, line): (u64, &Value)| {
             assert_eq!(line["sequence"], sequence, "a line a record, in order");
-            Told {
-                payload: Load::payload(&self.name, sequence),
-                outcome: line["outcome"].as_str().expect("an outcome").to_owned(),
-                index: line["index"].as_u64(),
-                generation: line["generation"].as_u64(),
-            }
+            Told::of(Load::payload(&self.name, sequence), line)
         };
         (1..).zip(&lines).map(told).collect()
     }
@@ -119,6 +124,7 @@ impl Load {
 /// A record as read from a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Record {
+    pub(crate) offset: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
     pub(crate) payload: String,
@@ -129,7 +135,7 @@ pub(crate) fn read_local(cluster: &Cluster, node: u64) -> Vec<Record> {
     read_local_from(cluster, node, None)
 }
 
-/// Like `read_local`, from a given index on. For logs whose beginning was removed.
+/// Like `read_local`, from a given offset on. For logs whose beginning was removed.
 pub(crate) fn read_local_from(cluster: &Cluster, node: u64, from: Option<u64>) -> Vec<Record> {
     read_partition(cluster, node, 0, from)
 }
@@ -143,7 +149,7 @@ pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from:
     let said = wait_for("a read that retention does not overtake", || {
         let said = cluster.tidelog("read", &args);
         // Retention may remove the beginning of the log between two pieces of the read.
-        let overtaken = from.is_none() && said.code == 1 && said.stderr.contains(": truncated: ");
+        let overtaken = from.is_none() && said.code == 1 && said.stderr.contains("have been removed");
         (!overtaken).then_some(said)
     });
     assert_eq!((said.code, said.stderr.as_str()), (0, ""), "node {node}");
@@ -152,18 +158,20 @@ pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from:
     assert_eq!(end["event"], "end", "{end}");
     let records: Vec<Record> = lines.iter().map(record).collect();
     for pair in records.windows(2) {
-        assert!(pair[0].index < pair[1].index, "indexes rise: {pair:?}");
+        assert!(pair[0].offset + 1 == pair[1].offset && pair[0].index <= pair[1].index, "no gaps: {pair:?}");
     }
     assert!(
         records.last().is_none_or(|r| Some(r.index) <= end["high_water"].as_u64()),
         "nothing above the mark"
     );
+    assert!(records.last().is_none_or(|r| end["end"] == r.offset + 1), "it reaches the end: {end}");
     records
 }
 
 fn record(line: &Value) -> Record {
     let payload = base64::engine::general_purpose::STANDARD.decode(line["payload"].as_str().expect("base64"));
     Record {
+        offset: line["offset"].as_u64().expect("an offset"),
         index: line["index"].as_u64().expect("an index"),
         generation: line["generation"].as_u64().expect("a generation"),
         payload: String::from_utf8(payload.expect("base64")).expect("UTF-8"),
@@ -171,7 +179,7 @@ fn record(line: &Value) -> Record {
 }
 
 /// Checks a log against the outcomes that clients were told. An acknowledged record is there once, unchanged, at its
-/// index and generation. A refused one is absent, an unknown one is there at most once, and there are no others.
+/// offset, index and generation. A refused one is absent, an unknown one is there at most once, and there are no others.
 /// Returns how many were acknowledged.
 pub(crate) fn judge(log: &[Record], told: &[Told]) -> usize {
     let mut places: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
@@ -185,8 +193,8 @@ pub(crate) fn judge(log: &[Record], told: &[Told]) -> usize {
             ("acked", [there]) => {
                 acked += 1;
                 assert_eq!(
-                    (Some(there.index), Some(there.generation)),
-                    (one.index, one.generation),
+                    (Some(there.offset), Some(there.index), Some(there.generation)),
+                    (one.offset, one.index, one.generation),
                     "{one:?}"
                 );
             }

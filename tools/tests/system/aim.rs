@@ -101,8 +101,8 @@ fn look(data: &Path) -> Option<Targets> {
             "record" => {
                 let batch = batch.expect("a record lies in a batch");
                 let at = number("offset");
-                // The header's trailing zeros and the extension are not targets.
-                let header = at..at + 60;
+                // The extension is not a target.
+                let header = at..at + 64;
                 let behind = at + 64 + if extended(&file(), at)? { 64 } else { 0 };
                 let payload = behind..behind + number("payload_bytes");
                 match line["kind"].as_str().expect("a kind") {
@@ -154,8 +154,8 @@ fn footer(file: &Path, batch: u64) -> Option<(Range<u64>, Range<u64>)> {
 }
 
 fn extended(file: &Path, record: u64) -> Option<bool> {
-    // Flags are the upper half of the four bytes from offset 12 on.
-    Some((little(file, record + 12)? >> 16) & 1 != 0)
+    // The flags are byte 14. Each of them announces an extension.
+    Some((little(file, record + 12)? >> 16) & 0xff != 0)
 }
 
 /// Flips one bit.

@@ -34,10 +34,10 @@ fn partitions_follow_nodes_that_come_and_go() {
     load.wait_acked(100);
     // This client knows only the node that will leave.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(2)])).expect("a client");
-    let partition = client.partition_of("a key").wait().expect("an answer");
+    let partition = client.cluster().open_log("default").wait().expect("an answer").partition_for("a key");
     let explained = &cluster.done(&["partition", "explain", "--key", "a key"])[0];
-    assert_eq!(explained["partition"], partition.get(), "all programs agree");
-    client.append(partition, "before").wait().expect("it is appended");
+    assert_eq!(explained["partition"], partition.id().get(), "all programs agree");
+    partition.append("before").wait().expect("it is appended");
 
     let fourth = cluster.prepare_joined_node();
     cluster.begin_joining(fourth);
@@ -101,7 +101,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     cluster.done(&["node", "undrain", "4"]);
     cluster.command(&["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "--force"]);
 
-    client.append(partition, "after").wait().expect("the client finds the others");
+    partition.append("after").wait().expect("the client finds the others");
     load.wait_acked(100);
     let told = load.finish();
     for node in [1, 3, 4] {

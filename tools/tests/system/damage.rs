@@ -175,7 +175,7 @@ fn a_flipped_bit_in_the_only_copy() {
     cluster.start_node(1);
     let place = [file, &batch.offset.to_string(), "partition 0", &format!("index {hit}")];
     let refused = cluster.append("more\n", &["--timeout", "2s"]);
-    let read = cluster.tidelog("read", &["--node", "1", "--from", &hit.to_string()]);
+    let read = cluster.tidelog("read", &["--node", "1", "--from", "1"]);
     for said in [&refused, &read] {
         assert_ne!(said.code, 0, "{said:?}");
     }
@@ -183,7 +183,7 @@ fn a_flipped_bit_in_the_only_copy() {
     for part in place {
         assert!(words.contains(part), "{part}: {words}");
     }
-    let before = cluster.tidelog("read", &["--node", "1", "--to", &(hit - 1).to_string()]);
+    let before = cluster.tidelog("read", &["--node", "1", "--to", "1"]);
     assert_eq!(before.code, 0, "{before:?}");
     assert_eq!(before.json()[0]["payload"], "YmVmb3Jl", "the text `before`");
     // With the bit restored, the node is sound again.

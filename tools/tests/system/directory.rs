@@ -116,10 +116,9 @@ fn directories_of_others() {
     serve(&cluster, 1).refused(1, &[&two, "belongs to node 2", "node 1"]);
     assert!(content(&cluster.place(2).data) == before);
     cluster.place(1).edit(&format!("{two:?}"), &format!("{one:?}"));
-    // Another cluster's directory, which differs in name, number of partitions or members.
+    // Another cluster's directory, which differs in name or members.
     for (from, to, parts) in [
         ("\"acceptance\"", "\"elsewhere\"", ["\"acceptance\"", "\"elsewhere\""]),
-        ("partitions = 1", "partitions = 2", ["[cluster] partitions = 1", "cannot be changed later"]),
         ("{ id = 3,", "{ id = 4,", ["[1, 2, 3]", "[1, 2, 4]"]),
     ] {
         cluster.place(1).edit(from, to);

@@ -3,7 +3,7 @@
 //! Both need a file system of their own, and so root and a loop device.
 
 use crate::cluster::{Cluster, Shape};
-use crate::history::{judge, judge_all, read_local};
+use crate::history::{Told, judge, judge_all, read_local};
 use crate::rig::{NEEDS_ROOT, done, mount};
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
@@ -85,12 +85,7 @@ fn filled_and_freed(disk: &Disk) {
         let said = cluster.append(&lines.join("\n"), &["--in-flight", "16", "--timeout", timeout]);
         let outcomes = said.json();
         assert_eq!(outcomes.len(), records);
-        told.extend(outcomes.iter().zip(lines).map(|(line, payload)| crate::history::Told {
-            payload,
-            outcome: line["outcome"].as_str().expect("an outcome").to_owned(),
-            index: line["index"].as_u64(),
-            generation: line["generation"].as_u64(),
-        }));
+        told.extend(outcomes.iter().zip(lines).map(|(line, payload)| Told::of(payload, line)));
         outcomes
     };
     let outcomes = append(&cluster, 0, 250, "1s");
@@ -113,13 +108,7 @@ fn filled_and_freed(disk: &Disk) {
     let said = cluster.append("small\n", &[]);
     assert_eq!(said.code, 0, "{said:?}");
     assert!(count(&append(&cluster, 2, 10, "10s"), "acked") > 5);
-    let small = crate::history::Told {
-        payload: "small".into(),
-        outcome: "acked".into(),
-        index: said.json()[0]["index"].as_u64(),
-        generation: said.json()[0]["generation"].as_u64(),
-    };
-    told.push(small);
+    told.push(Told::of("small", &said.json()[0]));
     judge_all(&cluster, &told);
     cluster.take(1).kill();
     cluster.start_node(1);

@@ -67,12 +67,7 @@ impl Aimed {
         let lines: Vec<String> = (0..records).map(line).collect();
         let said = self.cluster.append(&format!("{}\n", lines.join("\n")), &["--in-flight", "4"]);
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
-        self.told.extend(said.json().iter().zip(lines).map(|(line, payload)| Told {
-            payload,
-            outcome: line["outcome"].as_str().expect("an outcome").to_owned(),
-            index: line["index"].as_u64(),
-            generation: line["generation"].as_u64(),
-        }));
+        self.told.extend(said.json().iter().zip(lines).map(|(line, payload)| Told::of(payload, line)));
     }
 
     fn high_water_everywhere(&self) {

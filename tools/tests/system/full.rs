@@ -9,7 +9,8 @@ use crate::kernel::{sound, with_data_on};
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::path::Path;
 use tidelog_metadata::Query;
-use tidelog_net::client::{Level, NodeId, PartitionId, Reply, Target};
+use tidelog_net::client::wire::Reply;
+use tidelog_net::client::{Level, NodeId, PartitionId, Target};
 use tidelog_net::{Client, ClientOptions, ClientRequest};
 
 /// Appends unique records with a time-out of one second. Returns the outcome and error of each.
@@ -17,13 +18,7 @@ pub(crate) fn append(cluster: &Cluster, name: &str, records: usize, bytes: usize
     let lines: Vec<String> = (0..records).map(|n| format!("{name}:{n}:{}", "z".repeat(bytes))).collect();
     let said = cluster.append(&lines.join("\n"), &["--in-flight", "4", "--timeout", "1s"]);
     let told = |(line, payload): (&serde_json::Value, String)| {
-        let told = Told {
-            payload,
-            outcome: line["outcome"].as_str().expect("an outcome").to_owned(),
-            index: line["index"].as_u64(),
-            generation: line["generation"].as_u64(),
-        };
-        (told, line["error"].as_str().unwrap_or_default().to_owned())
+        (Told::of(payload, line), line["error"].as_str().unwrap_or_default().to_owned())
     };
     said.json().iter().zip(lines).map(told).collect()
 }
@@ -37,9 +32,7 @@ fn one_more_by(contact: &str, payload: &str) -> Told {
     let args = ["append", "--cluster", contact, "--output", "json", "--timeout", "40s"];
     let said = tidelog_with(&args, payload.as_bytes().to_vec());
     assert_eq!(said.code, 0, "writing goes on by itself: {said:?}");
-    let line = &said.json()[0];
-    let (index, generation) = (line["index"].as_u64(), line["generation"].as_u64());
-    Told { payload: payload.to_owned(), outcome: "acked".into(), index, generation }
+    Told::of(payload, &said.json()[0])
 }
 
 /// Writes a file that takes all free space.
@@ -95,22 +88,19 @@ pub(crate) fn refusal(cluster: &Cluster, lines: &str) -> String {
 ///
 /// Each round fills the segments that were prepared before the filler came, and they stay: 80 MiB after the first
 /// round, and 16 more after each. Ten rounds and one restart would make 240, which is the whole disk. So half-way the
-/// node gets a `[retention]` for a while, as an operator would do, until its WAL is small again. The removed records
+/// log gets a retention for a while, as an operator would do, until its WAL is small again. The removed records
 /// have been read back before.
 #[test]
 fn a_disk_filled_and_freed_ten_times() {
-    const BIG: &str = "[retention]\nbytes = \"0B\"\n";
-    const LITTLE: &str = "[retention]\nbytes = \"16MiB\"\n";
     let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
-    let wal = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"4MiB\"\n";
-    let extra = format!("{wal}{BIG}");
-    let mut cluster = with_data_on(&rig, &Shape { nodes: 1, extra: &extra, ..Shape::default() });
+    let extra = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"4MiB\"\n";
+    let mut cluster = with_data_on(&rig, &Shape { nodes: 1, extra, ..Shape::default() });
     cluster.start_all();
     cluster.wait_leader(0);
     let filler = rig.at.join("filler");
     let mut told: Vec<Told> = Vec::new();
     let mut sizes = Vec::new();
-    let mut start = 1;
+    let mut start = 0;
     for round in 0..10 {
         fill(&filler);
         until_refused(&cluster, &format!("{round}"), &mut told);
@@ -125,10 +115,7 @@ fn a_disk_filled_and_freed_ten_times() {
         sizes.push(log_bytes(&cluster, 1) >> 20);
         if round == 4 {
             judge_all(&cluster, &told);
-            cluster.stop();
-            cluster.place(1).edit(BIG, LITTLE);
-            cluster.start_all();
-            cluster.wait_leader(0);
+            cluster.done(&["log", "alter", "default", "--retention-bytes", "16MiB"]);
             let mut piece = 0;
             wait_for("the log to be small", || {
                 piece += 1;
@@ -138,12 +125,10 @@ fn a_disk_filled_and_freed_ten_times() {
                 (log_bytes(&cluster, 1) <= 96 << 20).then_some(())
             });
             sizes.push(log_bytes(&cluster, 1) >> 20);
-            cluster.stop();
-            cluster.place(1).edit(LITTLE, BIG);
-            cluster.start_all();
-            cluster.wait_leader(0);
+            cluster.done(&["log", "alter", "default", "--retention-bytes", "none"]);
             start = log_start(&cluster);
-            assert!(start > 1 && start <= last_acked(&told), "its beginning was let go, and not all of it");
+            let last = told.iter().filter_map(|one| one.offset).max();
+            assert!(start > 0 && Some(start) <= last, "its beginning was let go, and not all of it");
         }
     }
     eprintln!("the log, in MiB, round by round: {sizes:?}");
@@ -158,7 +143,7 @@ fn a_disk_filled_and_freed_ten_times() {
 
 /// Where the log of node 1 begins.
 fn log_start(cluster: &Cluster) -> u64 {
-    cluster.partition(1, 0).expect("it answers")["log_start"].as_u64().expect("an index")
+    cluster.partition(1, 0).expect("it answers")["start"].as_u64().expect("an offset")
 }
 
 /// Checks node 1's log from its start on. Earlier records were removed on purpose.
@@ -166,7 +151,7 @@ fn judge_from(cluster: &Cluster, start: u64, told: &[Told]) {
     assert_eq!(log_start(cluster), start, "nothing was let go since");
     let log = read_local_from(cluster, 1, Some(start));
     let told: Vec<Told> =
-        told.iter().filter(|one| one.index.is_none_or(|index| index >= start)).cloned().collect();
+        told.iter().filter(|one| one.offset.is_none_or(|offset| offset >= start)).cloned().collect();
     judge(&log, &told);
 }
 

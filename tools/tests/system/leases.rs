@@ -8,7 +8,7 @@ use crate::command::{Running, Said, tidelog};
 use serde_json::{Value, json};
 use std::sync::mpsc::channel;
 use std::time::Duration;
-use tidelog_net::client::{Level, PartitionId, Target};
+use tidelog_net::client::PartitionId;
 use tidelog_net::{Client, ClientOptions};
 use worker::{Job, work};
 
@@ -138,7 +138,7 @@ fn the_workers_of_the_example_do_each_part_once() {
     let by_first = first.join().expect("no panic");
     assert_eq!((by_first.len(), by_second.len()), (2, 10));
 
-    let read = client.read(job.partition, .., Level::Linearizable, Target::Leader).wait().expect("the log");
+    let read = client.partition_by_id(job.partition).read(..).wait().expect("the log");
     let mut parts: Vec<u32> = read.into_iter().filter_map(|record| job.part_of(&record.payload)).collect();
     parts.sort_unstable();
     assert_eq!(parts, Vec::from_iter(0..12));

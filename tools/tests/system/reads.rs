@@ -8,7 +8,7 @@ use crate::command::{Running, tidelog};
 fn a_read_takes_every_level() {
     let mut cluster = Cluster::start(&Shape::default());
     let ack = cluster.append("one\n", &[]).json().remove(0);
-    let (index, token) = (ack["index"].to_string(), ack["token"].as_str().expect("a token"));
+    let (offset, token) = (ack["offset"].to_string(), ack["token"].as_str().expect("a token"));
     let follower = (cluster.wait_leader(0) % 3 + 1).to_string();
     let levels: [&[&str]; 5] = [
         &["--level", "linearizable"],
@@ -18,7 +18,7 @@ fn a_read_takes_every_level() {
         &["--level", "stale", "--max-staleness", "0s"],
     ];
     for level in levels {
-        let lines = cluster.done(&[&["read", "--node", &follower, "--from", &index][..], level].concat());
+        let lines = cluster.done(&[&["read", "--node", &follower, "--from", &offset][..], level].concat());
         assert_eq!((lines.len(), &lines[0]["index"]), (2, &ack["index"]), "{level:?}: {lines:?}");
     }
     let old = cluster.done(&["read", "--node", &follower, "--max-staleness", "1h"]);
@@ -81,12 +81,12 @@ fn a_conditional_append_is_found_again_after_its_entries_were_removed() {
         Cluster::start(&Shape { nodes: 1, extra: "[retention]\nage = \"1s\"\n", ..Shape::default() });
     let session = ["--session", "s", "--first-sequence", "1", "--expect"];
     let append = |end: &str| cluster.append_all("once\n", &[&session[..], &[end]].concat());
-    let first = append("1@1");
+    let first = append("0@0");
     wait_for("retention", || {
         cluster.append_all("more\n", &[]);
         (cluster.partition(1, 0)?["first_readable"].as_u64() > Some(first[0])).then_some(())
     });
-    for end in ["1@1", "1", "18446744073709551615"] {
+    for end in ["0@0", "0", "18446744073709551615"] {
         assert_eq!(append(end), first, "{end}");
     }
     cluster.stop();

@@ -41,9 +41,8 @@ fn a_node_that_is_started_on_a_full_disk_answers_linearizable_reads() {
     for round in 0..3 {
         cluster.take(1).kill();
         cluster.start_node(1);
-        let (from, to) = (first.to_string(), first.to_string());
         let level = ["--level", "linearizable", "--timeout", "40s"];
-        let said = cluster.tidelog("read", &[&level[..], &["--from", &from, "--to", &to]].concat());
+        let said = cluster.tidelog("read", &[&level[..], &["--from", "0", "--to", "1"]].concat());
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "start {round}");
         assert_eq!(said.json()[0]["index"], first, "{said:?}");
         let why = refusal(&cluster, &"z".repeat(500_000));

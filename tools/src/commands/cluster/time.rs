@@ -40,7 +40,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let (mut out, mut missed) = (Printer::new(), Vec::new());
     for line in ask_all(&client, &args.cluster.cluster)? {
-        let node = line.status.node;
+        let node = line.status.node.get();
         let step = match (line.reachable, args.dry_run) {
             (false, _) => None,
             (true, true) => Some(line.status.time_step_ms),

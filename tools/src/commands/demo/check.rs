@@ -5,121 +5,137 @@ use crate::commands::read::{Reading, read_all};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
-use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, Record};
+use tidelog::{Level, Log, NodeStatus, PartitionStatus, Record, Start};
 use tidelog_bench::clock;
-use tidelog_io::{BackEnd, Io, IoOptions, open_back_end};
+use tidelog_io::{BackEnd, IoOptions, open_back_end};
 use tidelog_net::{Client, Target};
 use tidelog_types::{Index, NodeId, PartitionId, RecordKind, ShardId};
 use tidelog_wal::inspect::{self, Item};
 
 /// How long replicas may take to catch up, or partitions to find a leader.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
+/// How long a node has to tell its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the status of a node, or `None` if it does not answer.
-pub(super) fn status(client: &Client, cluster: &LocalCluster, node: u64) -> Option<NodeStatus> {
-    let address = *cluster.addresses().get(node as usize - 1)?;
-    client.status(Target::Address(address.into())).wait().ok()
+/// The records of one replica, each with its offset.
+pub(super) type Kept<T> = Vec<(u64, T)>;
+
+/// The demo's log, and the client that reaches it. Partitions are named by their numbers in the log.
+pub(super) struct Subject {
+    pub(super) client: Client,
+    pub(super) log: Log,
 }
 
-/// Waits until `enough` holds for the status of every node.
-pub(super) fn wait_for(
-    client: &Client,
-    cluster: &LocalCluster,
-    what: &str,
-    enough: impl Fn(&NodeStatus) -> bool,
-) -> Result<(), Failure> {
-    let begun = clock::now();
-    loop {
-        if cluster.nodes().all(|node| status(client, cluster, node).is_some_and(|s| enough(&s))) {
-            return Ok(());
+impl Subject {
+    pub(super) fn partitions(&self) -> u64 {
+        self.log.partition_count().into()
+    }
+
+    /// Returns the number of a partition, if it belongs to the log.
+    pub(super) fn number_of(&self, partition: PartitionId) -> Option<u64> {
+        self.log.info().partitions.number_of(partition).map(u64::from)
+    }
+
+    /// Returns a node's replicas of the log, by their numbers. A node that does not answer has none.
+    fn replicas(&self, cluster: &LocalCluster, node: u64) -> BTreeMap<u64, PartitionStatus> {
+        let address = Target::Address(cluster.addresses()[node as usize - 1].into());
+        let status: NodeStatus = self.client.status(address).wait_timeout(STATUS_TIMEOUT).unwrap_or_default();
+        status.partitions.into_iter().filter_map(|p| Some((self.number_of(p.partition)?, p))).collect()
+    }
+
+    /// Waits until a node has replicas of these partitions, and `enough` holds for each. Returns its replicas.
+    pub(super) fn wait_for(
+        &self,
+        cluster: &LocalCluster,
+        (node, partitions): (u64, &[u64]),
+        what: &str,
+        enough: impl Fn(u64, &PartitionStatus) -> bool,
+    ) -> Result<BTreeMap<u64, PartitionStatus>, Failure> {
+        let begun = clock::now();
+        loop {
+            let replicas = self.replicas(cluster, node);
+            if partitions.iter().all(|number| replicas.get(number).is_some_and(|p| enough(*number, p))) {
+                return Ok(replicas);
+            }
+            if clock::now().since(begun) > SETTLE_MAX {
+                return Err(Failure::failed(format!("after {SETTLE_MAX:?}, node {node} still lacks {what}")));
+            }
+            pause(Duration::from_millis(50));
         }
-        if clock::now().since(begun) > SETTLE_MAX {
-            return Err(Failure::failed(format!("after {SETTLE_MAX:?}, not every node {what}")));
+    }
+
+    /// Waits until every partition has a leader that every node knows, and returns the leaders.
+    pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
+        let (all, mut replicas) = (Vec::from_iter(0..self.partitions()), BTreeMap::new());
+        for node in cluster.nodes() {
+            let is_led = |_, p: &PartitionStatus| p.leader.is_some() && p.high_water > Index::ZERO;
+            replicas = self.wait_for(cluster, (node, &all), "a leader for a partition", is_led)?;
         }
-        pause(Duration::from_millis(50));
+        Ok(replicas.iter().filter_map(|(number, p)| Some((*number, p.leader?.get()))).collect())
     }
-}
 
-/// Waits until every partition has a leader that every node knows, and returns the leaders.
-pub(super) fn leaders(
-    client: &Client,
-    cluster: &LocalCluster,
-    partitions: u64,
-) -> Result<BTreeMap<u64, u64>, Failure> {
-    wait_for(client, cluster, "knows a leader for each partition", |s| {
-        // The consistent core does not count.
-        let led = |p: &&PartitionStatus| p.partition < partitions && p.leader.is_some() && p.high_water > 0;
-        s.partitions.iter().filter(led).count() as u64 == partitions
-    })?;
-    let status = status(client, cluster, 1).ok_or_else(|| Failure::failed("node 1 does not answer"))?;
-    let led = status.partitions.iter().filter(|p| p.partition < partitions);
-    Ok(led.filter_map(|p| Some((p.partition, p.leader?))).collect())
-}
-
-/// Every data record of a partition that a node has in its own log, in order.
-pub(super) fn from_node(
-    client: &Client,
-    node: u64,
-    partition: u64,
-    each: impl FnMut(Record) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let reading = Reading {
-        partition: PartitionId(partition),
-        from: Some(Index(1)),
-        to: None,
-        level: Level::Local,
-        target: Target::Node(NodeId(node)),
-        timeout: Duration::from_secs(30),
-    };
-    read_all(client, &reading, each).map(drop)
-}
-
-/// Reads the files of a stopped node. Returns each partition's data records by index, with each payload mapped by
-/// `keep`.
-pub(super) fn from_files<T>(
-    cluster: &LocalCluster,
-    node: u64,
-    talk: &ProgressPrinter,
-    mut keep: impl FnMut(&[u8]) -> T,
-) -> Result<BTreeMap<u64, BTreeMap<u64, T>>, Failure> {
-    let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
-    let mut logs: BTreeMap<u64, BTreeMap<u64, T>> = BTreeMap::new();
-    for shard in (0..cluster.shards()).map(ShardId) {
-        let dir = tidelog::internal::wal_dir(&cluster.data_dir(node), shard);
-        from_log(&mut *io, &dir, node, talk, &mut keep, &mut logs)?;
+    /// Gives `each` every record that a node has in its own replica of a partition, in order.
+    pub(super) fn read_node(
+        &self,
+        node: u64,
+        partition: u64,
+        mut each: impl FnMut(Record),
+    ) -> Result<(), Failure> {
+        let reading = Reading {
+            partition: self.log.partition(partition as u32).id(),
+            from: Start::First,
+            to: None,
+            level: Level::Local,
+            target: Target::Node(NodeId(node)),
+            timeout: Duration::from_secs(30),
+        };
+        let read = read_all(&self.client, &reading, |record| {
+            each(record);
+            Ok(())
+        });
+        read.map(drop)
     }
-    Ok(logs)
-}
 
-/// Adds the data records in one shard's WAL to `logs`.
-fn from_log<T>(
-    io: &mut dyn Io,
-    dir: &Path,
-    node: u64,
-    talk: &ProgressPrinter,
-    keep: &mut impl FnMut(&[u8]) -> T,
-    logs: &mut BTreeMap<u64, BTreeMap<u64, T>>,
-) -> Result<(), Failure> {
-    let report = inspect::walk(io, dir, inspect::InspectOptions::default(), &mut |item| {
-        let Item::Record { header, payload, .. } = item else { return };
-        let log = logs.entry(header.partition.get()).or_default();
-        match header.kind {
-            RecordKind::Data => drop(log.insert(header.index.get(), keep(payload))),
-            RecordKind::Truncate => drop(log.split_off(&header.index.next().get())),
-            _ => {}
+    /// Reads the files of a stopped node. Returns each partition's records, with each payload mapped by `keep`.
+    pub(super) fn read_files<T>(
+        &self,
+        cluster: &LocalCluster,
+        node: u64,
+        talk: &ProgressPrinter,
+        mut keep: impl FnMut(&[u8]) -> T,
+    ) -> Result<BTreeMap<u64, Kept<T>>, Failure> {
+        let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
+        let mut logs: BTreeMap<u64, BTreeMap<Index, Kept<T>>> = BTreeMap::new();
+        for shard in (0..cluster.shards()).map(ShardId) {
+            let dir = tidelog::internal::wal_dir(&cluster.data_dir(node), shard);
+            let report = inspect::walk(&mut *io, &dir, inspect::InspectOptions::default(), &mut |item| {
+                let Item::Record { header, payload, .. } = item else { return };
+                let Some(number) = self.number_of(header.partition) else { return };
+                let batches = logs.entry(number).or_default();
+                match header.kind {
+                    RecordKind::Data => {
+                        let records = header.batch.records(payload).map(&mut keep);
+                        batches.insert(header.index, (header.offset.get()..).zip(records).collect());
+                    }
+                    RecordKind::Truncate => drop(batches.split_off(&header.index.next())),
+                    _ => {}
+                }
+            })
+            .map_err(Failure::failed)?;
+            for finding in &report.findings {
+                talk.say(format!("  node {node}: {finding}"));
+            }
+            if report.is_damaged() {
+                return Err(Failure::failed(format!(
+                    "the files of node {node} are damaged: see `tidelog wal verify {}`",
+                    dir.display()
+                )));
+            }
         }
-    })
-    .map_err(Failure::failed)?;
-    for finding in &report.findings {
-        talk.say(format!("  node {node}: {finding}"));
+        Ok(logs
+            .into_iter()
+            .map(|(number, batches)| (number, batches.into_values().flatten().collect()))
+            .collect())
     }
-    if report.is_damaged() {
-        return Err(Failure::failed(format!(
-            "the files of node {node} are damaged: see `tidelog wal verify {}`",
-            dir.display()
-        )));
-    }
-    Ok(())
 }

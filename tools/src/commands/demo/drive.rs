@@ -1,23 +1,19 @@
 //! The demo under open-loop load.
 
-use super::check;
+use super::check::Subject;
 use super::ledger::{Findings, Ledger, Outcome as Ending, number_of, payload};
 use super::report::{Copy, Kill, Outcome};
+use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog::internal::request::Reply;
 use tidelog_bench::clock::{self, Moment};
 use tidelog_bench::latency::Latencies;
-use tidelog_net::{Client, ClientError, ClientOptions, RequestQueue};
-use tidelog_types::PartitionId;
 
-/// The most requests in flight. Records beyond that are not sent, and count as refused.
+/// The most records in flight. Records beyond that are not sent, and count as refused.
 const IN_FLIGHT_MAX: usize = 1 << 16;
-/// Time for one request, retries included; then its outcome is unknown or refused.
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the killed node stays down.
 const DOWN: Duration = Duration::from_secs(2);
 
@@ -25,7 +21,7 @@ const DOWN: Duration = Duration::from_secs(2);
 pub(super) struct Load {
     begun: Moment,
     interval: Duration,
-    partitions: u64,
+    writers: Writers,
     payload_bytes: usize,
     /// Records offered so far.
     pub(super) next: u64,
@@ -47,24 +43,15 @@ struct Second {
     note: Option<String>,
 }
 
-/// A client for the load.
-pub(super) fn client(cluster: &LocalCluster) -> Result<Client, Failure> {
-    let options = ClientOptions::new(cluster.addresses().to_vec())
-        .timeout(TIMEOUT)
-        .in_flight_max(IN_FLIGHT_MAX)
-        .in_flight_bytes_max(1 << 30);
-    Client::connect(options).map_err(Failure::failed)
-}
-
 pub(super) fn run(
     args: &Args,
     rate: u64,
-    partitions: u64,
+    subject: &Subject,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
-    let client = client(cluster)?;
-    let leaders = check::leaders(&client, cluster, partitions)?;
+    let partitions = subject.partitions();
+    let leaders = subject.leaders(cluster)?;
     talk.say(format!("leaders by partition: {leaders:?}"));
     talk.say(format!(
         "load: {rate} records/s of {} bytes for {} s, open loop\n",
@@ -73,20 +60,19 @@ pub(super) fn run(
     ));
 
     let run = Duration::from_secs(args.seconds);
-    let mut load = Load::begin(rate, partitions, args.payload as usize, run);
+    let mut load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, run);
     let begun = load.begun;
-    let mut bulk = client.request_queue();
     let mut kill = None;
     if !args.no_kill && args.nodes >= 3 {
-        load.until(run / 2, &mut bulk, talk);
+        load.until(run / 2, talk);
         // Leadership may have moved since the start.
-        let leaders = check::leaders(&client, cluster, partitions)?;
+        let leaders = subject.leaders(cluster)?;
         let node = leaders.get(&0).copied().ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
         let at = clock::now().since(begun);
         cluster.kill(node).map_err(Failure::failed)?;
         load.second.note = Some(format!("node {node}, the leader of partition 0, killed"));
         let led = leaders.iter().filter(|(_, n)| **n == node).map(|(p, _)| *p).collect();
-        load.until((at + DOWN).min(run), &mut bulk, talk);
+        load.until((at + DOWN).min(run), talk);
         let restarted = clock::now();
         let ready = cluster.begin_restart(node).map_err(Failure::failed)?;
         load.second.note = Some(format!("node {node} started again"));
@@ -97,9 +83,9 @@ pub(super) fn run(
             }
             let step = clock::now().since(begun) + Duration::from_millis(20);
             if step < run {
-                load.until(step, &mut bulk, talk);
+                load.until(step, talk);
             } else {
-                load.until(run, &mut bulk, talk);
+                load.until(run, talk);
                 super::pause(Duration::from_millis(5));
             }
             if clock::now().since(restarted) > Duration::from_secs(120) {
@@ -108,8 +94,8 @@ pub(super) fn run(
         }
         kill = Some(Kill { node, partitions: led, at_ms: millis(at), fail_over_ms: None, restart_ms });
     }
-    load.until(run, &mut bulk, talk);
-    load.end(bulk, talk);
+    load.until(run, talk);
+    load.end(talk);
 
     let (mut from, mut to) = (Duration::MAX, Duration::MAX);
     if let Some(kill) = &mut kill {
@@ -125,21 +111,16 @@ pub(super) fn run(
 
     talk.say("\nreading every node back");
     let ledger = &load.ledger;
-    check::wait_for(&client, cluster, "has everything that was acknowledged", |s| {
-        s.partitions.iter().all(|p| p.high_water >= ledger.acked_to(p.partition))
-    })?;
-    let mut copies = Vec::new();
+    let (mut copies, all) = (Vec::new(), Vec::from_iter(0..partitions));
     for node in cluster.nodes() {
-        copies.push(read_back(&client, node, 0..partitions, ledger)?);
+        copies.push(read_back(subject, cluster, node, &all, ledger)?);
     }
-    drop(client);
     cluster.stop().map_err(Failure::failed)?;
     for node in cluster.nodes() {
         let mut findings = Findings::default();
-        let logs = check::from_files(cluster, node, talk, number_of)?;
+        let mut logs = subject.read_files(cluster, node, talk, number_of)?;
         for partition in 0..partitions {
-            let log = logs.get(&partition).into_iter().flatten().map(|(index, number)| (*index, *number));
-            findings.add(&ledger.compare(partition, log));
+            findings.add(&ledger.compare(partition, logs.remove(&partition).into_iter().flatten()));
         }
         copies.push(Copy { node, source: "files", findings, sha256: None });
     }
@@ -165,17 +146,20 @@ pub(super) fn run(
 
 /// Reads the replicas of a node, and compares them with the acknowledged records.
 pub(super) fn read_back(
-    client: &Client,
+    subject: &Subject,
+    cluster: &LocalCluster,
     node: u64,
-    partitions: impl Iterator<Item = u64>,
+    partitions: &[u64],
     ledger: &Ledger,
 ) -> Result<Copy, Failure> {
+    subject.wait_for(cluster, (node, partitions), "acknowledged records", |number, p| {
+        p.end.get() >= ledger.acked_end(number)
+    })?;
     let mut findings = Findings::default();
-    for partition in partitions {
+    for &partition in partitions {
         let mut log = Vec::new();
-        check::from_node(client, node, partition, |record| {
-            log.push((record.index.get(), number_of(&record.payload)));
-            Ok(())
+        subject.read_node(node, partition, |record| {
+            log.push((record.offset.get(), number_of(&record.payload)))
         })?;
         findings.add(&ledger.compare(partition, log.into_iter()));
     }
@@ -188,14 +172,14 @@ fn millis(time: Duration) -> u64 {
 
 impl Load {
     /// Starts a load of `rate` records a second. `run` is its expected duration.
-    pub(super) fn begin(rate: u64, partitions: u64, payload_bytes: usize, run: Duration) -> Load {
+    pub(super) fn begin(rate: u64, writers: Writers, payload_bytes: usize, run: Duration) -> Load {
         let begun = clock::now();
         let mut latencies = Latencies::new(run);
         latencies.begin(begun, clock::wall());
         Load {
             begun,
             interval: Duration::from_secs(1) / u32::try_from(rate).unwrap_or(u32::MAX),
-            partitions,
+            writers,
             payload_bytes,
             next: 0,
             due: BTreeMap::new(),
@@ -206,8 +190,8 @@ impl Load {
     }
 
     /// Runs the load for a further `time`.
-    pub(super) fn go_on(&mut self, time: Duration, bulk: &mut RequestQueue, talk: &ProgressPrinter) {
-        self.until(clock::now().since(self.begun) + time, bulk, talk);
+    pub(super) fn go_on(&mut self, time: Duration, talk: &ProgressPrinter) {
+        self.until(clock::now().since(self.begun) + time, talk);
     }
 
     /// Returns the time since the load began.
@@ -216,15 +200,15 @@ impl Load {
     }
 
     /// Waits for the records in flight.
-    pub(super) fn end(&mut self, mut bulk: RequestQueue, talk: &ProgressPrinter) {
-        while bulk.in_flight() > 0 {
-            self.take(&mut bulk, Duration::from_millis(100));
-            self.tell(talk, bulk.in_flight());
+    pub(super) fn end(&mut self, talk: &ProgressPrinter) {
+        while self.writers.in_flight() > 0 {
+            self.take(Duration::from_millis(100));
+            self.tell(talk);
         }
     }
 
     /// Offers due records and takes results, until the load's time reaches `end`.
-    fn until(&mut self, end: Duration, bulk: &mut RequestQueue, talk: &ProgressPrinter) {
+    fn until(&mut self, end: Duration, talk: &ProgressPrinter) {
         loop {
             let now = clock::now().since(self.begun);
             loop {
@@ -232,24 +216,24 @@ impl Load {
                 if due > now || due >= end {
                     break;
                 }
-                self.offer(due, bulk);
+                self.offer(due);
             }
             if now >= end {
                 return;
             }
             let next_due = self.interval * u32::try_from(self.next).unwrap_or(u32::MAX);
             let wait = next_due.min(end).saturating_sub(now).max(Duration::from_micros(200));
-            self.take(bulk, wait);
-            self.tell(talk, bulk.in_flight());
+            self.take(wait);
+            self.tell(talk);
         }
     }
 
-    fn offer(&mut self, due: Duration, bulk: &mut RequestQueue) {
+    fn offer(&mut self, due: Duration) {
         let number = self.next;
         self.next += 1;
-        let partition = number % self.partitions;
+        let partition = number % self.writers.partitions();
         let payload = payload(number, self.payload_bytes);
-        if bulk.append(PartitionId(partition), number, payload).is_ok() {
+        if self.due.len() < IN_FLIGHT_MAX && self.writers.send(partition, number, payload.into()).is_ok() {
             self.due.insert(number, due);
         } else {
             self.second.refused += 1;
@@ -258,25 +242,21 @@ impl Load {
     }
 
     /// Takes results. Waits up to `wait` for the first one.
-    fn take(&mut self, bulk: &mut RequestQueue, wait: Duration) {
-        let mut results = Vec::new();
-        match bulk.in_flight() {
-            0 => super::pause(wait),
-            _ => bulk.wait(Some(wait), &mut results),
-        }
+    fn take(&mut self, wait: Duration) {
+        let ended = self.writers.wait(wait);
         let now = clock::now();
         let at = now.since(self.begun);
-        for done in results {
-            let Some(due) = self.due.remove(&done.tag) else { continue };
-            let ending = match done.outcome {
-                Ok(Reply::Appended { position, .. }) => {
+        for (number, outcome) in ended {
+            let Some(due) = self.due.remove(&number) else { continue };
+            let ending = match outcome {
+                Ok(offset) => {
                     self.second.acked += 1;
                     let took = at.saturating_sub(due);
                     self.second.micros.push(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
                     self.latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
-                    Ending::Acked { index: position.index.get(), at }
+                    Ending::Acked { offset: offset.get(), at }
                 }
-                Err(ClientError::Unknown { .. }) | Ok(_) => {
+                Err(error) if error.outcome() == tidelog::Outcome::Unknown => {
                     self.second.unknown += 1;
                     Ending::Unknown
                 }
@@ -285,12 +265,13 @@ impl Load {
                     Ending::Refused
                 }
             };
-            self.ledger.record(done.tag, done.tag % self.partitions, due, ending);
+            self.ledger.record(number, number % self.writers.partitions(), due, ending);
         }
     }
 
     /// Prints a progress line at the end of each second.
-    fn tell(&mut self, talk: &ProgressPrinter, in_flight: usize) {
+    fn tell(&mut self, talk: &ProgressPrinter) {
+        let in_flight = self.due.len();
         let second = clock::now().since(self.begun).as_secs();
         if second <= self.second.number {
             return;

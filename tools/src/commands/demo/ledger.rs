@@ -37,8 +37,8 @@ pub(crate) fn number_of(bytes: &[u8]) -> Option<u64> {
 /// How a request ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// Acknowledged at this index of its partition.
-    Acked { index: u64, at: Duration },
+    /// Acknowledged at this offset of its partition.
+    Acked { offset: u64, at: Duration },
     /// The record may be in the log, at most once.
     Unknown,
     /// The record must not be in the log.
@@ -65,11 +65,11 @@ pub(crate) struct Findings {
     pub(crate) records: u64,
     /// Acknowledged records that are absent.
     pub(crate) missing: u64,
-    /// Records at another index than acknowledged, and corrupt or foreign records.
+    /// Records at another offset than acknowledged, and corrupt or foreign records.
     pub(crate) changed: u64,
-    /// Duplicates: requests that appear at more than one index.
+    /// Duplicates: requests that appear at more than one offset.
     pub(crate) doubled: u64,
-    /// Records that follow one that was sent after their acknowledgement, and indexes that do not rise.
+    /// Records that follow one that was sent later, and offsets that do not follow the one before.
     pub(crate) out_of_order: u64,
     /// Refused records that are in the log.
     pub(crate) refused_but_present: u64,
@@ -109,14 +109,14 @@ impl Ledger {
         self.count(|o| matches!(o, Outcome::Acked { .. }))
     }
 
-    /// The highest acknowledged index of a partition.
-    pub(crate) fn acked_to(&self, partition: u64) -> u64 {
-        let indexes =
+    /// The offset after the last acknowledged record of a partition.
+    pub(crate) fn acked_end(&self, partition: u64) -> u64 {
+        let ends =
             self.requests.values().filter(|e| e.partition == partition).filter_map(|e| match e.outcome {
-                Outcome::Acked { index, .. } => Some(index),
+                Outcome::Acked { offset, .. } => Some(offset + 1),
                 _ => None,
             });
-        indexes.max().unwrap_or(0)
+        ends.max().unwrap_or(0)
     }
 
     /// Returns the number of requests sent outside `from..to`, and how many of them were acknowledged.
@@ -133,36 +133,36 @@ impl Ledger {
         later.filter_map(|e| if let Outcome::Acked { at, .. } = e.outcome { Some(at) } else { None }).min()
     }
 
-    /// Compares the data records of one partition on one replica with the ledger. `log` yields, in log order, each
-    /// record's index and, if it is intact, its request number ([`number_of`]).
+    /// Compares the records of one partition on one replica with the ledger. `log` yields, in log order, each
+    /// record's offset and, if it is intact, its request number ([`number_of`]).
     pub(crate) fn compare(&self, partition: u64, log: impl Iterator<Item = (u64, Option<u64>)>) -> Findings {
         let mut findings = Findings::default();
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
-        let mut last_index = 0;
-        // The latest send time among the records so far. No later record may have been acknowledged before it.
-        let mut latest_sent = Duration::ZERO;
-        for (index, number) in log {
+        // A writer appends in the order of sending, which is that of the numbers.
+        let (mut next, mut highest) = (0, 0);
+        for (offset, number) in log {
             findings.records += 1;
-            findings.out_of_order += u64::from(index <= last_index);
-            last_index = index;
+            findings.out_of_order += u64::from(offset != next);
+            next = offset + 1;
             let known = number.and_then(|n| Some((n, self.requests.get(&n)?)));
             let Some((number, entry)) = known.filter(|(_, e)| e.partition == partition) else {
                 findings.changed += 1;
                 continue;
             };
-            findings.doubled += u64::from(found.insert(number, index).is_some());
+            findings.doubled += u64::from(found.insert(number, offset).is_some());
             match entry.outcome {
-                Outcome::Acked { at, .. } => findings.out_of_order += u64::from(at < latest_sent),
+                Outcome::Acked { .. } => {}
                 Outcome::Unknown => findings.unknown_and_present += 1,
                 Outcome::Refused => findings.refused_but_present += 1,
             }
-            latest_sent = latest_sent.max(entry.sent);
+            findings.out_of_order += u64::from(number < highest);
+            highest = highest.max(number);
         }
         for (number, entry) in &self.requests {
-            if let (Outcome::Acked { index, .. }, true) = (entry.outcome, entry.partition == partition) {
+            if let (Outcome::Acked { offset, .. }, true) = (entry.outcome, entry.partition == partition) {
                 match found.get(number) {
                     None => findings.missing += 1,
-                    Some(at) if *at != index => findings.changed += 1,
+                    Some(at) if *at != offset => findings.changed += 1,
                     Some(_) => {}
                 }
             }
@@ -179,44 +179,45 @@ mod tests {
         Duration::from_millis(n)
     }
 
-    /// Requests 1..=4 of partition 0: acked at 2, acked at 3, unknown, refused.
+    /// Requests 1..=4 of partition 0: acked at 0, acked at 1, unknown, refused.
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
-        ledger.record(1, 0, ms(10), Outcome::Acked { index: 2, at: ms(20) });
-        ledger.record(2, 0, ms(30), Outcome::Acked { index: 3, at: ms(40) });
+        ledger.record(1, 0, ms(10), Outcome::Acked { offset: 0, at: ms(20) });
+        ledger.record(2, 0, ms(30), Outcome::Acked { offset: 1, at: ms(40) });
         ledger.record(3, 0, ms(35), Outcome::Unknown);
         ledger.record(4, 0, ms(36), Outcome::Refused);
         ledger
     }
 
     fn log(of: &[(u64, u64)]) -> impl Iterator<Item = (u64, Option<u64>)> {
-        of.iter().map(|(index, number)| (*index, number_of(&payload(*number, 100))))
+        of.iter().map(|(offset, number)| (*offset, number_of(&payload(*number, 100))))
     }
 
     #[test]
     fn a_good_copy() {
-        let without = ledger().compare(0, log(&[(2, 1), (3, 2)]));
+        let without = ledger().compare(0, log(&[(0, 1), (1, 2)]));
         assert!(without.is_good() && without.records == 2, "{without:?}");
-        let with = ledger().compare(0, log(&[(2, 1), (3, 2), (4, 3)]));
+        let with = ledger().compare(0, log(&[(0, 1), (1, 2), (2, 3)]));
         assert!(with.is_good() && with.unknown_and_present == 1, "{with:?}");
     }
 
     #[test]
     fn each_wrong_is_named() {
         let l = ledger();
-        assert_eq!(l.compare(0, log(&[(2, 1)])).missing, 1);
-        assert_eq!(l.compare(0, log(&[(2, 1), (3, 2), (4, 2)])).doubled, 1);
-        assert_eq!(l.compare(0, log(&[(2, 1), (3, 2), (5, 4)])).refused_but_present, 1);
-        assert_eq!(l.compare(0, log(&[(2, 1), (3, 2), (5, 9)])).changed, 1, "nobody's");
-        assert_eq!(l.compare(0, log(&[(2, 1), (4, 2)])).changed, 1, "another index than acknowledged");
+        assert_eq!(l.compare(0, log(&[(0, 1)])).missing, 1);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (2, 2)])).doubled, 1);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 4)])).refused_but_present, 1);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 9)])).changed, 1, "nobody's");
+        assert_eq!(l.compare(0, log(&[(0, 1), (2, 2)])).changed, 1, "another offset than acknowledged");
         assert_eq!(
-            l.compare(0, log(&[(2, 2), (3, 1)])).out_of_order,
+            l.compare(0, log(&[(0, 2), (1, 1)])).out_of_order,
             1,
             "2 was sent after 1 was acknowledged"
         );
-        let mut torn = payload(2, 100);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 3)])).out_of_order, 1, "a gap in the offsets");
+        let mut torn = payload(0, 100);
         torn[60] ^= 1;
-        let torn = [(2, Some(1)), (3, number_of(&torn))].into_iter();
+        let torn = [(0, Some(1)), (1, number_of(&torn))].into_iter();
         assert_eq!(l.compare(0, torn).changed, 1);
     }
 }

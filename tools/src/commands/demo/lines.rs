@@ -1,11 +1,11 @@
-//! The demo with a file: its lines are appended within a session, so that the kill does not duplicate any.
+//! The demo with a file: its lines are appended through a writer, so that the kill neither loses nor duplicates any.
 
-use super::check;
+use super::check::Subject;
 use super::ledger::Findings;
 use super::report::{Copy, Kill, Outcome};
+use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::commands::Framing;
-use crate::commands::append::open_session;
 use crate::failure::Failure;
 use crate::framing::Records;
 use crate::local_cluster::LocalCluster;
@@ -15,16 +15,11 @@ use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidelog::internal::request::Reply;
+use tidelog::{Batch, Error};
 use tidelog_bench::clock;
 use tidelog_bench::latency::Latencies;
-use tidelog_net::{Client, ClientOptions};
-use tidelog_types::{PartitionId, Sequence, SessionRef};
 
 const IN_FLIGHT: usize = 1024;
-/// Time for one line, retries included: a fail-over fits in easily.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const PARTITION: PartitionId = PartitionId(0);
 
 /// The hashes of a file that is reassembled from records: one over its bytes, one over its records' hashes.
 struct Assembly {
@@ -104,6 +99,7 @@ fn open(path: &Path) -> std::io::Result<Records<BufReader<File>>> {
 pub(super) fn run(
     args: &Args,
     source: &Source,
+    subject: &Subject,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
@@ -112,44 +108,32 @@ pub(super) fn run(
     let unreadable = |e: &dyn std::fmt::Display| Failure::usage(format!("{}: {e}", path.display()));
     talk.say(format!("{}: {lines} lines, sha256 {file_hash}", path.display()));
 
-    let options = ClientOptions::new(cluster.addresses().to_vec()).timeout(TIMEOUT).in_flight_max(IN_FLIGHT);
-    let client = Client::connect(options).map_err(Failure::failed)?;
-    check::leaders(&client, cluster, 1)?;
-    let session = open_session(&client, PARTITION, "demo", Duration::from_secs(30))?.0;
+    let mut writers = Writers::open(&subject.log)?;
 
     let begun = clock::now();
     let mut latencies = Latencies::new(Duration::from_secs(60));
     latencies.begin(begun, clock::wall());
     let mut input = open(path).map_err(|e| unreadable(&e))?;
-    let mut bulk = client.request_queue();
-    let (mut sent_at, mut results) = (BTreeMap::new(), Vec::new());
+    let mut sent_at = BTreeMap::new();
     let (mut next, mut acked, mut unknown, mut refused) = (1u64, 0u64, 0u64, 0u64);
-    let (mut ended, mut kill, mut told) = (false, None::<Kill>, 0);
-    // The last acknowledged index. It exceeds the number of lines, because the protocol's entries have indexes too.
-    let mut acked_to = 0;
-    while !ended || bulk.in_flight() > 0 {
-        while !ended && bulk.in_flight() < IN_FLIGHT {
-            let Some(line) = input.next().map_err(|e| unreadable(&e))? else {
-                ended = true;
-                break;
-            };
-            let at = SessionRef { session, sequence: Sequence(next) };
-            if bulk.append_once(PARTITION, at, next, line).is_err() {
-                return Err(Failure::failed(
-                    "the client refused a request below its own limit: this is an error in tidelog",
-                ));
+    let (mut kill, mut told) = (None::<Kill>, 0);
+    let mut next_line = || input.next().map(|line| line.map(Batch::from)).map_err(|e| unreadable(&e));
+    let mut unsent = next_line()?;
+    while unsent.is_some() || writers.in_flight() > 0 {
+        while let Some(line) = unsent.clone().filter(|_| writers.in_flight() < IN_FLIGHT) {
+            match writers.send(0, next, line) {
+                Ok(()) => drop(sent_at.insert(next, clock::now())),
+                Err(Error::Full) => break,
+                Err(_) => refused += 1,
             }
-            sent_at.insert(next, clock::now());
-            next += 1;
+            (next, unsent) = (next + 1, next_line()?);
         }
-        bulk.wait(None, &mut results);
-        for done in results.drain(..) {
+        for (number, outcome) in writers.wait(Duration::from_millis(100)) {
             let now = clock::now();
-            let took = sent_at.remove(&done.tag).map_or(Duration::ZERO, |at| now.since(at));
-            match done.outcome {
-                Ok(Reply::Appended { position, .. }) => {
+            let took = sent_at.remove(&number).map_or(Duration::ZERO, |at| now.since(at));
+            match outcome {
+                Ok(_) => {
                     acked += 1;
-                    acked_to = acked_to.max(position.index.get());
                     latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
                     // The fail-over ends when a line that was sent after the kill is acknowledged.
                     if let Some(kill) = &mut kill {
@@ -160,12 +144,12 @@ pub(super) fn run(
                         }
                     }
                 }
-                Err(tidelog_net::ClientError::Unknown { .. }) | Ok(_) => unknown += 1,
+                Err(error) if error.outcome() == tidelog::Outcome::Unknown => unknown += 1,
                 Err(_) => refused += 1,
             }
         }
         if kill.is_none() && !args.no_kill && args.nodes >= 3 && acked >= lines / 2 {
-            let node = check::leaders(&client, cluster, 1)?.get(&0).copied();
+            let node = subject.leaders(cluster)?.get(&0).copied();
             let node = node.ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
             let at_ms = u64::try_from(clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
             cluster.kill(node).map_err(Failure::failed)?;
@@ -180,7 +164,6 @@ pub(super) fn run(
             ));
         }
     }
-    drop(bulk);
     let seconds = clock::now().since(begun).as_secs_f64();
     if let Some(kill) = &mut kill {
         let restarted = clock::now();
@@ -193,29 +176,23 @@ pub(super) fn run(
     }
 
     talk.say("\nreading every node back");
-    check::wait_for(&client, cluster, "has everything that was acknowledged", |s| {
-        s.partitions.iter().any(|p| PartitionId(p.partition) == PARTITION && p.high_water >= acked_to)
-    })?;
     let mut copies = Vec::new();
     for node in cluster.nodes() {
+        subject.wait_for(cluster, (node, &[0]), "acknowledged records", |_, p| p.end.get() >= acked)?;
         let mut copy = Assembly::new(lines, newline);
-        check::from_node(&client, node, 0, |record| {
-            copy.add(&record.payload);
-            Ok(())
-        })?;
+        subject.read_node(node, 0, |record| copy.add(&record.payload))?;
         let records = copy.records;
         let (sha256, _) = copy.finish();
         copies.push(Copy { node, source: "node", findings: found(records, lines), sha256: Some(sha256) });
     }
-    drop(client);
     cluster.stop().map_err(Failure::failed)?;
     for node in cluster.nodes() {
-        let logs = check::from_files(cluster, node, talk, hash)?;
-        let log = logs.get(&0).cloned().unwrap_or_default();
+        let log = subject.read_files(cluster, node, talk, hash)?.remove(&0).unwrap_or_default();
         let mut hashes = Sha256::new();
-        log.values().for_each(|h| hashes.update(h));
+        log.iter().for_each(|(_, h)| hashes.update(h));
         // The WAL files are compared record by record. If all records match, the copy has the input's hash.
-        let same = hex(&hashes.finalize()) == *records_hash;
+        let same =
+            hex(&hashes.finalize()) == *records_hash && log.iter().map(|(offset, _)| *offset).eq(0..lines);
         let sha256 = if same { file_hash.clone() } else { "of other records".into() };
         copies.push(Copy {
             node,

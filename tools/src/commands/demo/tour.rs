@@ -3,19 +3,22 @@
 //! The tour gives the commands that an operator would give, and shows them with their answers. A tail follows each
 //! partition all the time. In the end, the clients' own list is compared with the tails and with every replica.
 
-use super::drive::{Load, client, read_back};
+use super::check::Subject;
+use super::drive::{Load, read_back};
 use super::ledger::{Findings, number_of};
 use super::report::{Copy, Outcome};
-use super::{Args, ProgressPrinter, check};
+use super::writers::Writers;
+use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tidelog::{Partition, Start, TailEvent};
 use tidelog_io::wait_on_this_thread;
-use tidelog_net::client::{From, PartitionView, TailEvent};
-use tidelog_net::{Client, RequestQueue, Target};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_net::Client;
+use tidelog_net::client::PartitionView;
+use tidelog_types::NodeId;
 
 /// The number of pauses under load before, between and after the steps. They share `--seconds`.
 const PAUSES: u32 = 5;
@@ -23,13 +26,12 @@ const PAUSES: u32 = 5;
 const REST_MAX: Duration = Duration::from_secs(60);
 /// The interval between two polls.
 const LOOK: Duration = Duration::from_millis(200);
-/// The end index of a tail whose end is not known yet.
+/// The end of a tail whose end is not known yet.
 const GOES_ON: u64 = u64::MAX;
 
 /// The state of the tour: its load, its client and its output.
 struct Tour<'a> {
     load: Load,
-    bulk: RequestQueue,
     talk: &'a ProgressPrinter,
     client: Client,
     contact: String,
@@ -46,7 +48,7 @@ impl Tour<'_> {
         std::thread::scope(|scope| {
             let step = scope.spawn(step);
             while !step.is_finished() {
-                self.load.go_on(LOOK / 10, &mut self.bulk, self.talk);
+                self.load.go_on(LOOK / 10, self.talk);
             }
             step.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
@@ -79,7 +81,7 @@ impl Tour<'_> {
             if self.load.time() >= until {
                 return Err(Failure::failed(format!("partitions still move after {} s", REST_MAX.as_secs())));
             }
-            self.load.go_on(LOOK, &mut self.bulk, self.talk);
+            self.load.go_on(LOOK, self.talk);
         }
     }
 }
@@ -87,28 +89,26 @@ impl Tour<'_> {
 pub(super) fn run(
     args: &Args,
     rate: u64,
-    partitions: u64,
+    subject: &Subject,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
-    let client = client(cluster)?;
-    let leaders = check::leaders(&client, cluster, partitions)?;
+    let (partitions, leaders) = (subject.partitions(), subject.leaders(cluster)?);
     let contact: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
-    let load = Load::begin(rate, partitions, args.payload as usize, REST_MAX);
-    let (bulk, contact) = (client.request_queue(), contact.join(","));
+    let load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, REST_MAX);
     let pause = Duration::from_secs(args.seconds) / PAUSES;
-    let mut tour = Tour { load, bulk, talk, client: client.clone(), contact, pause };
+    let mut tour = Tour { load, talk, client: subject.client.clone(), contact: contact.join(","), pause };
     let ends: Vec<_> = (0..partitions).map(|partition| (partition, AtomicU64::new(GOES_ON))).collect();
     let (tailed, views) = std::thread::scope(|scope| {
+        let followed = subject.log.partitions().zip(&ends);
         let tails: Vec<_> =
-            ends.iter().map(|(partition, end)| scope.spawn(|| follow(&client, *partition, end))).collect();
+            followed.map(|(partition, (_, end))| scope.spawn(move || follow(&partition, end))).collect();
         let views = steps(&mut tour, cluster, leaders.get(&0).copied().unwrap_or(1));
-        let bulk = std::mem::replace(&mut tour.bulk, client.request_queue());
-        tour.load.end(bulk, talk);
+        tour.load.end(talk);
         // The ends are set even after a failure, because a tail without an end would never return.
         let mut tailed = Findings::default();
         for ((partition, end), tail) in ends.iter().zip(tails) {
-            end.store(tour.load.ledger.acked_to(*partition), Ordering::Release);
+            end.store(tour.load.ledger.acked_end(*partition), Ordering::Release);
             let seen = tail.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             tailed.add(&tour.load.ledger.compare(*partition, seen.into_iter()));
         }
@@ -121,9 +121,9 @@ pub(super) fn run(
     let mut copies = vec![Copy { node: 0, source: "tail", findings: tailed, sha256: None }];
     for node in cluster.nodes() {
         let held = views.iter().filter(|view| view.members.voters.iter().any(|voter| voter.get() == node));
-        copies.push(read_back(&client, node, held.map(|view| view.partition.get()), &load.ledger)?);
+        let held: Vec<u64> = held.filter_map(|view| subject.number_of(view.partition)).collect();
+        copies.push(read_back(subject, cluster, node, &held, &load.ledger)?);
     }
-    drop(client);
     cluster.stop().map_err(Failure::failed)?;
     let (ledger, acked) = (&load.ledger, load.ledger.acked());
     Ok(Outcome {
@@ -151,7 +151,7 @@ fn steps(
     cluster: &mut LocalCluster,
     leader: u64,
 ) -> Result<Vec<PartitionView>, Failure> {
-    let go_on = |tour: &mut Tour<'_>| tour.load.go_on(tour.pause, &mut tour.bulk, tour.talk);
+    let go_on = |tour: &mut Tour<'_>| tour.load.go_on(tour.pause, tour.talk);
     go_on(tour);
 
     tour.say(&format!("1. Node {leader}, the leader of partition 0, is killed. The others go on."));
@@ -185,17 +185,16 @@ fn steps(
     tour.rest(|_| true)
 }
 
-/// Follows a partition up to the index `end`, which is set later. Returns each record's index and request number.
-fn follow(client: &Client, partition: u64, end: &AtomicU64) -> Vec<(u64, Option<u64>)> {
-    let (mut tail, mut seen) = (client.tail(PartitionId(partition), From::First, Target::Leader), Vec::new());
-    let mut last = 0;
+/// Follows a partition up to the offset `end`, which is set later. Returns each record's offset and request number.
+fn follow(partition: &Partition, end: &AtomicU64) -> Vec<(u64, Option<u64>)> {
+    let (mut tail, mut seen, mut next) = (partition.tail(Start::First), Vec::new(), 0);
     // Once the end is known, the acknowledged records arrive soon or never, so the wait is bounded.
     let mut patience = 100;
-    while last < end.load(Ordering::Acquire) && patience > 0 {
-        match wait_on_this_thread(Some(LOOK), |cx| tail.poll_next(cx)) {
+    while next < end.load(Ordering::Acquire) && patience > 0 {
+        match wait_on_this_thread(Some(LOOK), |cx| tail.poll_next(cx)).flatten() {
             Some(Ok(TailEvent::Record(record))) => {
-                last = record.index.get();
-                seen.push((last, number_of(&record.payload)));
+                next = record.offset.next().get();
+                seen.push((record.offset.get(), number_of(&record.payload)));
             }
             Some(Ok(_)) => {}
             Some(Err(_)) | None if end.load(Ordering::Acquire) != GOES_ON => patience -= 1,

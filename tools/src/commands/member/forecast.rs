@@ -41,13 +41,12 @@ pub(crate) fn show(
     joins: Option<u64>,
 ) -> Result<Exit, Failure> {
     let (core, statuses) = (cluster.client.consistent_core(), cluster.nodes()?);
-    let is_up = |node: u64| Some(node) == joins || statuses.iter().any(|status| status.node == node);
+    let is_up = |node: u64| Some(node) == joins || statuses.iter().any(|status| status.node.get() == node);
     let sites = cluster.members()?.into_iter().chain(joins);
     let forecast = Forecast {
         partitions: core.partitions().wait().map_err(Failure::failed)?,
         nodes: core.nodes().wait().map_err(Failure::failed)?,
         full: full_nodes(cluster)?.into_iter().map(NodeId).collect(),
-        replication: statuses.iter().map(|status| status.replication).max().unwrap_or(0) as usize,
         frozen: !core.is_balancing().wait().map_err(Failure::failed)?,
         sites: sites.map(|node| (NodeId(node), Site { is_up: is_up(node) })).collect(),
     };

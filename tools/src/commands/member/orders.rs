@@ -35,7 +35,7 @@ pub(crate) struct RemoveArgs {
     /// The node, by its id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
-    /// Remove the node even if that leaves partitions with fewer replicas than `[cluster] replication`
+    /// Remove the node even if that leaves partitions with fewer replicas than their logs ask for
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -119,6 +119,24 @@ impl<'a> Watch<'a> {
         }
     }
 
+    /// Returns the wanted number of replicas of each partition that a node holds or is about to get.
+    pub(crate) fn replicas_wanted(&self, node: u64) -> Result<Vec<usize>, Refused> {
+        let (mut wanted, mut next, node) = (Vec::new(), Some(PartitionId(0)), NodeId(node));
+        while let Some(first) = next {
+            let Some(Answer::Partitions { partitions, next: rest, .. }) =
+                self.query(&Query::Partitions(first))?
+            else {
+                return Err(Refused::mismatched());
+            };
+            let held = partitions.iter().filter(|view| {
+                view.members.has(node) || view.order.as_ref().is_some_and(|order| order.to.has(node))
+            });
+            wanted.extend(held.map(|view| view.replicas as usize));
+            next = rest;
+        }
+        Ok(wanted)
+    }
+
     /// The members of the core, which are the nodes of the cluster.
     pub(super) fn core(&self) -> Result<View, Refused> {
         let view = self.cluster.look(PartitionId::CORE.get()).ok().flatten();
@@ -167,7 +185,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
     let (cluster, node) = (Cluster::connect(&args.how.cluster)?, args.node);
     let watch = Watch::new(&cluster, args.how.timeout);
     let nodes = watch.nodes()?;
-    let waits = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
+    let waits = nodes.iter().find(|it| it.node.get() == node && it.cluster.is_empty());
     let address = args.address.clone().or_else(|| waits?.address.parse().ok());
     let address =
         address.or_else(|| cluster.client.nodes().get(&NodeId(node)).cloned()).ok_or_else(|| {
@@ -207,7 +225,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
 pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
     let (cluster, node, output) = (Cluster::connect(&args.how.cluster)?, args.node, &args.how.output);
     let watch = Watch::new(&cluster, args.how.timeout);
-    let replication = watch.nodes()?.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
+    watch.nodes()?;
     let (others, before) = watch.until(|| Ok((watch.others(node)?, watch.progress(node)?)))?;
     let Some(others) = others else {
         return said(
@@ -222,9 +240,10 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
         ))
         .advise("add a node, or undrain one"));
     }
-    if others.len() < replication && before.holds > 0 && !args.force {
+    let replicas = watch.until(|| watch.replicas_wanted(node))?.into_iter().max().unwrap_or(0);
+    if others.len() < replicas && !args.force {
         return Err(Failure::failed(format!(
-            "each partition has {replication} replicas, and only {} could hold them without node {node}: {}",
+            "a partition of node {node} has {replicas} replicas, and only {} could hold them without node {node}: {}",
             count(others.len() as u64, "node"),
             names(&others)
         ))

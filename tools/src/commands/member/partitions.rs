@@ -2,6 +2,7 @@
 
 use super::forecast::{self, DryRunArgs};
 use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, REQUEST, names, reach};
+use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -11,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::internal::request::RequestError;
 use tidelog_bench::clock;
-use tidelog_cluster::{Ring, partition_of};
+use tidelog_cluster::Ring;
 use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::client::{Members as Held, NodeView, PartitionView};
 use tidelog_net::{ClientError, ClientRequest};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 
 /// The time within which the leaders of a new cluster report the members of their partitions.
 const REPORTED_WITHIN: Duration = Duration::from_secs(10);
@@ -27,12 +29,12 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition list --moving --cluster 127.0.0.1:7101 --output json
+  tidelog partition list --log orders --moving --cluster 127.0.0.1:7101 --output json
 
 The consistent core knows where each partition is, and moves partitions when nodes join, leave or are drained.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain 0 --cluster 127.0.0.1:7101
-  tidelog partition explain --key orders --cluster 127.0.0.1:7101
+  tidelog partition explain --log orders --key customer-7 --cluster 127.0.0.1:7101
 
 Says why the partition is on its nodes and not on others: loads, zones, drained nodes, and the order in which the partition
 prefers the nodes.";
@@ -94,6 +96,8 @@ pub(crate) enum Command {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// Only partitions that move
     #[arg(long)]
     moving: bool,
@@ -105,10 +109,12 @@ pub(crate) struct ListArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ExplainArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(value_name = "P", value_parser = crate::flag::partition, required_unless_present = "key")]
     partition: Option<u64>,
-    /// The partition of this key
+    /// The partition of this key, in --log or in the log `default`
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
     key: Option<String>,
     #[command(flatten)]
@@ -119,6 +125,8 @@ pub(crate) struct ExplainArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct MoveArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
@@ -138,6 +146,8 @@ pub(crate) struct MoveArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct CancelArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
@@ -170,6 +180,8 @@ pub(crate) struct BalanceArgs {
 }
 #[derive(clap::Args, Debug)]
 pub(crate) struct ReconfigureArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
@@ -182,7 +194,7 @@ pub(crate) struct ReconfigureArgs {
     /// The new learners, by node id
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     learners: Vec<u64>,
-    /// Allow fewer voters than `[cluster] replication`
+    /// Allow fewer voters than the log has replicas
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -191,6 +203,8 @@ pub(crate) struct ReconfigureArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ForgetArgs {
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition
     #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
@@ -214,6 +228,10 @@ struct Forgotten {
 #[derive(Serialize)]
 struct Line {
     partition: u64,
+    /// The name of the partition's log, or its id if the name is not known.
+    log: String,
+    /// The number of the partition in its log.
+    number: u32,
     voters: Nodes,
     learners: Nodes,
     /// The id of the configuration.
@@ -235,7 +253,7 @@ struct Move {
 
 impl Line {
     /// Builds the line for a partition. `full` has the nodes whose disks are full.
-    fn of(view: &PartitionView, full: &Nodes) -> Line {
+    fn of(view: &PartitionView, logs: &LogNames, full: &Nodes) -> Line {
         let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
         let moves = view.order.as_ref().map(|order| Move {
             voters: set(&order.to.voters),
@@ -244,6 +262,12 @@ impl Line {
         });
         Line {
             partition: view.partition.get(),
+            log: match logs.get(&view.log) {
+                Some(name) => name.clone(),
+                None if view.partition.get() < PARTITIONS_MAX => LogName::DEFAULT.into(),
+                None => view.log.to_string(),
+            },
+            number: view.number,
             voters: set(&view.members.voters),
             learners: set(&view.members.learners),
             configuration: view.members.at.index.get(),
@@ -260,7 +284,7 @@ impl Line {
             };
             format!("; moves to {}, because {}{waits}", names(&moves.voters), moves.reason)
         });
-        format!("partition {}: {}{moves}", self.partition, members.text())
+        format!("{}: {}{moves}", named(self.partition, &self.log, self.number), members.text())
     }
 }
 
@@ -282,23 +306,33 @@ pub(super) fn full_nodes(cluster: &Cluster<'_>) -> Result<Nodes, Failure> {
     Ok(full.into_iter().map(NodeId::get).collect())
 }
 
+type LogNames = BTreeMap<LogId, String>;
+
+/// Returns the names of the logs. They are only for the reader, so the command goes on without them.
+fn log_names(cluster: &Cluster<'_>) -> LogNames {
+    let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
+    logs.into_iter().map(|view| (view.log, view.name)).collect()
+}
+
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
-    let views = match core.partitions().wait() {
-        Ok(views) => views,
+    let only = args.log.open(&cluster.client)?.map(|log| log.id());
+    let (mut views, logs) = match core.partitions().wait() {
+        Ok(views) => (views, log_names(&cluster)),
         // Every node has the map.
         Err(error) => {
             let known = core.partitions_known().wait().map_err(|_| Failure::failed(&error))?;
             logging::say(&format!("warning: this is what one node knows, and may be old: {error}"));
-            known
+            (known, LogNames::new())
         }
     };
+    views.retain(|view| only.is_none_or(|only| view.log == only));
     let moving = views.iter().any(|view| view.order.is_some());
     let full = if moving { full_nodes(&cluster)? } else { Nodes::new() };
     let mut out = Printer::new();
     for view in views.iter().filter(|view| !args.moving || view.order.is_some()) {
-        let line = Line::of(view, &full);
+        let line = Line::of(view, &logs, &full);
         match args.output.output {
             Output::Json => out.object(&line)?,
             Output::Text => out.line(line.text())?,
@@ -332,12 +366,12 @@ fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
 
 fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let MoveArgs { partition, from, to, .. } = *args;
+    let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
     if let Some(text) = view_of(&cluster, partition)?.and_then(|view| is_moved(&view, from, to)) {
         return said(&args.output, cluster.map_version()?, &text);
     }
     cluster.expect_member(to)?;
-    if !nodes_of(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node == to) {
+    if !nodes_of(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
         return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
             .advise("start it first"));
     }
@@ -361,7 +395,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 
 fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let partition = args.partition;
+    let partition = args.log.id(&cluster.client, args.partition)?;
     if args.plan.dry_run {
         return forecast::show(&cluster, &args.output, CoreCommand::Cancel(PartitionId(partition)), None);
     }
@@ -495,22 +529,22 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let core = cluster.client.consistent_core();
     let views = core.partitions().wait().map_err(Failure::failed)?;
     let partition = match (&args.key, args.partition) {
-        (Some(key), _) => partition_of(key.as_bytes(), views.len() as u64),
-        (None, partition) => PartitionId(partition.unwrap_or(0)),
+        (Some(key), _) => {
+            let name = args.log.log.clone().unwrap_or_default();
+            let log = log::open(&cluster.client.cluster(), &name, COPY_TIMEOUT).map_err(Failure::failed)?;
+            log.partition_for(key).id()
+        }
+        (None, partition) => PartitionId(args.log.id(&cluster.client, partition.unwrap_or(0))?),
     };
     let Some(view) = views.iter().find(|view| view.partition == partition) else {
-        return Err(Failure::failed(format!(
-            "the cluster has no partition {partition}: its partitions are 0 to {}",
-            views.len().saturating_sub(1)
-        )));
+        return Err(Failure::failed(format!("the cluster has no partition {partition}"))
+            .advise("`tidelog partition list` shows the partitions"));
     };
     let marks = core.nodes().wait().map_err(Failure::failed)?;
     let full = full_nodes(&cluster)?;
     let nodes = candidates(partition, &views, &marks, &cluster.members()?, &full);
-    let statuses = nodes_of(&cluster.client, &cluster.args.cluster)?;
-    let replication = statuses.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
-    let (line, mut out) = (Line::of(view, &full), Printer::new());
-    let missing = replication.saturating_sub(line.voters.len());
+    let (line, mut out) = (Line::of(view, &log_names(&cluster), &full), Printer::new());
+    let missing = (view.replicas as usize).saturating_sub(line.voters.len());
     match args.output.output {
         Output::Json => out.object(&Explained { line, missing, nodes })?,
         Output::Text => {
@@ -548,12 +582,13 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = Cluster::connect(&args.how.cluster)?;
-    reach(&cluster, &args.how, &[args.partition], args.expect, args.force, |_| wanted.clone())
+    let partition = args.log.id(&cluster.client, args.partition)?;
+    reach(&cluster, &args.how, &[partition], args.expect, args.force, |_| wanted.clone())
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let (partition, node) = (args.partition, args.node);
+    let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
     let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
@@ -594,21 +629,26 @@ mod tests {
             members: held([1, 2, 3]),
             reported: true,
             order,
+            ..PartitionView::default()
         };
         let views = [view(0, None), view(1, Some(order))];
         let found = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
         let of = |node| found.iter().find(|found| found.node == node).unwrap();
         assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
         let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other nodes hold fewer partitions";
-        assert_eq!(Line::of(&views[1], &[1].into()).text(), moves);
+        assert_eq!(Line::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
         // The target of the move has no disk space.
-        assert_eq!(Line::of(&views[1], &[4].into()).text(), format!("{moves}; waits for space on node 4"));
+        assert_eq!(
+            Line::of(&views[1], &LogNames::new(), &[4].into()).text(),
+            format!("{moves}; waits for space on node 4")
+        );
     }
 
     #[test]
     fn a_replica_that_is_there_does_not_move() {
         let partition = PartitionId(0);
-        let rests = PartitionView { partition, members: held([1, 2, 4]), reported: true, order: None };
+        let rests =
+            PartitionView { partition, members: held([1, 2, 4]), reported: true, ..PartitionView::default() };
         let told = is_moved(&rests, 3, 4).expect("it is there");
         assert!(told.contains("has a replica on node 4 already") && told.contains("nothing moves"), "{told}");
         assert_eq!((is_moved(&rests, 1, 3), is_moved(&rests, 1, 4)), (None, None));

@@ -4,11 +4,13 @@
 //! [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints the plan, and waits.
 
 use crate::commands::ClusterArgs;
+use crate::commands::log::{LogArgs, named};
 use crate::commands::status::ask_all;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 use tidelog_bench::clock;
@@ -28,7 +30,8 @@ const PLAN_EXAMPLES: &str = "Example:
 
 Start every node that can still run first, and give the addresses of all nodes. \
 A partition needs this only if a majority of its voters is lost for good, or if nobody has the bytes of an entry that may have \
-been committed. Nothing changes until `tidelog recover apply`. The last line is the command for this plan. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
+been committed. Nothing changes until `tidelog recover apply`. The last line is the command for this plan. \
+The plan also lists orphans: partitions whose creation a recovery of the consistent core has lost. They keep their records. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
@@ -56,9 +59,12 @@ pub(crate) enum Command {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("log", |log| log.requires("partition")))]
 pub(crate) struct PlanArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    log: LogArgs,
     /// The partition; all if absent
     #[arg(long, value_name = "P", value_parser = flag::partition)]
     partition: Option<u64>,
@@ -90,7 +96,21 @@ struct Line<'a> {
     #[serde(flatten)]
     partition: &'a PartitionPlan,
     plan: &'a str,
+    /// The partition's log and its number there, if a replica has named them.
+    #[serde(flatten)]
+    name: Option<&'a Name>,
+    /// Whether a recovery of the consistent core has lost the partition's creation.
+    orphan: bool,
 }
+
+#[derive(Serialize)]
+struct Name {
+    log: String,
+    number: u32,
+}
+
+/// The names of the partitions that the nodes have, by their ids.
+type Names = BTreeMap<u64, Name>;
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
@@ -101,17 +121,18 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
-    let (_, plan) = survey(args)?;
+    let (_, plan, found) = survey(args)?;
     let mut out = Printer::new();
     for partition in &plan.partitions {
-        say(&mut out, args, &plan, partition)?;
+        say(&mut out, args, (&plan, &found), partition)?;
     }
     plan.check_complete().map_err(refused)?;
     if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::goes_on_alone) {
         let lost = Some(names(&plan.silent())).filter(|lost| !lost.is_empty());
         let lost = lost.map_or(String::new(), |lost| format!(" --lost {lost}"));
+        let only = args.partition.and(plan.partitions.first());
         let partition =
-            args.partition.map_or(String::new(), |one| format!(" --partition {}", PartitionId(one)));
+            only.map_or(String::new(), |one| format!(" --partition {}", PartitionId(one.partition)));
         out.line(format!("to accept this: tidelog recover apply --plan {}{lost}{partition}", plan.id))?;
         out.flush()?;
     }
@@ -120,13 +141,17 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
 
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let until = clock::now().after(args.timeout);
-    let (admin, plan) = survey(&args.of)?;
+    let (admin, plan, found) = survey(&args.of)?;
     let shown = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
     let mut recovery = plan.accept(&consent).map_err(refused)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
-    for p in plan.partitions.iter().filter(|p| changed.contains(&p.partition) || p.is_beyond_recovery()) {
-        say(&mut out, &args.of, &plan, p)?;
+    for p in plan
+        .partitions
+        .iter()
+        .filter(|p| changed.contains(&p.partition) || p.is_beyond_recovery() || is_orphan(&plan, p))
+    {
+        say(&mut out, &args.of, (&plan, &found), p)?;
     }
     let mut told = String::new();
     while !args.dry_run
@@ -160,37 +185,57 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
 }
 
 /// Finds the nodes, and makes the plan.
-fn survey(args: &PlanArgs) -> Result<(Admin, RecoveryPlan), Failure> {
+fn survey(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, Names), Failure> {
     let client = super::Cluster::connect(&args.cluster)?.client;
     let lines = ask_all(&client, &args.cluster.cluster)?;
+    let only = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
+    let replicas = lines.iter().flat_map(|line| line.partitions()).filter(|p| !p.log.is_empty());
+    let replicas = replicas.filter(|p| only.is_none_or(|only| only == p.partition.get()));
+    let names = replicas.map(|p| (p.partition.get(), Name { log: p.log.clone(), number: p.number }));
+    let found = names.collect();
     let admin = Admin::new(client);
-    let survey = admin.survey(lines.iter().filter(|line| line.reachable).map(|line| line.status.node)).wait();
+    let survey =
+        admin.survey(lines.iter().filter(|line| line.reachable).map(|line| line.status.node.get())).wait();
     let mut survey = survey.map_err(|error| {
         Failure::failed(format!("a node does not tell its partition map: {error}"))
             .advise("give the command again")
     })?;
     for line in lines.into_iter().filter(|line| !line.reachable) {
-        match line.status.node {
+        match line.status.node.get() {
             0 => survey.nameless.push(line.status.address),
             node => survey.silent.extend([node]),
         }
     }
-    Ok((admin, RecoveryPlan::new(survey, args.partition).map_err(refused)?))
+    Ok((admin, RecoveryPlan::new(survey, only).map_err(refused)?, found))
 }
 
 fn refused(error: RecoveryError) -> Failure {
     Failure::failed(error.why).advise(error.advice)
 }
 
+fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
+    plan.orphans.iter().any(|orphan| orphan.partition == partition.partition)
+}
+
 fn say(
     out: &mut Printer,
     args: &PlanArgs,
-    plan: &RecoveryPlan,
+    (plan, found): (&RecoveryPlan, &Names),
     partition: &PartitionPlan,
 ) -> Result<(), Failure> {
+    let (id, orphan) = (partition.partition, is_orphan(plan, partition));
+    let name = found.get(&id);
     match args.output.output {
-        Output::Json => out.object(&Line { partition, plan: &plan.id })?,
-        Output::Text => text(partition).lines().try_for_each(|line| out.line(line))?,
+        Output::Json => out.object(&Line { partition, plan: &plan.id, name, orphan })?,
+        Output::Text => {
+            let (log, number) = name.map_or(("", 0), |name| (&name.log, name.number));
+            out.line(format!("{}: {}", named(id, log, number), text(partition)))?;
+            if orphan {
+                out.line(format!(
+                    "  it is an orphan: the consistent core has lost its creation, so no log has it. Its records are kept: `tidelog read --partition {id}` prints them"
+                ))?;
+            }
+        }
     }
     Ok(out.flush()?)
 }
@@ -219,7 +264,7 @@ fn text(p: &PartitionPlan) -> String {
 }
 
 fn outcome_text(p: &PartitionPlan) -> String {
-    let (partition, PartitionPlan { kept_to, committed_to, .. }) = (PartitionId(p.partition), p);
+    let PartitionPlan { kept_to, committed_to, .. } = p;
     let (voters, missing) = (names(&p.voters), names(&p.missing));
     let node = p.node.unwrap_or(0);
     let damaged =
@@ -228,7 +273,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
         });
     match p.outcome {
         Prospect::Works => {
-            let mut text = format!("partition {partition}: it works, and node {node} leads it");
+            let mut text = format!("it works, and node {node} leads it");
             let others = names(&p.left_behind);
             if let Some(also) = p.also_led_by.filter(|also| !p.left_behind.contains(also)) {
                 text += &format!(
@@ -251,13 +296,13 @@ fn outcome_text(p: &PartitionPlan) -> String {
             text
         }
         Prospect::Waits => format!(
-            "partition {partition}: it has no leader, and a majority of the voters {voters} answers. It can elect one by itself. If it has none after ten election time-outs, see `tidelog status`, and ask for the plan again"
+            "it has no leader, and a majority of the voters {voters} answers. It can elect one by itself. If it has none after ten election time-outs, see `tidelog status`, and ask for the plan again"
         ),
-        Prospect::Gone => format!(
-            "partition {partition}: no node that answers has a replica. Nothing can be recovered unless one comes back"
-        ),
+        Prospect::Gone => {
+            String::from("no node that answers has a replica. Nothing can be recovered unless one comes back")
+        }
         Prospect::Damaged => format!(
-            "partition {partition}: every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog node adopt DIR --lift-bar`)"
+            "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog node adopt DIR --lift-bar`)"
         ),
         Prospect::Recoverable | Prospect::Undecidable => {
             let sure = *kept_to.min(committed_to);
@@ -265,9 +310,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
                 Prospect::Recoverable => format!("the voters {missing} of {voters} are missing{damaged}"),
                 _ => format!("nobody can be elected{damaged}, and no node that answers has its bytes"),
             };
-            let mut text = format!(
-                "partition {partition}: {why}. Node {node} can go on\n  surely kept: entries up to {sure}"
-            );
+            let mut text = format!("{why}. Node {node} can go on\n  surely kept: entries up to {sure}");
             if !p.missing.is_empty() {
                 text += &format!(
                     "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged"

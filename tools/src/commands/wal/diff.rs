@@ -123,7 +123,8 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
                 take(&mut found, header);
             }
         });
-        if walked.is_ok_and(|report| !report.is_damaged()) {
+        if let Some(report) = walked.ok().filter(|report| !report.is_damaged()) {
+            found.retain(|id, entries| report.partitions.get(id).map(|end| entries.limit(end)).is_some());
             return (found, None);
         }
         let looked = look(io, dir, InspectOptions::default());

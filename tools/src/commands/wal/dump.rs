@@ -13,8 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::path::Path;
 use tidelog::config::unit::size_text;
-use tidelog_types::{PartitionId, RecordHeader, RecordKind};
-use tidelog_wal::format::{FLAG_DONE, FLAG_OPEN, FLAG_SEAL};
+use tidelog_types::{CursorName, LogSettings, PartitionId, RecordHeader, RecordKind};
+use tidelog_wal::format::{FLAG_DONE, FLAG_MARKER, FLAG_OPEN};
 use tidelog_wal::inspect::{InspectOptions, Item, walk};
 
 /// Bytes of a payload that are shown to people.
@@ -113,6 +113,16 @@ enum Line {
         generation: u64,
         prev_generation: u64,
         timestamp_ms: u64,
+        /// The offset of an entry's first record. `offset` is its place in the file.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        first_offset: Option<u64>,
+        /// The number of records in a data entry.
+        count: u32,
+        /// The format of a data entry's batch. In format 0 the payload is the record.
+        batch_format: u8,
+        /// The content of an entry that changes the state of its partition.
+        #[serde(flatten)]
+        change: Option<Change>,
         /// The fields of a control record.
         #[serde(flatten)]
         control: Option<Control>,
@@ -140,6 +150,7 @@ enum Control {
     Moved { moved_records: u64 },
     Replica { added_by_index: u64, added_by_generation: u64 },
     Base { begins_behind_index: u64, begins_behind_generation: u64 },
+    CatalogMark { catalog_version: u64 },
 }
 
 impl Control {
@@ -163,8 +174,57 @@ impl Control {
             RecordKind::Base | RecordKind::KnownBase => {
                 Control::Base { begins_behind_index: index, begins_behind_generation: generation }
             }
+            RecordKind::CatalogMark => Control::CatalogMark { catalog_version: index },
             _ => return None,
         })
+    }
+}
+
+/// The content of an entry that changes the state of its partition, with descriptive field names.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Change {
+    TakeOver { writer_token: u64 },
+    LogStart { start_index: u64, start_offset: u64 },
+    Settings { settings_version: u64, settings: LogSettings },
+    Cursor { cursor: CursorName, cursor_offset: Option<u64>, expiry_ms: u64 },
+}
+
+impl Change {
+    fn of(header: &RecordHeader) -> Option<Change> {
+        use tidelog_types::Control as Content;
+        Some(match header.control() {
+            Content::TakeOver { token, .. } => Change::TakeOver { writer_token: token },
+            Content::LogStart { index, offset } => {
+                Change::LogStart { start_index: index.get(), start_offset: offset.get() }
+            }
+            Content::Settings { version, settings } => {
+                Change::Settings { settings_version: version, settings }
+            }
+            Content::Cursor { name, offset, expiry_ms } => {
+                Change::Cursor { cursor: name, cursor_offset: offset.map(|offset| offset.get()), expiry_ms }
+            }
+            Content::None | Content::Session { .. } | Content::Seal | Content::Delete => return None,
+        })
+    }
+}
+
+impl std::fmt::Display for Change {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Change::TakeOver { writer_token } => write!(f, "writer's token {writer_token}"),
+            Change::LogStart { start_index, start_offset } => {
+                write!(f, "readers begin at offset {start_offset}, in entry {start_index} or a later one")
+            }
+            Change::Settings { settings_version, settings } => {
+                write!(f, "version {settings_version}: {}", crate::commands::log::settings_words(settings))
+            }
+            Change::Cursor { cursor, cursor_offset: None, .. } => write!(f, "deletes the cursor {cursor}"),
+            Change::Cursor { cursor, cursor_offset: Some(offset), expiry_ms } => {
+                write!(f, "sets the cursor {cursor} to offset {offset}")?;
+                if *expiry_ms > 0 { write!(f, " for {expiry_ms} ms") } else { Ok(()) }
+            }
+        }
     }
 }
 
@@ -195,6 +255,9 @@ impl std::fmt::Display for Control {
             Control::SnapshotMark { covers_index, covers_generation } => {
                 write!(f, "a snapshot covers up to index {covers_index} of generation {covers_generation}")
             }
+            Control::CatalogMark { catalog_version } => {
+                write!(f, "the catalog is followed up to version {catalog_version}")
+            }
             Control::Moved { moved_records } => {
                 write!(f, "the next {moved_records} records were moved here from older segments")
             }
@@ -221,7 +284,7 @@ impl Dump {
             }
             Item::Batch { file, offset, header, footer } => {
                 self.pending.retain(|(level, _)| *level < Level::Batch);
-                let flags = [(FLAG_OPEN, "open"), (FLAG_DONE, "done"), (FLAG_SEAL, "seal")];
+                let flags = [(FLAG_OPEN, "open"), (FLAG_DONE, "done"), (FLAG_MARKER, "marker")];
                 let line = Line::Batch {
                     file: name(file),
                     offset: *offset,
@@ -278,6 +341,9 @@ impl Dump {
         let preview = match (self.output, self.payload, &whole) {
             (Output::Json, ..) | (Output::Text, Some(Encoding::None), _) => String::new(),
             (Output::Text, _, Some(whole)) => whole.clone(),
+            (Output::Text, _, None) if header.batch.count > 1 => {
+                format!("{} and more", preview(header.batch.records(payload).next().unwrap_or_default()))
+            }
             (Output::Text, _, None) => preview(payload),
         };
         Line::Record {
@@ -290,6 +356,10 @@ impl Dump {
             generation: header.generation.get(),
             prev_generation: header.prev_generation.get(),
             timestamp_ms: header.timestamp.get(),
+            first_offset: header.kind.is_entry().then_some(header.offset.get()),
+            count: header.batch.count,
+            batch_format: header.batch.format,
+            change: Change::of(header),
             control: Control::of(header),
             session: session.map(|s| s.session.get()),
             sequence: session.map(|s| s.sequence.get()),
@@ -340,6 +410,9 @@ impl std::fmt::Display for Line {
                 partition,
                 index,
                 generation,
+                first_offset,
+                count,
+                change,
                 control,
                 session,
                 sequence,
@@ -347,10 +420,21 @@ impl std::fmt::Display for Line {
                 preview,
                 ..
             } => {
-                write!(f, "    {kind} at {offset}: partition {}, ", PartitionId(*partition))?;
+                write!(f, "    {kind} at {offset}: ")?;
+                if !matches!(control, Some(Control::CatalogMark { .. })) {
+                    write!(f, "partition {}, ", PartitionId(*partition))?;
+                }
                 match control {
                     Some(control) => control.fmt(f)?,
                     None => write!(f, "index {index}, generation {generation}")?,
+                }
+                match (first_offset, u64::from(*count)) {
+                    (Some(next), 0) => write!(f, ", next offset {next}")?,
+                    (Some(first), count) => write!(f, ", offsets {first}..{}", first.saturating_add(count))?,
+                    (None, _) => {}
+                }
+                if let Some(change) = change {
+                    write!(f, ", {change}")?;
                 }
                 if let (Some(session), Some(sequence)) = (session, sequence) {
                     write!(f, ", session {session} sequence {sequence}")?;

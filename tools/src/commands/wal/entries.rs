@@ -44,6 +44,7 @@ pub(super) fn take(logs: &mut Logs, header: &RecordHeader) {
         RecordKind::Truncate => Entries::truncate(of(logs), header.index),
         // A new replica begins or the old one is deleted, so earlier entries are gone.
         RecordKind::Joined | RecordKind::Left => *of(logs) = Entries::default(),
+        RecordKind::Forget => drop(logs.remove(&header.partition)),
         RecordKind::Base => {
             let low_water = header.index.next();
             let (high_water, last) = (header.index, header.index);
@@ -95,6 +96,13 @@ impl Entries {
             slots.iter_mut().skip(at).for_each(|slot| *slot = None);
         }
         self.last = self.last.min(keep);
+    }
+
+    /// Drops the entries that an opening would not have. The records that removed them may lie in reclaimed segments.
+    pub(super) fn limit(&mut self, end: &tidelog_wal::inspect::PartitionEnd) {
+        self.truncate(end.last.index);
+        self.low_water = self.low_water.max(end.low_water);
+        self.high_water = self.high_water.min(end.high_water);
     }
 
     pub(super) fn get(&self, index: Index) -> Option<Known> {
@@ -165,5 +173,7 @@ mod tests {
         assert_eq!(entries.get(Index(1001)).map(|known| known.generation), Some(Generation(2)));
         take(&mut logs, &entry(1001, 2, 7));
         assert_eq!(logs[&PartitionId(0)].contradictions, [Index(1001)]);
+        take(&mut logs, &control(RecordKind::Forget, 0));
+        assert!(logs.is_empty(), "a deleted partition is not compared");
     }
 }

@@ -4,9 +4,10 @@
 //! file that was reused meanwhile. So a fault counts as damage only if two successive passes find it at the same place.
 //! A sound WAL is read once and a damaged one twice. The module does not know whether a node is running.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use tidelog_io::{Io, IoErrorKind};
+use tidelog_types::{Offset, PartitionId, Position};
 use tidelog_wal::inspect::{InspectOptions, Item, Report, walk};
 use tidelog_wal::{Finding, OpenError, Verdict};
 
@@ -20,9 +21,17 @@ pub(super) struct Looked {
     pub(super) error: Option<OpenError>,
     /// The number of good batches with a damaged footer. The echo in the next batch still names their content.
     pub(super) footers_bad: u64,
+    /// The newest entry of each partition whose bytes were read, and the offset after it.
+    ends: BTreeMap<PartitionId, (Position, Offset)>,
 }
 
 impl Looked {
+    /// Returns the offset after a partition's last entry, if that entry was read.
+    pub(super) fn end_offset(&self, partition: PartitionId) -> Option<Offset> {
+        let (position, end) = self.ends.get(&partition)?;
+        (self.report.partitions.get(&partition)?.last == *position).then_some(*end)
+    }
+
     /// Whether anything that may have been acknowledged is not whole.
     pub(super) fn is_damaged(&self) -> bool {
         self.unread().is_none() && (self.error.is_some() || self.report.is_damaged())
@@ -90,13 +99,20 @@ fn look_with(once: &mut dyn FnMut() -> Looked) -> Looked {
 }
 
 fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
-    let mut footers_bad = 0;
+    let (mut footers_bad, mut ends) = (0, BTreeMap::new());
     let result = walk(io, dir, eyes, &mut |item| {
         footers_bad += u64::from(matches!(item, Item::Batch { footer: None, .. }));
+        if let Item::Record { header, .. } = item
+            && header.kind.is_entry()
+        {
+            let newest = (header.position(), header.offsets().end);
+            let end = ends.entry(header.partition).or_insert(newest);
+            *end = newest.max(*end);
+        }
     });
     match result {
-        Ok(report) => Looked { report, error: None, footers_bad },
-        Err(error) => Looked { report: Report::default(), error: Some(error), footers_bad },
+        Ok(report) => Looked { report, error: None, footers_bad, ends },
+        Err(error) => Looked { report: Report::default(), error: Some(error), footers_bad, ends },
     }
 }
 
@@ -125,7 +141,12 @@ mod tests {
         let looked = look_with(&mut || {
             let findings =
                 left.next().expect("no more looks than that").iter().map(|at| finding(*at)).collect();
-            Looked { report: Report { findings, ..Report::default() }, error: None, footers_bad: 0 }
+            Looked {
+                report: Report { findings, ..Report::default() },
+                error: None,
+                footers_bad: 0,
+                ends: BTreeMap::new(),
+            }
         });
         (damage.len() - left.len(), looked)
     }

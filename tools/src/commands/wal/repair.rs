@@ -4,7 +4,7 @@
 //! first copied durably, and nothing is removed that may have been committed.
 //!
 //! **Repairs.** A damaged copy of a segment's header is rewritten from the other copy. Files that are not part of a
-//! sound WAL are removed. Without other voters, the WAL's own recovery truncates a torn or suspect tail. Damaged
+//! sound WAL are removed. A torn or suspect tail is left to the next start, where each partition decides. Damaged
 //! entries stay as they are: when the node runs, the other voters return them and can prove that they are right. A tool
 //! that sees only one disk cannot.
 //!
@@ -14,17 +14,16 @@
 use super::backup::{Backup, list};
 use super::headers::{BadCopy, bad_copies, rewrite};
 use super::look::{Looked, is_damage, look};
-use super::{RepairArgs, cannot_read, damaged_copy, eyes, identity, last_epoch, logs, open_io};
+use super::{RepairArgs, cannot_read, damaged_copy, eyes, identity, logs, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use tidelog::internal::identity::{Found, Identity};
+use tidelog::internal::identity::Found;
 use tidelog_io::{Foreground, Io, IoError, Op};
-use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
+use tidelog_wal::Verdict;
 use tidelog_wal::inspect::InspectOptions;
-use tidelog_wal::{Finding, Lost, Options, RecoveryReport, Replay, Verdict, Wal};
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
@@ -91,8 +90,6 @@ struct Plan {
     left: Vec<Left>,
     /// The backup directory with the original files, or null if nothing was changed.
     backup: Option<String>,
-    #[serde(skip)]
-    recovery: Option<Box<Recovery>>,
 }
 
 /// One repair step. Each leaves a sound WAL.
@@ -103,9 +100,6 @@ enum RepairStep {
     RewriteHeader { copy: BadCopy },
     /// A file that is not part of the WAL is removed.
     RemoveFile { file: String, why: &'static str },
-    /// The WAL's own recovery truncates the tail, as the next start would.
-    #[serde(rename = "cut_tail")]
-    TruncateTail { file: String, offset: u64, verdict: String, bytes: u64, text: String },
 }
 
 /// A problem that this command does not repair.
@@ -116,16 +110,8 @@ struct Left {
     next: &'static str,
 }
 
-/// The inputs for running the WAL's own recovery.
-struct Recovery {
-    options: Options,
-    /// The files that the recovery may change or remove.
-    touched: Vec<PathBuf>,
-}
-
-const FROM_PEERS: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on";
-const ONLY_COPY: &str = "this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
-const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory. The other nodes go on without this one";
+const DAMAGED: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on. If a partition has no other replica, this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk then. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
+const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory: it is the only copy of partitions without other replicas. The other nodes go on without this one";
 const IDENTITY: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
 const IDENTITY_COPY: &str = "start the node: it uses the good copy, and writes both again";
 
@@ -142,46 +128,31 @@ impl Plan {
             steps: Vec::new(),
             left: Vec::new(),
             backup: None,
-            recovery: None,
         };
         let copies = bad_copies(io, dir);
         plan.steps.extend(copies.into_iter().map(|copy| RepairStep::RewriteHeader { copy }));
-        let identity = match identity {
+        match identity {
             Some(Ok(found)) => {
                 if let Some(why) = damaged_copy(found) {
                     plan.leave("identity", why, IDENTITY_COPY);
                 }
-                Some(&found.identity)
             }
-            Some(Err(why)) => {
-                plan.leave("identity", why.clone(), IDENTITY);
-                None
-            }
-            None => {
-                plan.leave("identity", "there is no identity file beside this WAL".into(), IDENTITY);
-                None
-            }
-        };
-        let alone = identity.is_some_and(|identity| identity.replication == 1);
+            Some(Err(why)) => plan.leave("identity", why.clone(), IDENTITY),
+            None => plan.leave("identity", "there is no identity file beside this WAL".into(), IDENTITY),
+        }
         for finding in looked.report.findings.iter().filter(|finding| is_damage(finding)) {
-            let next = match (finding.verdict, alone) {
-                (_, true) => ONLY_COPY,
-                (Verdict::Damaged, false) => FROM_PEERS,
-                _ => UNKNOWN,
-            };
+            let next = if finding.verdict == Verdict::Damaged { DAMAGED } else { UNKNOWN };
             plan.leave(&finding.verdict.to_string(), finding.to_string(), next);
         }
         if let Some(what) = looked.earlier_losses() {
-            plan.leave("damaged", what, if alone { ONLY_COPY } else { FROM_PEERS });
+            plan.leave("damaged", what, DAMAGED);
         }
         for error in looked.refusals() {
-            plan.leave("unknown", error.to_string(), if alone { ONLY_COPY } else { UNKNOWN });
+            plan.leave("unknown", error.to_string(), UNKNOWN);
         }
         // The files that belong to the WAL are known only if all of it is sound.
-        if let Some(identity) = identity
-            && !looked.is_damaged()
-        {
-            plan.sound(io, dir, identity, &looked)?;
+        if identity.is_some_and(Result::is_ok) && !looked.is_damaged() {
+            plan.sound(io, dir, &looked)?;
         }
         plan.outcome = match (plan.left.is_empty(), plan.steps.is_empty()) {
             (false, _) => "damaged",
@@ -192,13 +163,7 @@ impl Plan {
     }
 
     /// Adds the steps for a WAL that is sound except for the remains of a crash.
-    fn sound(
-        &mut self,
-        io: &mut dyn Io,
-        dir: &Path,
-        identity: &Identity,
-        looked: &Looked,
-    ) -> Result<(), Failure> {
+    fn sound(&mut self, io: &mut dyn Io, dir: &Path, looked: &Looked) -> Result<(), Failure> {
         for file in &looked.report.left_over {
             let why = "a segment left by an interrupted start, or behind the end of the WAL";
             self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), why });
@@ -208,37 +173,6 @@ impl Plan {
             let file = dir.join(name).display().to_string();
             self.steps.push(RepairStep::RemoveFile { file, why: "a segment whose creation was interrupted" });
         }
-        let tail = |finding: &&Finding| matches!(finding.verdict, Verdict::Torn | Verdict::Suspect);
-        let Some(finding) = looked.report.findings.iter().find(tail) else { return Ok(()) };
-        if identity.replication != 1 {
-            // Other replicas have the tail's records, or they were never acknowledged. The protocol decides which.
-            return Ok(());
-        }
-        let segments = bases(dir, &names);
-        let at = segments.iter().position(|file| *file == finding.file).unwrap_or(0);
-        let segment_bytes = std::fs::metadata(&finding.file).map_err(Failure::failed)?.len();
-        let spares = names.iter().filter(|name| name.starts_with("free-") && name.ends_with(".wal")).count();
-        let shard = dir.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
-        let Some((shard, bootstrapped)) = shard.zip(identity.bootstrapped.as_ref()) else { return Ok(()) };
-        self.steps.push(RepairStep::TruncateTail {
-            file: finding.file.display().to_string(),
-            offset: finding.offset,
-            verdict: finding.verdict.to_string(),
-            bytes: finding.bytes,
-            text: finding.to_string(),
-        });
-        self.recovery = Some(Box::new(Recovery {
-            options: Options {
-                cluster_tag: bootstrapped.cluster.tag(),
-                segment_bytes,
-                spares: spares.clamp(1, tidelog_wal::SPARES_LIMIT),
-                single_voter: true,
-                epoch_min: last_epoch(io, dir, Some(identity)),
-                ..Options::new(dir, identity.node, tidelog_types::ShardId(shard), identity.incarnation)
-            },
-            // The recovery rewrites good batches not yet proven durable, which lie at most one segment earlier.
-            touched: segments.into_iter().skip(at.saturating_sub(1)).collect(),
-        }));
         Ok(())
     }
 
@@ -253,10 +187,8 @@ impl Plan {
             match step {
                 RepairStep::RewriteHeader { copy } => drop(touched.insert(copy.file.clone())),
                 RepairStep::RemoveFile { file, .. } => drop(touched.insert(file.into())),
-                RepairStep::TruncateTail { .. } => {}
             }
         }
-        touched.extend(self.recovery.iter().flat_map(|recovery| recovery.touched.clone()));
         for file in &touched {
             backup.keep(io, dir, file).map_err(nothing_changed)?;
         }
@@ -272,17 +204,9 @@ impl Plan {
                     fg.run(Op::Remove { path: file.into() }).map_err(failed)?;
                     fg.run(Op::SyncDir { path: dir.to_owned() }).map_err(failed)?;
                 }
-                RepairStep::TruncateTail { .. } => {}
             }
         }
-        if let Some(recovery) = &self.recovery {
-            let report = recover(io, recovery.options.clone()).map_err(|error| {
-                Failure::failed(error).advise(format!("the original files are in {}", backup.dir.display()))
-            })?;
-            tracing::debug!(epoch = report.epoch, rewritten = report.rewritten, "recovered");
-        }
-        let alone = self.recovery.is_some();
-        let after = look(io, dir, InspectOptions { single_voter: alone, ..InspectOptions::default() });
+        let after = look(io, dir, InspectOptions::default());
         for error in after.error.iter().chain(&after.report.stopped) {
             self.leave("unknown", error.to_string(), "keep the directory and the backup");
         }
@@ -327,9 +251,6 @@ impl std::fmt::Display for RepairStep {
                 )
             }
             RepairStep::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
-            RepairStep::TruncateTail { text, .. } => {
-                write!(f, "truncate the tail, as the next start would: {text}")
-            }
         }
     }
 }
@@ -339,32 +260,4 @@ fn is_unfinished(name: &str) -> bool {
     let base = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
     let spare = |stem: &str| stem.strip_prefix("free-").is_some_and(|number| number.parse::<u64>().is_ok());
     name.strip_suffix(".tmp").is_some_and(|stem| base(stem) || spare(stem))
-}
-
-/// The segments of a directory, by position.
-fn bases(dir: &Path, names: &[String]) -> Vec<PathBuf> {
-    let is_segment = |name: &&String| name.ends_with(".wal") && !name.starts_with("free-");
-    let mut names: Vec<&String> = names.iter().filter(is_segment).collect();
-    names.sort_unstable(); // fixed-width hexadecimal names sort by position
-    names.into_iter().map(|name| dir.join(name)).collect()
-}
-
-/// A replay handler that ignores all records.
-struct Quiet;
-
-impl Replay for Quiet {
-    fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn truncate(&mut self, _: PartitionId, _: Position) {}
-    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
-    fn damaged(&mut self, _: PartitionId, _: Lost) {}
-    fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
-    fn high_water(&mut self, _: PartitionId, _: Index) {}
-}
-
-/// Opens the WAL as a start would, and closes it.
-fn recover(io: &mut dyn Io, options: Options) -> Result<RecoveryReport, tidelog_wal::OpenError> {
-    let (mut wal, report, _) = Wal::open(io, options, &mut Quiet)?;
-    wal.close(io);
-    Ok(report)
 }

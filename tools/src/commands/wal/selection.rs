@@ -23,16 +23,28 @@ pub(super) struct Selection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Kind {
-    /// All kinds that take an index in the log: noop, data, session_open, configuration
+    /// All kinds that take an index in a partition
     Entry,
     /// Empty entry with which a new leader begins
     Noop,
-    /// Record of a client
+    /// Batch of records
     Data,
     /// Opening of a session
     SessionOpen,
     /// Change of the members of a partition
     Configuration,
+    /// New start of a partition, after a trim or by its retention
+    LogStart,
+    /// Take-over of a partition by a writer
+    TakeOver,
+    /// End of a partition's records
+    Seal,
+    /// Deletion of a partition
+    Delete,
+    /// Settings of the log
+    Settings,
+    /// Change of a cursor
+    Cursor,
     /// Hard state: a vote, or the newest generation that the node has seen
     #[value(name = "promise")]
     HardState,
@@ -63,6 +75,12 @@ enum Kind {
     Base,
     /// Later beginning of a log, after entries that were damaged
     KnownBase,
+    /// Beginning of an initial replica of a created partition
+    Created,
+    /// Removal of everything of a deleted partition
+    Forget,
+    /// Version of the catalog that the shard has followed
+    CatalogMark,
 }
 
 impl Kind {
@@ -87,6 +105,15 @@ impl Kind {
             Kind::Left => kind == RecordKind::Left,
             Kind::Base => kind == RecordKind::Base,
             Kind::KnownBase => kind == RecordKind::KnownBase,
+            Kind::LogStart => kind == RecordKind::LogStart,
+            Kind::TakeOver => kind == RecordKind::TakeOver,
+            Kind::Seal => kind == RecordKind::Seal,
+            Kind::Delete => kind == RecordKind::Delete,
+            Kind::Settings => kind == RecordKind::Settings,
+            Kind::Cursor => kind == RecordKind::Cursor,
+            Kind::Created => kind == RecordKind::Created,
+            Kind::Forget => kind == RecordKind::Forget,
+            Kind::CatalogMark => kind == RecordKind::CatalogMark,
         }
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
             Some(Err(why)) => Some(why),
             None => is_below(&args.dirs, &dir).then(|| NO_IDENTITY.to_owned()),
         };
-        let verdict = Verdict::of(&dir, looked, headers_bad, identity);
+        let verdict = Verdict::of(&dir, &looked, headers_bad, identity);
         damaged |= verdict.outcome == "damaged";
         // Continue if the reader is gone, so that the exit code still covers all WALs.
         let written = match args.output.output {
@@ -83,6 +83,8 @@ struct Partition {
     /// The first index, or 0 if there is no entry.
     first: u64,
     last: u64,
+    /// The offset after the last entry, committed or not; null if that entry is damaged or removed.
+    end_offset: Option<u64>,
     generation: u64,
     promised: u64,
     vote: Option<u64>,
@@ -144,11 +146,11 @@ impl std::fmt::Display for Found {
 }
 
 impl Verdict {
-    fn of(dir: &Path, looked: Looked, headers_bad: Vec<BadCopy>, identity: Option<String>) -> Verdict {
+    fn of(dir: &Path, looked: &Looked, headers_bad: Vec<BadCopy>, identity: Option<String>) -> Verdict {
         let damaged = looked.is_damaged() || identity.is_some();
         let stopped = looked.refusals().next().map(ToString::to_string);
         let earlier = looked.earlier_losses();
-        let Looked { report, error: _, footers_bad } = looked;
+        let (report, footers_bad) = (&looked.report, looked.footers_bad);
         let covered = footers_bad > 0 || !headers_bad.is_empty();
         let notes = earlier.into_iter().chain(notes(&report.findings, damaged, covered)).collect();
         Verdict {
@@ -168,6 +170,7 @@ impl Verdict {
                     partition: partition.get(),
                     first: end.first.get(),
                     last: end.last.index.get(),
+                    end_offset: looked.end_offset(*partition).map(|offset| offset.get()),
                     generation: end.last.generation.get(),
                     promised: end.generation.get(),
                     vote: end.vote.map(|node| node.get()),
@@ -199,7 +202,8 @@ impl Verdict {
             let entries = if p.last == 0 {
                 "no entries".into()
             } else {
-                format!("entries {}..={} (last of generation {})", p.first, p.last, p.generation)
+                let end = p.end_offset.map_or(String::new(), |end| format!(", next offset {end}"));
+                format!("entries {}..={} (last of generation {}){end}", p.first, p.last, p.generation)
             };
             let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::vote(node)));
             lines.push(format!(
@@ -243,7 +247,7 @@ fn notes(findings: &[Finding], damaged: bool, covered: bool) -> Vec<String> {
     );
     say(
         has(WalVerdict::Suspect),
-        "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start of a single replica copies it to `quarantine/` and removes it; with other replicas, the entries are fetched from them. If nobody has them, `tidelog recover plan` names the entry",
+        "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start copies it to `quarantine/`. A partition without other replicas then removes its entries, and the others fetch them. If nobody has them, `tidelog recover plan` names the entry",
     );
     say(
         has(WalVerdict::Superseded),

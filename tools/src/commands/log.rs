@@ -1,0 +1,557 @@
+//! `tidelog log`: creates, changes, describes and deletes logs. Other commands find their partition through this module.
+
+use super::ClusterArgs;
+use super::cursor::CursorLine;
+use crate::failure::{Exit, Failure, unless_left};
+use crate::flag::{self, Limit};
+use crate::output::{Output, OutputArgs, Printer, about, count};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::time::Duration;
+use tidelog::{Cluster, Error, Log, LogChange, LogOptions, LogView, Partition};
+use tidelog_net::Client;
+use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+use tidelog_types::{At, LogName, LogSettings, PartitionId};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
+  tidelog log describe orders --cluster 127.0.0.1:7101
+  tidelog log trim orders --partition 2 --before 1000 --cluster 127.0.0.1:7101";
+const CREATE_EXAMPLES: &str = "Examples:
+  tidelog log create region-7 --cluster 127.0.0.1:7101
+  tidelog log create clicks --partitions 8 --retention-age 168h --cluster 127.0.0.1:7101
+
+Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition.";
+const ALTER_EXAMPLES: &str = "Examples:
+  tidelog log alter clicks --retention-age 24h --quota 100GiB --cluster 127.0.0.1:7101
+  tidelog log alter clicks --retention-age none --require-fence=false --cluster 127.0.0.1:7101
+
+The command ends when every partition has committed the settings. Replicas are added or removed in the background. More partitions move \
+some keys to the new ones; the earlier records of these keys stay where they are.";
+const LIST_EXAMPLES: &str = "Example:
+  tidelog log list --cluster 127.0.0.1:7101 --output json";
+const DESCRIBE_EXAMPLES: &str = "Example:
+  tidelog log describe orders --cluster 127.0.0.1:7101 --output json
+
+A partition has the records from `start` up to, but without, `end`. Exits with 1 if a partition does not answer.";
+const TRIM_EXAMPLES: &str = "Example:
+  tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
+
+The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused.";
+const SEAL_EXAMPLES: &str = "Example:
+  tidelog log seal region-7 --cluster 127.0.0.1:7101
+
+A sealed log takes no record, for ever. It can still be read, trimmed and deleted.";
+const DELETE_EXAMPLES: &str = "Example:
+  tidelog log delete region-7 --cluster 127.0.0.1:7101
+
+All records of the log are removed, for ever. If a partition has no leader, the command names it, and the deletion goes on when it has one.";
+
+/// The time that the consistent core gets to name a log, before one node's copy of the catalog is used.
+pub(super) const CORE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the commands for operators wait for such a copy.
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Create a log
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(SettingsArgs),
+    /// Change the settings, the partitions or the replicas of a log
+    #[command(after_help = ALTER_EXAMPLES)]
+    Alter(SettingsArgs),
+    /// List the logs and their settings
+    #[command(after_help = LIST_EXAMPLES)]
+    List(CommonArgs),
+    /// Show a log's settings, and the offsets, size, leader and cursors of each partition
+    #[command(after_help = DESCRIBE_EXAMPLES)]
+    Describe(NameArgs),
+    /// Remove the records below an offset
+    #[command(after_help = TRIM_EXAMPLES)]
+    Trim(TrimArgs),
+    /// End a log, so that it takes no more records
+    #[command(after_help = SEAL_EXAMPLES)]
+    Seal(NameArgs),
+    /// Delete a log with all its records
+    #[command(after_help = DELETE_EXAMPLES)]
+    Delete(DeleteArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct CommonArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Time-out for each request, including retries
+    #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
+    pub(super) timeout: Duration,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+impl CommonArgs {
+    pub(super) fn connect(&self) -> Result<Cluster, Failure> {
+        let client =
+            Client::connect(self.cluster.options().timeout(self.timeout)).map_err(Failure::failed)?;
+        Ok(client.cluster().within(self.timeout))
+    }
+
+    /// Prints an answer as JSON or as text.
+    pub(super) fn print(&self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        let mut out = Printer::new();
+        match self.output.output {
+            Output::Json => out.object(json)?,
+            Output::Text => out.line(text())?,
+        }
+        Ok(out.flush()?)
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct NameArgs {
+    /// Name of the log
+    #[arg(value_name = "NAME")]
+    name: LogName,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+impl NameArgs {
+    /// Returns a function that says what could not be done to this log.
+    fn cannot(&self, verb: &'static str) -> impl Fn(Error) -> Failure {
+        move |error| Failure::failed(format!("cannot {verb} the log {}: {error}", self.name))
+    }
+
+    fn open(&self) -> Result<Log, Failure> {
+        open(&self.common.connect()?, &self.name, self.common.timeout).map_err(self.cannot("open"))
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct SettingsArgs {
+    #[command(flatten)]
+    log: NameArgs,
+    /// Number of partitions. It can only rise. A new log has 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX as i64))]
+    partitions: Option<u32>,
+    /// Replicas of each partition. A new log has at least 3, or one on each node of a smaller cluster
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=VOTERS_MAX as i64))]
+    replicas: Option<u32>,
+    /// Remove records that are older than this
+    #[arg(long, value_name = "D|none", value_parser = flag::duration_limit)]
+    retention_age: Option<Limit<Duration>>,
+    /// Remove the oldest records of a partition that is larger than this
+    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
+    retention_bytes: Option<Limit<u64>>,
+    /// Refuse appends to a partition that has reached this size
+    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
+    quota: Option<Limit<u64>>,
+    /// Refuse records that are larger than this, at most 2MiB
+    #[arg(long, value_name = "B", value_parser = record_bytes)]
+    record_bytes_max: Option<u32>,
+    /// Refuse appends without a fence
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_fence: Option<bool>,
+}
+
+fn record_bytes(text: &str) -> Result<u32, String> {
+    let bytes =
+        u32::try_from(flag::bytes(text)?).ok().filter(|bytes| (1..=PAYLOAD_BYTES_MAX as u32).contains(bytes));
+    bytes.ok_or_else(|| "the largest record must be from 1 byte to 2MiB".into())
+}
+
+/// Calls a method of a builder if its flag was given.
+fn with<B, T>(builder: B, flag: Option<T>, set: fn(B, T) -> B) -> B {
+    flag.into_iter().fold(builder, set)
+}
+
+impl SettingsArgs {
+    fn options(&self) -> LogOptions {
+        let mut options = with(LogOptions::until_trimmed(), self.partitions, LogOptions::partitions);
+        options = with(options, self.replicas, LogOptions::replicas);
+        options = with(options, self.retention_age.and_then(|limit| limit.0), LogOptions::retention_age);
+        options = with(options, self.retention_bytes.and_then(|limit| limit.0), LogOptions::retention_bytes);
+        options = with(options, self.quota.and_then(|limit| limit.0), LogOptions::quota);
+        options = with(options, self.record_bytes_max, LogOptions::record_bytes_max);
+        with(options, self.require_fence, LogOptions::require_fence)
+    }
+
+    fn change(&self) -> LogChange {
+        let mut change = with(LogChange::new(), self.partitions, LogChange::partitions);
+        change = with(change, self.replicas, LogChange::replicas);
+        change = with(change, self.retention_age.map(|limit| limit.0), LogChange::retention_age);
+        change = with(change, self.retention_bytes.map(|limit| limit.0), LogChange::retention_bytes);
+        change = with(change, self.quota.map(|limit| limit.0), LogChange::quota);
+        change = with(change, self.record_bytes_max.map(Some), LogChange::record_bytes_max);
+        with(change, self.require_fence, LogChange::require_fence)
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct DeleteArgs {
+    #[command(flatten)]
+    log: NameArgs,
+    /// Do not wait for the partitions, because one has lost its quorum for good. The others may serve for a moment longer
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct TrimArgs {
+    #[command(flatten)]
+    log: NameArgs,
+    /// Number of the partition. A log with one partition needs none
+    #[arg(long, value_name = "P")]
+    partition: Option<u64>,
+    /// The first record that stays
+    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
+    before: At,
+}
+
+/// The partition that a command reads or writes.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PartitionArgs {
+    /// Name of the log
+    #[arg(long, value_name = "NAME", default_value = LogName::DEFAULT)]
+    pub(crate) log: LogName,
+    /// Number of the partition in the log. Default: 0
+    #[arg(long, value_name = "P", value_parser = flag::partition)]
+    pub(crate) partition: Option<u64>,
+    /// Use the partition to which this key belongs
+    #[arg(long, value_name = "K", conflicts_with = "partition")]
+    pub(crate) key: Option<String>,
+}
+
+/// A partition, with the names that the user knows it by.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) log: LogName,
+    pub(crate) number: u64,
+    pub(crate) partition: Partition,
+}
+
+impl std::fmt::Display for Found {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.log.as_str() {
+            LogName::DEFAULT => write!(f, "partition {}", PartitionId(self.number)),
+            log => write!(f, "partition {} of the log {log}", self.number),
+        }
+    }
+}
+
+impl PartitionArgs {
+    pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<Found, Failure> {
+        let number = self.partition.unwrap_or(0);
+        let by_id = || Found {
+            log: self.log.clone(),
+            number,
+            partition: cluster.partition_by_id(PartitionId(number)),
+        };
+        // No log has so many partitions, so this is an id: that of the core, or of a partition that has no log any more.
+        if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
+            return Ok(by_id());
+        }
+        // The bootstrap gave the partitions of `default` their numbers as ids. They are found even if no node names them.
+        let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
+        match open(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
+            Ok(log) => {
+                let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
+                found_in(&log, &self.log, number)
+            }
+            Err(error) if is_initial && !matches!(error, Error::NoSuchLog { .. }) => Ok(by_id()),
+            Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
+        }
+    }
+}
+
+/// The log of the partitions that an operator names.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct LogArgs {
+    /// Name of the log in which the partition has its number. Without it, the number is an id from `tidelog status`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) log: Option<LogName>,
+}
+
+impl LogArgs {
+    /// Opens the log, if one is named.
+    pub(crate) fn open(&self, client: &Client) -> Result<Option<Log>, Failure> {
+        let open = |name| {
+            let log = open(&client.cluster(), name, COPY_TIMEOUT);
+            log.map_err(|error| Failure::failed(format!("cannot open the log {name}: {error}")))
+        };
+        self.log.as_ref().map(open).transpose()
+    }
+
+    /// Returns the id of a partition.
+    pub(crate) fn id(&self, client: &Client, partition: u64) -> Result<u64, Failure> {
+        match self.open(client)?.zip(self.log.as_ref()) {
+            Some((log, name)) => Ok(found_in(&log, name, partition)?.partition.id().get()),
+            None => Ok(partition),
+        }
+    }
+
+    /// Returns the id of one partition, or the ids of the whole log. `None` stands for all partitions of the cluster.
+    pub(crate) fn ids(
+        &self,
+        client: &Client,
+        partition: Option<u64>,
+    ) -> Result<Option<BTreeSet<u64>>, Failure> {
+        Ok(match partition {
+            Some(partition) => Some([self.id(client, partition)?].into()),
+            None => {
+                self.open(client)?.map(|log| log.info().partitions.iter().map(PartitionId::get).collect())
+            }
+        })
+    }
+}
+
+/// Names a partition for operators: by its id, and by its log and number unless the id says that.
+pub(crate) fn named(id: u64, log: &str, number: u32) -> String {
+    match id < PARTITIONS_MAX || log.is_empty() {
+        true => format!("partition {}", PartitionId(id)),
+        false => format!("partition {id} ({log}/{number})"),
+    }
+}
+
+/// Opens a log. Partitions serve without the consistent core, so a core without a majority must not stop the command.
+pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
+    let ask_core = |time| cluster.open_log(name.as_str()).wait_timeout(time);
+    match ask_core(timeout.min(CORE_TIMEOUT)) {
+        answered @ (Ok(_) | Err(Error::NoSuchLog { .. })) => answered,
+        Err(_) => match cluster.open_log_known(name.as_str()).wait_timeout(timeout) {
+            // The copy may be older than the log.
+            Err(Error::NoSuchLog { .. }) => ask_core(timeout),
+            known => known,
+        },
+    }
+}
+
+fn found_in(log: &Log, name: &LogName, number: u64) -> Result<Found, Failure> {
+    let partition =
+        u32::try_from(number).ok().and_then(|number| log.get_partition(number)).ok_or_else(|| {
+            let partitions = count(log.partition_count().into(), "partition");
+            Failure::failed(format!(
+                "the log {name} has no partition {number}: it has {partitions}, numbered from 0"
+            ))
+        })?;
+    Ok(Found { log: name.clone(), number, partition })
+}
+
+/// The JSON form of a log.
+#[derive(Serialize)]
+struct LogLine<'a> {
+    name: &'a str,
+    id: String,
+    state: String,
+    partition_count: u32,
+    settings: Settings,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<PartitionLine>,
+}
+
+#[derive(Serialize)]
+struct Settings {
+    replicas: u32,
+    #[serde(flatten)]
+    enforced: LogSettings,
+}
+
+#[derive(Serialize)]
+struct PartitionLine {
+    partition: u32,
+    /// The id by which `tidelog status` and the commands for operators name the partition.
+    id: u64,
+    #[serde(flatten)]
+    state: Option<PartitionState>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct PartitionState {
+    start: u64,
+    end: u64,
+    era: u64,
+    sealed: bool,
+    bytes: u64,
+    leader: u64,
+    writer_token: Option<u64>,
+    cursors: Vec<CursorLine>,
+}
+
+impl LogLine<'_> {
+    fn of(info: &LogView) -> LogLine<'_> {
+        LogLine {
+            name: info.name.as_ref(),
+            id: info.log.to_string(),
+            state: format!("{:?}", info.state).to_lowercase(),
+            partition_count: info.partitions.len(),
+            settings: Settings { replicas: info.replicas, enforced: info.settings },
+            partitions: Vec::new(),
+        }
+    }
+
+    fn words(&self) -> String {
+        let (partitions, replicas) = (
+            count(self.partition_count.into(), "partition"),
+            count(self.settings.replicas.into(), "replica"),
+        );
+        let deleting = if self.state == "deleting" { ", being deleted" } else { "" };
+        format!(
+            "{}: {partitions}, {replicas}, {}{deleting}",
+            self.name,
+            settings_words(&self.settings.enforced)
+        )
+    }
+}
+
+/// Describes the settings that the partitions of a log enforce.
+pub(super) fn settings_words(settings: &LogSettings) -> String {
+    let size = |bytes: NonZeroU64| about(bytes.get());
+    let age = settings
+        .retention_age_ms
+        .map(|ms| tidelog::config::unit::duration_text(Duration::from_millis(ms.get())));
+    let kept: Vec<String> = age.into_iter().chain(settings.retention_bytes.map(size)).collect();
+    let largest = settings.record_bytes_max;
+    let parts = [
+        Some(if kept.is_empty() {
+            "kept until trimmed".into()
+        } else {
+            format!("retention {}", kept.join(" or "))
+        }),
+        settings.quota_bytes.map(|quota| format!("quota {}", size(quota))),
+        ((largest as usize) < PAYLOAD_BYTES_MAX).then(|| format!("records up to {}", about(largest.into()))),
+        settings.require_fence.then(|| "fence required".into()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+impl PartitionLine {
+    fn words(&self) -> String {
+        let Some(state) = &self.state else {
+            return format!(
+                "partition {} (id {}): {}",
+                self.partition,
+                self.id,
+                self.error.as_deref().unwrap_or_default()
+            );
+        };
+        let PartitionState { start, end, leader, .. } = state;
+        let mut words = format!(
+            "partition {} (id {}): offsets {start}..{end}, {}, led by node {leader}",
+            self.partition,
+            self.id,
+            about(state.bytes)
+        );
+        words.extend(state.sealed.then_some(", sealed"));
+        words.extend(state.writer_token.map(|token| format!(", writer's token {token}")));
+        words.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.words())));
+        words
+    }
+}
+
+/// The most partitions that are asked at a time.
+const ASKED_MAX: usize = 256;
+
+/// Describes each partition of a log. A partition that does not answer does not hide the others.
+fn describe(log: &Log) -> Vec<PartitionLine> {
+    let partitions: Vec<(u32, Partition)> = (0..).zip(log.partitions()).collect();
+    let mut lines = Vec::new();
+    for some in partitions.chunks(ASKED_MAX) {
+        let asked: Vec<_> = some.iter().map(|(_, partition)| partition.describe()).collect();
+        lines.extend(some.iter().zip(asked).map(|((number, partition), answer)| {
+            let answer = answer.wait();
+            let state = answer.as_ref().ok().map(|described| PartitionState {
+                start: described.bounds.start.get(),
+                end: described.bounds.end.get(),
+                era: described.bounds.era.get(),
+                sealed: described.bounds.sealed,
+                bytes: described.bytes,
+                leader: described.leader.get(),
+                writer_token: described.writer_token,
+                cursors: described.cursors.iter().map(CursorLine::of).collect(),
+            });
+            let error = answer.err().map(|error| error.to_string());
+            PartitionLine { partition: *number, id: partition.id().get(), state, error }
+        }));
+    }
+    lines
+}
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    unless_left(carry_out(command))
+}
+
+fn carry_out(command: Command) -> Result<Exit, Failure> {
+    match command {
+        Command::Create(args) => {
+            let NameArgs { name, common } = &args.log;
+            let log = common.connect()?.create_log(name.as_str(), args.options()).wait();
+            let log = log.map_err(args.log.cannot("create"))?;
+            let line = LogLine::of(log.info());
+            common.print(&line, || format!("created {}", line.words()))?;
+        }
+        Command::Alter(args) => {
+            let NameArgs { name, common } = &args.log;
+            if args.change() == LogChange::new() {
+                return Err(Failure::usage("nothing to change: name a setting, such as --retention-age 24h"));
+            }
+            let log = common.connect()?.alter_log(name.as_str(), args.change()).wait();
+            let log = log.map_err(args.log.cannot("alter"))?;
+            let line = LogLine::of(log.info());
+            common.print(&line, || format!("altered {}", line.words()))?;
+        }
+        Command::List(args) => {
+            let logs = args.connect()?.list_logs().wait();
+            for info in logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))? {
+                let line = LogLine::of(&info);
+                args.print(&line, || line.words())?;
+            }
+        }
+        Command::Describe(args) => {
+            let log = args.open()?;
+            let line = LogLine { partitions: describe(&log), ..LogLine::of(log.info()) };
+            args.common.print(&line, || {
+                let head = [line.words(), format!("id {}", line.id)];
+                head.into_iter()
+                    .chain(line.partitions.iter().map(PartitionLine::words))
+                    .collect::<Vec<_>>()
+                    .join("\n")
+            })?;
+            if line.partitions.iter().any(|partition| partition.error.is_some()) {
+                return Ok(Exit::Failed);
+            }
+        }
+        Command::Trim(args) => {
+            let (log, name) = (args.log.open()?, &args.log.name);
+            if args.partition.is_none() && log.partition_count() > 1 {
+                let why = format!(
+                    "the log {name} has {} partitions, each with its own offsets",
+                    log.partition_count()
+                );
+                return Err(Failure::usage(why).advise("name one with --partition"));
+            }
+            let found = found_in(&log, name, args.partition.unwrap_or(0))?;
+            let start = found.partition.trim(args.before).wait().map(|bounds| bounds.start);
+            let start = start.map_err(|error| Failure::failed(format!("cannot trim {found}: {error}")))?;
+            let json = serde_json::json!({ "log": name, "partition": found.number, "start": start });
+            args.log.common.print(&json, || format!("{found} begins at offset {start}"))?;
+        }
+        Command::Seal(args) => {
+            let ends = args.open()?.seal().wait().map_err(args.cannot("seal"))?;
+            for (number, end) in ends.iter().map(|bounds| bounds.end).enumerate() {
+                let json = serde_json::json!({ "log": args.name, "partition": number, "end": end });
+                let text =
+                    || format!("partition {number} of the log {} is sealed at offset {end}", args.name);
+                args.common.print(&json, text)?;
+            }
+        }
+        Command::Delete(DeleteArgs { log: args, force }) => {
+            let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };
+            delete(&args.common.connect()?, args.name.as_str()).wait().map_err(args.cannot("delete"))?;
+            let json = serde_json::json!({ "name": args.name, "state": "deleted" });
+            args.common.print(&json, || format!("deleted {}", args.name))?;
+        }
+    }
+    Ok(Exit::Done)
+}
