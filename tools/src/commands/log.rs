@@ -42,7 +42,8 @@ The records below the offset are removed on all replicas, for ever. A trim above
 const SEAL_EXAMPLES: &str = "Example:
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
-A sealed log takes no record, for ever. It can still be read, trimmed and deleted.";
+Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
+partition does not answer: the others are sealed, and the command can be repeated. A partition that is added later is not sealed.";
 const DELETE_EXAMPLES: &str = "Example:
   tidelog log delete region-7 --cluster 127.0.0.1:7101
 
@@ -191,7 +192,9 @@ impl SettingsArgs {
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Do not wait for the partitions, because one has lost its quorum for good. The others may serve for a moment longer
+    /// Do not wait for the partitions, because one has lost its quorum for good. Nodes that are away must not
+    /// start again without the others: a replica serves the deleted log until its node hears of the deletion, and
+    /// records that it acknowledges meanwhile are lost
     #[arg(long)]
     force: bool,
 }
@@ -478,6 +481,30 @@ fn describe(log: &Log) -> Vec<PartitionLine> {
     lines
 }
 
+/// Seals each partition of a log. A seal is final, so a partition that fails must not hide the others' seals.
+fn seal(args: &NameArgs) -> Result<Exit, Failure> {
+    let partitions: Vec<(u32, Partition)> = (0..).zip(args.open()?.partitions()).collect();
+    let (name, mut exit) = (&args.name, Exit::Done);
+    for some in partitions.chunks(ASKED_MAX) {
+        let asked: Vec<_> = some.iter().map(|(number, partition)| (number, partition.seal())).collect();
+        for (number, answer) in asked {
+            match answer.wait().map(|bounds| bounds.end) {
+                Ok(end) => {
+                    let json = serde_json::json!({ "log": name, "partition": number, "end": end });
+                    let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
+                    args.common.print(&json, text)?;
+                }
+                Err(error) => {
+                    let why = format!("cannot seal partition {number} of the log {name}: {error}");
+                    Failure::failed(why).advise("give the command again").report();
+                    exit = Exit::Failed;
+                }
+            }
+        }
+    }
+    Ok(exit)
+}
+
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     unless_left(carry_out(command))
 }
@@ -537,15 +564,7 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             let json = serde_json::json!({ "log": name, "partition": found.number, "start": start });
             args.log.common.print(&json, || format!("{found} begins at offset {start}"))?;
         }
-        Command::Seal(args) => {
-            let ends = args.open()?.seal().wait().map_err(args.cannot("seal"))?;
-            for (number, end) in ends.iter().map(|bounds| bounds.end).enumerate() {
-                let json = serde_json::json!({ "log": args.name, "partition": number, "end": end });
-                let text =
-                    || format!("partition {number} of the log {} is sealed at offset {end}", args.name);
-                args.common.print(&json, text)?;
-            }
-        }
+        Command::Seal(args) => return seal(&args),
         Command::Delete(DeleteArgs { log: args, force }) => {
             let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };
             delete(&args.common.connect()?, args.name.as_str()).wait().map_err(args.cannot("delete"))?;
