@@ -105,7 +105,8 @@ pub(crate) fn list(root: &Path) -> std::io::Result<Vec<PathBuf>> {
                 continue;
             } else if kind.is_dir() {
                 folders.push(folder.join(name));
-            } else if kind.is_file() {
+            } else if entry.path().is_file() {
+                // This follows links: crates include pages through them.
                 files.push(folder.join(name));
             }
         }
