@@ -31,10 +31,10 @@ fn bench(c: &mut Criterion) {
         (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect()
     };
     let (level, joined) = (sites(NODES - 1), sites(NODES));
-    assert!(plan(core.map(), &level).is_empty() && !plan(core.map(), &joined).is_empty());
+    assert!(plan(core.map(), &level, &[]).is_empty() && !plan(core.map(), &joined, &[]).is_empty());
     let mut group = c.benchmark_group("core");
-    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &level)));
-    group.bench_function("plan, a node has joined", |b| b.iter(|| plan(core.map(), &joined)));
+    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &level, &[])));
+    group.bench_function("plan, a node has joined", |b| b.iter(|| plan(core.map(), &joined, &[])));
     group.bench_function("copy of the map", |b| b.iter(|| core.map().clone()));
     group.bench_function("snapshot", |b| {
         b.iter(|| {

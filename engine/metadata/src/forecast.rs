@@ -52,7 +52,7 @@ impl Forecast {
         loop {
             // The core plans while moves are in progress, so it does not undo an operator's move.
             let version = map.version();
-            map.apply(Command::Plan(plan(&map, &self.sites)));
+            map.apply(Command::Plan(plan(&map, &self.sites, &[])));
             let carried_out = map.orders().filter_map(|(partition, order)| {
                 let now = map.held(partition)?.members.at;
                 let at = Position::new(now.index.next(), now.generation);

@@ -3,7 +3,8 @@
 //! The core's leader plans when something has changed. It looks at the members that each partition has, or will
 //! have when the changes under way are carried out. In this order it looks for:
 //!
-//! 1. a change that cannot be finished, because a new replica's node is down. The change is cancelled;
+//! 1. a change that cannot be finished, because a new replica's node is down, or because it drops a working replica in
+//!    place of one that is away. The change is cancelled;
 //! 2. replicas on lost data directories, missing replicas, replicas on drained or leaving nodes, and those beyond a
 //!    lowered number of replicas. Partitions with the fewest good copies come first;
 //! 3. partitions whose replicas can be spread more evenly over the zones;
@@ -63,8 +64,11 @@ pub struct Site {
 }
 
 /// Returns the next changes. The list is empty if nothing needs to change, or if changes in progress must finish first.
-pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
-    let mut planner = Planner::new(map, sites);
+///
+/// `absent` has the nodes that are not connected now, although their [`Site`] may still be up. They are the first to lose
+/// a surplus replica, and get none for the sake of the loads.
+pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>, absent: &[NodeId]) -> Vec<Planned> {
+    let mut planner = Planner::new(map, sites, absent);
     planner.take_back();
     planner.repair();
     planner.end_learners();
@@ -80,6 +84,7 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
 struct Planner<'a> {
     map: &'a Map,
     sites: &'a BTreeMap<NodeId, Site>,
+    absent: &'a [NodeId],
     /// Nodes that may get replicas.
     open: BTreeSet<NodeId>,
     ring: Ring,
@@ -94,7 +99,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>) -> Planner<'a> {
+    fn new(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>, absent: &'a [NodeId]) -> Planner<'a> {
         let open: BTreeSet<NodeId> = sites
             .iter()
             .filter(|(node, site)| site.is_up && !map.is_drained(**node))
@@ -113,7 +118,7 @@ impl<'a> Planner<'a> {
         }
         let ring = Ring::new(open.iter().copied());
         let (voters, planned) = (BTreeMap::new(), Vec::new());
-        Planner { map, sites, open, ring, voters, loads, busy, loads_change: false, planned }
+        Planner { map, sites, absent, open, ring, voters, loads, busy, loads_change: false, planned }
     }
 
     fn is_full(&self) -> bool {
@@ -122,6 +127,11 @@ impl<'a> Planner<'a> {
 
     fn is_up(&self, node: NodeId) -> bool {
         self.sites.get(&node).is_some_and(|site| site.is_up)
+    }
+
+    /// Whether a member's replica can acknowledge an entry now.
+    fn works(&self, members: &Members, node: NodeId) -> bool {
+        self.is_up(node) && !self.absent.contains(&node) && !self.map.is_lost(members, node)
     }
 
     /// Whether a node can take part in one more change.
@@ -224,7 +234,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Cancels changes whose new replicas are on nodes that cannot take them now.
+    /// Cancels changes whose new replicas are on nodes that cannot take them now, and those that drop the wrong replica.
     fn take_back(&mut self) {
         let map = self.map;
         for (partition, order) in map.orders() {
@@ -242,6 +252,11 @@ impl<'a> Planner<'a> {
                 Reason::Cancelled => false,
                 // Like any replica, a replacement waits for its node until an operator gives the node up.
                 Reason::Replaced(node) => map.is_drained(node) && (!self.is_up(node) || map.is_full(node)),
+                Reason::Surplus => {
+                    let works = |node: &NodeId| self.works(&order.from, *node);
+                    !held.has_spare_voters()
+                        || order.moved().1.iter().any(works) && !order.to.voters.iter().all(works)
+                }
                 _ => order.moved().0.iter().any(cannot),
             };
             if stuck {
@@ -299,7 +314,8 @@ impl<'a> Planner<'a> {
         }
         self.loads_change = true;
         let worth = |node: &NodeId| {
-            let fitness = (!map.is_lost(now, *node), self.is_up(*node), !map.is_drained(*node));
+            let fitness =
+                (!map.is_lost(now, *node), self.is_up(*node), self.works(now, *node), !map.is_drained(*node));
             let load = self.loads.get(node).copied().unwrap_or(0);
             (fitness, self.zone_pairs(partition, Some(*node), None), std::cmp::Reverse(load))
         };
@@ -426,6 +442,9 @@ impl<'a> Planner<'a> {
         nodes.sort_by_key(|node| (load(node), *node));
         for from in nodes.iter().rev() {
             for to in nodes.iter().take_while(|to| load(to) + 1 < load(from)) {
+                if self.absent.contains(to) {
+                    continue;
+                }
                 let moves = |(partition, held): &&(PartitionId, &Held)| {
                     let voters = &held.members.voters;
                     voters.contains(from)

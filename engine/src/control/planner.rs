@@ -40,8 +40,8 @@ pub(crate) struct CoreView<'a, R> {
 pub(super) struct Planner {
     /// The time at which each node was last connected, since this node leads the core.
     last_seen: BTreeMap<NodeId, Monotonic>,
-    /// The inputs of the last plan (map version and nodes that are up), and the time at which it is made again.
-    planned: Option<(u64, Vec<NodeId>, Monotonic)>,
+    /// The inputs of the last plan (map version, nodes that are up, absent nodes), and the time at which it is made again.
+    planned: Option<(u64, [Vec<NodeId>; 2], Monotonic)>,
     /// The end of the rest after the last plan, and whether another plan waits for it.
     rests_until: Monotonic,
     is_postponed: bool,
@@ -91,8 +91,10 @@ impl Planner {
                 let has_stated = map.register().get(node).is_some();
                 (node, Site { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
             };
+            let absent = presence.iter().filter(|(_, (how, _))| *how != Presence::Here);
+            let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
             let sites = presence.into_iter().filter(|(node, _)| members.has(*node)).map(site).collect();
-            commands.extend(self.plan_moves(now, map, &sites));
+            commands.extend(self.plan_moves(now, map, &sites, &absent));
         }
         Actions { changes, commands }
     }
@@ -130,10 +132,17 @@ impl Planner {
     }
 
     /// Plans the next orders. The same plan is not made twice, unless its command may be lost.
-    fn plan_moves(&mut self, now: Monotonic, map: &Map, sites: &BTreeMap<NodeId, Site>) -> Option<Command> {
+    fn plan_moves(
+        &mut self,
+        now: Monotonic,
+        map: &Map,
+        sites: &BTreeMap<NodeId, Site>,
+        absent: &[NodeId],
+    ) -> Option<Command> {
         let up: Vec<NodeId> = sites.iter().filter(|(_, site)| site.is_up).map(|(node, _)| *node).collect();
+        let nodes = [up, absent.to_vec()];
         if let Some((version, then, until)) = &self.planned
-            && (*version == map.version() && *then == up && now < *until)
+            && (*version == map.version() && *then == nodes && now < *until)
         {
             return None;
         }
@@ -143,9 +152,9 @@ impl Planner {
         }
         self.stalls.note(now, map, sites);
         // The map takes the first plan for a partition.
-        let planned = [self.strays.plan(map), plan(map, sites)].concat();
+        let planned = [self.strays.plan(map), plan(map, sites, absent)].concat();
         let again = if planned.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
-        self.planned = Some((map.version(), up, again));
+        self.planned = Some((map.version(), nodes, again));
         let rest = if planned.is_empty() && map.orders().next().is_none() { REST } else { REST / 10 };
         self.rests_until =
             now.after(rest * u32::try_from(map.partitions() / PARTITIONS_PER_REST).unwrap_or(0));

@@ -35,7 +35,7 @@ impl Cluster {
         let before = self.moved;
         for round in 0.. {
             assert!(round < 10_000, "planning does not end");
-            let planned = plan(&self.map, &self.sites);
+            let planned = plan(&self.map, &self.sites, &[]);
             if planned.is_empty() {
                 break;
             }
@@ -162,15 +162,15 @@ fn replicas_go_to_different_zones_as_long_as_there_are_enough() {
 fn a_move_to_a_node_that_went_away_is_taken_back() {
     let mut cluster = Cluster::new(3, 2 * MOVES_PER_NODE as u64, 3);
     cluster.join(4);
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(planned.len(), MOVES_PER_NODE);
     cluster.map.apply(Command::Plan(planned));
     cluster.sites.insert(NodeId(4), Site { is_up: false });
-    let back = plan(&cluster.map, &cluster.sites);
+    let back = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(back.len(), MOVES_PER_NODE);
     assert!(back.iter().all(|planned| planned.reason == Reason::Cancelled && planned.replaces.is_some()));
     cluster.map.apply(Command::Plan(back));
-    assert_eq!(plan(&cluster.map, &cluster.sites), [], "once is enough");
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "once is enough");
 }
 
 /// A node dies while a replica moves to it. The move's learner is removed with the move.
@@ -189,19 +189,19 @@ fn a_move_that_is_taken_back_leaves_no_learner() {
     cluster.sites.remove(&NodeId(3));
     cluster.join(5);
     cluster.map.apply(Command::Drain { node: NodeId(5), drained: false });
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(planned[0].voters, [1, 2, 5].map(NodeId), "somebody that has the log already");
     report(&mut cluster, 2, &[1, 2, 3], &[5]);
     cluster.map.apply(Command::Drain { node: NodeId(3), drained: true });
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(planned[0].voters, [1, 2, 5].map(NodeId));
     cluster.map.apply(Command::Drain { node: NodeId(5), drained: true });
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!((&planned[0].voters[..], &planned[0].learners[..]), (&[1, 2, 4].map(NodeId)[..], &[][..]));
     cluster.map.apply(Command::Plan(planned));
     report(&mut cluster, 3, &[1, 2, 3], &[4, 5]);
     cluster.sites.insert(NodeId(4), Site { is_up: false });
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!((planned[0].reason, &planned[0].learners[..]), (Reason::Cancelled, &[][..]));
 }
 
@@ -258,10 +258,10 @@ fn a_partition_that_went_on_alone_gets_its_replicas_again() {
     cluster.map.apply(Command::Report(vec![(PartitionId(2), alone)]));
     cluster.entries = 100;
     cluster.map.apply(Command::Freeze(true));
-    assert_eq!(plan(&cluster.map, &cluster.sites), [], "operators do it themselves");
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "operators do it themselves");
     cluster.map.apply(Command::Freeze(false));
     // Reports of earlier generations would be late ones.
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(planned.len(), 1);
     assert_eq!(
         (planned[0].partition, planned[0].voters.len(), planned[0].reason),
@@ -281,9 +281,9 @@ fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
         Members { at, voters, learners: vec![lost], directories: vec![] },
     )]));
     cluster.sites.insert(lost, Site { is_up: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
     cluster.sites.insert(lost, Site { is_up: true });
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
 }
 
@@ -303,7 +303,7 @@ fn nothing_is_levelled_because_a_node_is_being_replaced() {
         cluster.map.apply(Command::Report(demoted.clone()));
         cluster.sites.insert(lost, Site { is_up });
         cluster.join(6);
-        let planned = plan(&cluster.map, &cluster.sites);
+        let planned = plan(&cluster.map, &cluster.sites, &[]);
         let missing = planned.iter().filter(|planned| planned.reason == Reason::Missing).count();
         assert!(!planned.is_empty() && missing == if is_up { demoted.len() } else { 0 });
         for planned in planned {
@@ -322,9 +322,9 @@ fn a_drained_node_gives_up_a_replica_too_many() {
         PartitionId(0),
         Members { at, voters, learners: vec![], directories: vec![] },
     )]));
-    assert_eq!(plan(&cluster.map, &cluster.sites), [], "an operator has given it four");
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "an operator has given it four");
     cluster.map.apply(Command::Drain { node: NodeId(2), drained: true });
-    assert_eq!(plan(&cluster.map, &cluster.sites)[0].voters, [1, 3, 4].map(NodeId));
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[])[0].voters, [1, 3, 4].map(NodeId));
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn nothing_is_planned_for_members_that_nobody_has_reported() {
     let mut cluster = Cluster::new(3, 8, 3);
     cluster.map = Map::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
     cluster.join(4);
-    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
 }
 
 proptest! {
@@ -411,7 +411,7 @@ proptest! {
             let open: Vec<NodeId> = cluster.sites.keys().copied().filter(|node| !cluster.map.is_drained(*node)).collect();
             let possible = can_outlive_a_zone(&zones, &open, replication);
             loop {
-                cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+                cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
                 let mut ends = Vec::new();
                 for (partition, order) in cluster.map.orders() {
                     let [before, after] = [&order.from, &order.to].map(|of| outlives_a_zone(&zones, &of.voters));
@@ -446,7 +446,7 @@ fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
     cluster.sites.insert(NodeId(5), Site { is_up: false });
     admit(&mut cluster, 3, 33);
     let has = |id, node| cluster.map.held(id).unwrap().members.has(NodeId(node));
-    let planned = plan(&cluster.map, &cluster.sites);
+    let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert!(
         planned.len() == MOVES_PER_NODE && planned.iter().all(|it| it.reason == Reason::Replaced(NodeId(3)))
     );
@@ -461,15 +461,15 @@ fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
 fn a_replacement_waits_for_its_node_and_follows_it_to_a_third_directory() {
     let mut cluster = Cluster::new(3, 1, 3);
     admit(&mut cluster, 3, 33);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     assert!(matches!(cluster.map.apply(Command::Cancel(PartitionId(0))), crate::Outcome::Refused(_)));
     cluster.sites.insert(NodeId(3), Site { is_up: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
     admit(&mut cluster, 3, 34);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     assert_eq!(cluster.map.order(PartitionId(0)).unwrap().to.directory(NodeId(3)), 34);
     cluster.map.apply(Command::Remove { node: NodeId(3), force: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites)[0].reason, Reason::Cancelled);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[])[0].reason, Reason::Cancelled);
 }
 
 #[test]
@@ -536,7 +536,7 @@ fn a_missing_replica_waits_until_a_node_has_room() {
     cluster.join(4);
     report_disk(&mut cluster, 4, true);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
-    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
     let order = Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(4) };
     let told = cluster.map.apply(order);
     assert!(
@@ -553,10 +553,10 @@ fn a_move_to_a_disk_that_gets_full_waits() {
     let mut cluster = Cluster::new(3, 1, 3);
     cluster.join(4);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     assert!(cluster.map.order(PartitionId(0)).is_some());
     report_disk(&mut cluster, 4, true);
-    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
 }
 
 /// Regression: the drain waited for moves to the full disk, though another node had room.
@@ -564,11 +564,11 @@ fn a_move_to_a_disk_that_gets_full_waits() {
 fn a_move_to_a_full_disk_gives_way_to_a_drain() {
     let mut cluster = Cluster::new(4, 16, 3);
     cluster.join(5);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     let drained = cluster.map.orders().next().unwrap().1.from.voters[0];
     report_disk(&mut cluster, 5, true);
     cluster.map.apply(Command::Drain { node: drained, drained: true });
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     let mut of_drained = cluster.map.orders().filter(|(_, order)| order.from.has(drained));
     assert!(of_drained.all(|(_, order)| !order.to.has(NodeId(5))));
 }
