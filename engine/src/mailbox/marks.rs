@@ -16,7 +16,8 @@ pub struct Marks {
     /// First index that can be read: the later of the first one kept here, and of the log start that all
     /// replicas agreed on.
     pub first_readable: Index,
-    /// Highest index applied here.
+    /// Highest index applied here. While a state machine is restored, this is already the index of its snapshot, so only
+    /// a read barrier says that its state may be read.
     pub applied: Index,
     /// Highest index durable here.
     pub durable: Index,

@@ -68,6 +68,11 @@ impl Applier {
         self.machine.as_deref()
     }
 
+    /// Whether the state machine is being restored from a snapshot, or waits for one.
+    pub(super) fn is_away(&self) -> bool {
+        self.machine().is_some_and(Machine::is_away)
+    }
+
     /// Returns the state machine, for reuse when the shard reopens its WAL.
     pub(super) fn into_machine(self) -> Option<Machine> {
         self.replaced.or(self.machine).map(|machine| *machine)

@@ -641,7 +641,7 @@ impl PartitionReplica {
 
     /// Whether the state machine is being restored, and so can neither apply entries nor be detached.
     pub(crate) fn is_restoring(&self) -> bool {
-        self.applier.machine().is_some_and(Machine::is_away) || self.lacks_state()
+        self.applier.is_away() || self.lacks_state()
     }
 
     /// Whether the state machine waits for a peer's snapshot, because the log has restarted after a base.

@@ -97,6 +97,10 @@ impl PartitionReplica {
             }
             return cx.respond_reader(wanted, answer);
         }
+        // The applied index is already that of the snapshot, but the caller's state is not.
+        if self.applier.is_away() {
+            return self.park(cx, Condition::Applied, 0, wanted);
+        }
         let applied = self.applier.applied_end(&self.replica);
         self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
     }
@@ -230,7 +234,9 @@ impl PartitionReplica {
         while let Some(wanted) = self.reads.pop(Condition::Token, marks.high_water.0) {
             self.read(cx, wanted);
         }
-        while let Some(wanted) = self.reads.pop(Condition::Applied, marks.applied.0) {
+        while !self.applier.is_away()
+            && let Some(wanted) = self.reads.pop(Condition::Applied, marks.applied.0)
+        {
             self.answer_applied(cx, wanted);
         }
         if self.reads.may_ask_again(cx.clock.now, marks.applied) {
@@ -273,6 +279,9 @@ impl PartitionReplica {
             )),
             Condition::Answer => {
                 self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default())
+            }
+            Condition::Applied if self.applier.is_away() => {
+                late("the state machine is being restored from a snapshot".into())
             }
             Condition::Applied => late(format!(
                 "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",

@@ -367,6 +367,25 @@ fn a_long_restoration_and_a_long_way_to_catch_up_hold_up_nobody() {
     engine.close().unwrap();
 }
 
+/// Seed 437501850: the barrier went by the index of a snapshot that the state machine did not have yet.
+#[test]
+fn a_read_barrier_waits_for_a_state_machine_that_is_being_restored() {
+    let dir = TempDir::new().unwrap();
+    let (engine, log) = open(&dir);
+    with_a_snapshot(&log);
+    let gate = Arc::<AtomicBool>::default();
+    let attaching = log.attach(Kept { gate: Some(Arc::clone(&gate)), ..Kept::default() });
+    let mut barrier = log.read_barrier(tidelog::Level::Local);
+    // The shard takes requests in their order, so it has seen the barrier when it answers the second append.
+    (100..102).for_each(|number| drop(append_all(&log, number..number + 1)));
+    let early = std::pin::Pin::new(&mut barrier).poll(&mut Context::from_waker(Waker::noop()));
+    gate.store(true, Ordering::SeqCst);
+    assert!(early.is_pending(), "{early:?}");
+    assert!(barrier.wait().unwrap().get() >= 100);
+    attaching.wait_timeout(PATIENCE).unwrap();
+    engine.close().unwrap();
+}
+
 #[test]
 fn a_panic_in_a_restoration_costs_the_state_machine_and_one_in_apply_the_node() {
     let dir = TempDir::new().unwrap();
