@@ -11,7 +11,7 @@ use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, 
 use bytes::Bytes;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
-use tidelog_metadata::Granted;
+use tidelog_metadata::{Granted, Map};
 use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
@@ -47,6 +47,8 @@ pub(crate) struct Context<'a> {
     pub(crate) ration: &'a mut Ration,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: &'a Granted,
+    /// This node's copy of the catalog.
+    pub(crate) catalog: Option<&'a Map>,
     pub(crate) outbox: &'a mut Outbox,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) clock: Clock,

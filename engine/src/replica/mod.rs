@@ -841,6 +841,7 @@ impl PartitionReplica {
         retainer.forget_fetchers(view, now);
         if may_write
             && retainer.begin_check(view, now)
+            && !self.trails_catalog(cx)
             && let Some(entry) = self.replica.retain(cx.clock, &mut cx.scratch.effects)
         {
             tracing::info!(partition = %id, start = ?entry.control, "a later log start is proposed");

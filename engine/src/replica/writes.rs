@@ -282,6 +282,14 @@ impl PartitionReplica {
         self.resume_early(cx);
     }
 
+    /// Whether the catalog has newer settings than the log. A recovery can lose an acknowledged alteration, and the
+    /// older retention must not remove records that the newer one keeps.
+    pub(super) fn trails_catalog(&self, cx: &Context<'_>) -> bool {
+        let goal = cx.catalog.and_then(|map| Some(map.log(map.held(self.id)?.log)?.goal()));
+        let written = self.replica.log().newest_state().settings_version().unwrap_or(0);
+        goal.is_some_and(|goal| goal.version > written)
+    }
+
     /// The committed settings and deletion, or `None` while damage hides them.
     pub(crate) fn attained(&self) -> Option<Goal> {
         let state = self.replica.state();

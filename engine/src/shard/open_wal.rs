@@ -120,6 +120,7 @@ impl OpenWal {
             applying: &mut self.applying,
             ration: &mut self.ration,
             granted: &self.granted,
+            catalog: self.catalog.map(),
             outbox: &mut self.outbox,
             scratch: &mut self.scratch,
             clock,

@@ -487,3 +487,30 @@ fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
         assert_eq!(s.wait(partition.append_with(conditional, "more")).err(), diverged);
     });
 }
+
+/// The survivor has missed the end of a log's retention. It used to apply the old one just before it wrote the new one.
+#[test]
+fn a_recovered_partition_does_not_apply_a_retention_that_was_ended() {
+    use tidelog_net::client::{LogChange, LogOptions};
+    scenario(|s| {
+        let cluster = s.client().handle.cluster();
+        let log =
+            s.wait(cluster.create_log("kept", LogOptions::until_trimmed().retention_age(secs(8)))).unwrap();
+        let (client, id) = (s.client(), log.partition(0).id());
+        let last = (0..10).map(|_| s.wait(client.append(id)).unwrap()).last().unwrap();
+        let survivor = s.others(s.leader(id))[0];
+        until_committed(s, &[survivor], id, last.position.index.0);
+        s.run.borrow().cluster.make_deaf(survivor, Some(id));
+        s.wait(cluster.alter_log("kept", LogChange::new().retention_age(None))).unwrap();
+        s.pass(secs(1));
+        give_up_records(s);
+        let lost = s.others(survivor);
+        lost.iter().for_each(|node| s.kill(*node));
+        s.run.borrow().cluster.make_deaf(survivor, None);
+        s.pass(secs(10));
+        apply(s, [lost[0], lost[1]]).unwrap();
+        s.pass(secs(3));
+        let bounds = s.wait(s.client().partition(id).describe()).unwrap().bounds;
+        assert_eq!((bounds.start.0, bounds.end.0), (0, 10));
+    });
+}
