@@ -53,7 +53,7 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 ///
 /// A request waits for the partition to have a leader, up to its time-out, so callers need not wait for one first.
 /// The client lives until the last of its logs, partitions and streams is dropped. If a `Client` is the last handle,
-/// dropping it waits for the requests in flight. The long polls of tails and watches end at once.
+/// dropping it waits for the requests in flight. Long polls, and reads that nobody waits for, end at once.
 ///
 /// # Examples
 /// ```

@@ -33,7 +33,7 @@ pub(crate) enum Command {
 }
 
 /// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
-/// done, except long polls.
+/// done, except long polls and reads that nobody waits for.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) commands: Option<Sender<Command>>,
@@ -151,6 +151,13 @@ struct Sink {
     is_read: bool,
 }
 
+impl Sink {
+    /// Whether the request has no effect, and nobody waits for its answer.
+    fn is_dropped(&self) -> bool {
+        self.is_read && !self.responder.is_awaited()
+    }
+}
+
 /// The client's thread.
 pub(crate) struct Worker {
     io: Box<dyn Io>,
@@ -191,7 +198,7 @@ impl Worker {
     pub(crate) fn run(mut self) {
         loop {
             self.send();
-            if self.closed && self.sinks.iter().all(|(_, sink)| sink.awaits_news) {
+            if self.closed && self.sinks.iter().all(|(_, sink)| sink.awaits_news || sink.is_dropped()) {
                 return;
             }
             self.receive(self.deadline().map_or(Wait::Forever, Wait::Until));
@@ -291,7 +298,7 @@ impl Worker {
     /// Cancels the reads and queries whose readers, tails, watches or queues were dropped.
     fn cancel_dropped(&mut self) {
         (self.cancelled_at, self.has_dropped) = (self.now(), false);
-        let dropped = self.sinks.iter().filter(|(_, sink)| sink.is_read && !sink.responder.is_awaited());
+        let dropped = self.sinks.iter().filter(|(_, sink)| sink.is_dropped());
         let tags: BTreeSet<u64> = dropped.map(|(key, _)| key.0).collect();
         if !tags.is_empty() {
             self.core.cancel_reads(&tags);

@@ -1,4 +1,4 @@
-//! Reservations at a client with a small in-flight limit.
+//! Reservations at a client with a small in-flight limit, and the end of a client.
 
 use core::future::Future;
 use core::pin::Pin;
@@ -90,4 +90,19 @@ fn callers_that_give_up_at_any_moment_leave_the_room_as_it_was() {
         }
         log.reserve(1000).wait_timeout(PATIENCE).unwrap().append(vec![0; 1000]).wait().unwrap();
     });
+}
+
+/// A command that gave up on the consistent core after one second ended only with the client's own time-out.
+#[test]
+fn a_dropped_client_does_not_wait_for_a_read_that_was_given_up() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = ClientOptions::new(vec![silent.local_addr().unwrap().into()]).timeout(PATIENCE * 60);
+    let client = Client::connect(options).unwrap();
+    assert!(client.cluster().open_log("orders").wait_timeout(MOMENT).is_err());
+    let (dropped, seen) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        drop(client);
+        dropped.send(())
+    });
+    seen.recv_timeout(PATIENCE).expect("the client has ended");
 }
