@@ -389,6 +389,7 @@ fn logs_that_are_the_same_or_one_the_beginning_of_the_other() {
     assert_eq!(answer["partitions"][1]["outcome"], "one_sided");
     let (code, text, _) = tidelog(&["wal", "diff", name(a.path()), name(b.path()), "--partition", "0"]);
     assert_eq!(code, 0);
+    assert!(text.contains("offsets 0..3") && text.contains("offsets 0..2"), "{text}");
     assert!(text.contains("1 beyond the other's end") && !text.contains("partition 1"), "{text}");
     drop((a_log, b_log));
 }
@@ -410,6 +411,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     assert_eq!((code, &answer["outcome"]), (0, &"parted".into()), "{answer}");
     let differing = &answer["partitions"][0]["first_differing"];
     assert_eq!((&differing["index"], &differing["committed_in"]), (&3.into(), &"b".into()), "{answer}");
+    assert_eq!(differing["offset"], 2, "{answer}");
     assert_eq!((&differing["a_generation"], &differing["b_generation"]), (&1.into(), &2.into()));
 
     // Once `a` considers its own entry committed too, one of the two has lost an acknowledged entry.

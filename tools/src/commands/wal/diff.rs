@@ -174,6 +174,8 @@ struct Partition {
 #[derive(Serialize)]
 struct Differing {
     index: u64,
+    /// The offset from which on the records may differ.
+    offset: u64,
     a_generation: u64,
     b_generation: u64,
     /// The sides whose high-water mark shows their own entry to be committed: `both`, `a`, `b` or `neither`. If only
@@ -187,6 +189,9 @@ struct Marks {
     first: u64,
     last: u64,
     last_generation: u64,
+    /// The offset of the first stored record, and the offset behind the last one. A trim may hide some from readers.
+    first_offset: Option<u64>,
+    end_offset: Option<u64>,
     high_water: u64,
     /// The number of entries beyond the other side's last index.
     beyond: u64,
@@ -207,6 +212,8 @@ impl Marks {
             first: first.get(),
             last: last.get(),
             last_generation: own.get(last).map_or(0, |known| known.generation.get()),
+            first_offset: own.get(first).map(|known| known.offset.get()),
+            end_offset: own.get(last).map(|known| known.offset.get().saturating_add(known.count.into())),
             high_water: own.high_water.get(),
             beyond,
             missing: span - there,
@@ -235,6 +242,7 @@ impl Partition {
             committed |= committed_in == "both";
             first_differing.get_or_insert(Differing {
                 index: index.get(),
+                offset: ours.offset.min(theirs.offset).get(),
                 a_generation: ours.generation.get(),
                 b_generation: theirs.generation.get(),
                 committed_in,
@@ -288,8 +296,8 @@ impl Answer {
             );
             if let Some(d) = &p.first_differing {
                 line += &format!(
-                    "; they part at index {}: generation {} in a, {} in b, known to be committed in {}",
-                    d.index, d.a_generation, d.b_generation, d.committed_in
+                    "; they part at index {}, offset {}: generation {} in a, {} in b, known to be committed in {}",
+                    d.index, d.offset, d.a_generation, d.b_generation, d.committed_in
                 );
             }
             if let Some(why) = p.why {
@@ -302,6 +310,9 @@ impl Answer {
                 } else {
                     format!("entries {}..={} (last of generation {})", m.first, m.last, m.last_generation)
                 };
+                let offsets = m.first_offset.zip(m.end_offset);
+                let offsets =
+                    offsets.map_or(String::new(), |(first, end)| format!(", offsets {first}..{end}"));
                 let beyond = if m.beyond > 0 {
                     format!(", {} beyond the other's end", m.beyond)
                 } else {
@@ -309,7 +320,7 @@ impl Answer {
                 };
                 let missing = if m.missing > 0 { format!(", {} missing", m.missing) } else { String::new() };
                 lines.push(format!(
-                    "    {name}: {entries}, high-water hint {}{beyond}{missing}",
+                    "    {name}: {entries}{offsets}, high-water hint {}{beyond}{missing}",
                     m.high_water
                 ));
             }

@@ -1,13 +1,13 @@
 //! The entries of each partition in a node's WAL, after replaying all records. Truncations are applied, and moved
 //! records count once.
 //!
-//! An entry is represented by its generation and the checksums of its header and payload, 16 bytes in all.
+//! An entry is represented by its generation, its offsets, and the checksums of its header and payload.
 //! This is enough to compare two logs, because index and generation determine the bytes. Payloads are not
 //! kept. Entries in damaged batches appear as gaps.
 
 use std::collections::BTreeMap;
 use tidelog_types::record::HEADER_BYTES;
-use tidelog_types::{Generation, Index, PartitionId, RecordHeader, RecordKind};
+use tidelog_types::{Generation, Index, Offset, PartitionId, RecordHeader, RecordKind};
 
 /// Entries of one chunk.
 const CHUNK: usize = 1024;
@@ -16,6 +16,9 @@ const CHUNK: usize = 1024;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Known {
     pub(super) generation: Generation,
+    /// The offset of its first record, and the number of its records.
+    pub(super) offset: Offset,
+    pub(super) count: u32,
     /// Checksum of the header with all its fields, and the payload's.
     crcs: (u32, u32),
 }
@@ -76,7 +79,12 @@ impl Entries {
         let mut bytes = [0; 2 * HEADER_BYTES];
         header.encode(&mut bytes);
         let crc = bytes.first_chunk().map_or(0, |crc| u32::from_le_bytes(*crc));
-        let known = Known { generation: header.generation, crcs: (crc, header.payload_crc) };
+        let known = Known {
+            generation: header.generation,
+            offset: header.offset,
+            count: header.batch.count,
+            crcs: (crc, header.payload_crc),
+        };
         let (chunk, at) = place(header.index);
         let slots = self.chunks.entry(chunk).or_insert_with(|| Box::new([None; CHUNK]));
         let Some(slot) = slots.get_mut(at) else { return };
