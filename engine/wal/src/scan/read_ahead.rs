@@ -352,7 +352,7 @@ mod tests {
                 assert_eq!(view.len() as u64, len.min(FILE_BYTES.saturating_sub(at)), "seed {seed}");
                 for (offset, found) in (at..).zip(view) {
                     // A page that was unreadable once may have been read since.
-                    let unreadable = window.unreadable(offset, 1) && found == 0;
+                    let unreadable = found == 0 && window.unreadable(offset, 1);
                     assert!(unreadable || found == byte(offset), "seed {seed}: at {offset}");
                     good += u64::from(!unreadable);
                 }

@@ -36,7 +36,7 @@ fn a_seed_is_a_run() {
 
 #[test]
 fn a_seed_is_the_same_run_in_another_process() {
-    let here = run_seed(&options(23));
+    let here = run_seed(&options(22));
     let this = std::env::current_exe().expect("a test is a program");
     let output = std::process::Command::new(this)
         .args(["--exact", "seeds::prints_a_trace_hash", "--ignored", "--nocapture"])
@@ -50,7 +50,7 @@ fn a_seed_is_the_same_run_in_another_process() {
 #[test]
 #[ignore = "the other process of the test above"]
 fn prints_a_trace_hash() {
-    println!("trace hash {}", run_seed(&options(23)).trace_hash);
+    println!("trace hash {}", run_seed(&options(22)).trace_hash);
 }
 
 #[test]

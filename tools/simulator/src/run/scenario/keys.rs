@@ -64,6 +64,10 @@ fn a_cluster_without_replication_has_a_core() {
                     s.until(PATIENCE, "the leader reports", || {
                         s.map(|map| map.all().all(|(_, held)| held.reported))
                     });
+                    // A move to a node whose zone is not recorded yet is cancelled.
+                    s.until(PATIENCE, "the node is recorded", || {
+                        s.map(|map| map.register().get(NodeId(to)).is_some())
+                    });
                     s.wait(core.move_replica(P0, NodeId(s.leader(P0)), NodeId(to))).unwrap();
                     s.rest();
                     assert_eq!(s.leader(P0), to, "an only replica can move");
