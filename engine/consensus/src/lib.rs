@@ -132,8 +132,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery,
-    Observation, Peer, READS_MAX, Replica, Role, Status,
+    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery,
+    Observation, Peer, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -223,6 +223,9 @@ pub struct Append {
     pub high_water: Index,
     /// Number of the leader's round.
     pub round: u64,
+    /// Whether the entries lead to an uncommitted log start that releases [`crate::GAIN`] times the bytes up to it. A
+    /// follower with a full disk takes them. The protocol does not depend on this hint.
+    pub frees: bool,
 }
 
 /// The entries that came with a message, verified.

@@ -211,7 +211,8 @@ impl PartitionReplica {
             metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
         let PeerBody::Raft(Message::Free(Free::Append(mut append))) = message.message else { return };
         let room = cx.wal.room_to_log_start();
-        let count = reserved.count().max(self.retainer.up_to_log_start(self.view(), metas, room));
+        let leading = self.retainer.up_to_log_start(self.view(), metas, append.frees, room);
+        let count = reserved.count().max(leading);
         let bytes = metas.iter().take(count).map(|meta| meta.record_bytes as usize).sum();
         // A message whose count differs from the entries that it carries is malformed, so no part of it is taken.
         if count == 0 || self.writer.is_blocked() || append.count != metas.len() as u64 {
@@ -768,7 +769,7 @@ mod tests {
     fn a_replica_without_its_state_takes_only_committed_entries() {
         let append = |count| {
             let (generation, prev) = (Generation(1), header(4).position());
-            let append = Append { generation, prev, count, high_water: Index(6), round: 1 };
+            let append = Append { generation, prev, count, high_water: Index(6), round: 1, frees: false };
             PeerBody::Raft(Message::Free(Free::Append(append)))
         };
         let (mut message, mut records) = (append(4), run(5, 8).pieces.remove(0));

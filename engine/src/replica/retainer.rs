@@ -26,7 +26,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{DamagedRange, Replica};
+use tidelog_consensus::{DamagedRange, GAIN, Replica};
 use tidelog_types::memory::Rare;
 use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
 
@@ -46,8 +46,6 @@ const UPKEEP_EVERY: Duration = Duration::from_millis(100);
 
 /// The time for which a snapshot is kept for a peer after its last request.
 const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Entries that lead to a log start are taken only if it frees at least this multiple of their bytes.
-const GAIN: u64 = 2;
 
 /// The retention of one replica's log.
 #[derive(Debug)]
@@ -349,11 +347,17 @@ impl Retainer {
             && view.replica.log().bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
     }
 
-    /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. Either the log
-    /// start is among them, or it must follow because this log is longer than retention allows. It has to free at least
-    /// [`GAIN`] times their bytes. Without these entries, a replica that filled up while it was behind would never
-    /// receive the log start. `room` is the number of record bytes that the WAL accepts for them.
-    pub(super) fn up_to_log_start(&self, view: View<'_>, metas: &[EntryMeta], room: usize) -> usize {
+    /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. The log start is
+    /// among them, or the leader has `announced` it, or it must follow because this log is longer than retention allows.
+    /// It has to free at least [`GAIN`] times their bytes. Without these entries, a replica that filled up while it was
+    /// behind would never receive the log start. `room` is the number of record bytes that the WAL accepts for them.
+    pub(super) fn up_to_log_start(
+        &self,
+        view: View<'_>,
+        metas: &[EntryMeta],
+        announced: bool,
+        room: usize,
+    ) -> usize {
         if view.is_damaged() {
             return 0; // repairs have no reserved space
         }
@@ -366,18 +370,21 @@ impl Retainer {
             }
             _ => 0,
         };
+        let released_by = |start: Index| {
+            let first = view.may_go_with(start).min(marks.last.next());
+            kept.saturating_sub(view.replica.log().bytes_from(first))
+        };
+        // The leader has weighed an announced log start, but only this replica knows what its state machine holds back.
+        let ahead = if announced { released_by(marks.last.next()) } else { 0 };
         let (fits, _) = fitting(metas, room);
         let (mut bytes, mut count) = (0, 0);
         for (at, meta) in metas.iter().take(fits).enumerate() {
             bytes += u64::from(meta.record_bytes);
             let goes = match meta.control {
-                Control::LogStart { index, .. } => {
-                    let first = view.may_go_with(index).min(marks.last.next());
-                    kept.saturating_sub(view.replica.log().bytes_from(first))
-                }
+                Control::LogStart { index, .. } => released_by(index),
                 _ => 0,
             };
-            if goes.max(overdue) >= GAIN * bytes {
+            if goes.max(overdue).max(ahead) >= GAIN * bytes {
                 count = at + 1;
             }
         }

@@ -29,7 +29,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         let behind: Vec<u64> = behind.map(|follower| follower.node.get()).collect();
         let entry = status.high_water.next();
         let waits_for = format!(
-            "a majority to write entry {entry}. Mend the disks of the nodes {behind:?}, or stop these nodes"
+            "a majority to write entry {entry}. If the disks of the nodes {behind:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
         );
         return Some(wait("commit", now.since(since), waits_for, PLAN.into()));
     }

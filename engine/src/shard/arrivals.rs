@@ -124,6 +124,7 @@ mod tests {
             count: 1,
             high_water: Index(0),
             round: 1,
+            frees: false,
         };
         PeerMessage {
             partition: PartitionId(0),

@@ -215,6 +215,7 @@ mod tests {
             count: 1,
             high_water: Index(0),
             round: 0,
+            frees: false,
         };
         PeerMessage {
             partition: PartitionId(partition),

@@ -50,7 +50,7 @@ fn raft_fields(message: &Message) -> Fields {
         }
         Message::Free(Free::Append(a)) => (
             APPEND,
-            false,
+            a.frees,
             a.generation,
             [a.prev.index.0, a.prev.generation.0, a.count, a.high_water.0, a.round],
         ),
@@ -194,7 +194,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     let code = r.u8()?;
     let granted = match r.u8()? {
         0 => false,
-        1 if matches!(code, PRE_VOTE_REPLY | VOTE_REPLY | APPEND_REFUSED | MISSING) => true,
+        1 if matches!(code, PRE_VOTE_REPLY | VOTE_REPLY | APPEND | APPEND_REFUSED | MISSING) => true,
         _ => return Err(WireError::Field("granted")),
     };
     r.zeros(6, "reserved bytes of a message")?;
@@ -255,7 +255,8 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
         PRE_VOTE_REPLY => (Message::Free(Free::PreVoteReply { generation, granted }), a | b | c | d | e),
         APPEND => {
             let prev = Position::new(Index(a), Generation(b));
-            let append = Append { generation, prev, count: c, high_water: Index(d), round: e };
+            let append =
+                Append { generation, prev, count: c, high_water: Index(d), round: e, frees: granted };
             (Message::Free(Free::Append(append)), 0)
         }
         HEARTBEAT => {

@@ -98,6 +98,7 @@ fn message() -> impl Strategy<Value = PeerBody> {
                     count: a,
                     high_water: Index(b),
                     round,
+                    frees: granted,
                 })),
                 3 => Message::Free(Free::Heartbeat { generation, high_water: Index(a), round }),
                 4 => Message::Asserting(Asserting::Vote { generation, last, by_transfer: granted }),

@@ -74,7 +74,7 @@ pub(crate) struct Profile {
     cache_bytes: usize,
     spares: usize,
     pub(crate) in_flight_bytes: u64,
-    uncommitted_entries: u64,
+    pub(crate) uncommitted_entries: u64,
     pub(crate) clients: u64,
     /// Programs that use tasks, attached keys and watches. The focus of a seed draws them.
     pub(crate) programs: Programs,

@@ -17,6 +17,9 @@ use tidelog_types::{
     SessionRef,
 };
 
+/// The number of entries by which trims and deletions may exceed the limit on uncommitted entries.
+pub const SPARE_ENTRIES: u64 = 32;
+
 /// The fate of an admitted proposal without records.
 enum Decision {
     /// It becomes an entry with this content.
@@ -70,10 +73,13 @@ impl Replica {
         if self.is_in_final_transfer_stage() {
             return Err(Refused::Transferring);
         }
-        if self.is_full(entry.record_bytes) {
+        if self.is_full(entry.record_bytes) && !self.has_spare_room(&entry.control) {
             return Err(Refused::Busy);
         }
         let entry = self.extend(clock, entry);
+        if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
+            self.resend_uncommitted();
+        }
         let at = entry.position.index;
         match entry.kind {
             RecordKind::Data | RecordKind::SessionOpen => {
@@ -264,6 +270,29 @@ impl Replica {
         full && entries > 0
     }
 
+    /// Whether an entry may exceed the limits on uncommitted entries. These may wait for full disks, which only a log
+    /// start can free. Deletions of cursors clear the way for it, and must leave room for it.
+    fn has_spare_room(&self, control: &Control) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        let spare = match control {
+            Control::LogStart { .. } | Control::Delete => SPARE_ENTRIES,
+            Control::Cursor { offset: None, .. } => SPARE_ENTRIES / 2,
+            _ => return false,
+        };
+        let entries = u64::try_from(leader.uncommitted.len()).unwrap_or(u64::MAX);
+        entries < self.config.uncommitted_entries_max.saturating_add(spare)
+    }
+
+    /// Sends the uncommitted entries again at once to the peers that have dropped them.
+    fn resend_uncommitted(&mut self) {
+        let State::Leader(leader) = &mut self.state else { return };
+        for (_, peer) in leader.progress.iter_mut() {
+            if peer.matched() >= self.log.high_water() {
+                peer.resend_now();
+            }
+        }
+    }
+
     /// Whether this leader would admit `entries` more entries of `bytes` in total, if nothing else is proposed.
     pub fn has_room(&self, entries: u64, bytes: u64) -> bool {
         let State::Leader(leader) = &self.state else { return false };
@@ -352,6 +381,16 @@ pub(super) mod tests {
         assert_eq!(effects.committed, Some(Index(3)));
         assert!(propose(&mut replica, 5000).is_ok(), "a record over the bound gets through alone");
         assert_eq!(propose(&mut replica, 1), Err(Refused::Busy));
+    }
+
+    #[test]
+    fn deletions_exceed_the_bound_by_a_few_entries() {
+        let (mut replica, _, mut effects) = leader();
+        while propose(&mut replica, 1).is_ok() {}
+        let cursor = Proposal::Cursor { name: "c".parse().unwrap(), at: None, expiry_ms: 0 };
+        let taken = (0..100).filter(|_| replica.propose(Clock::default(), cursor, &mut effects).is_ok());
+        assert_eq!(taken.count() as u64, SPARE_ENTRIES / 2);
+        assert!(replica.propose(Clock::default(), Proposal::Delete, &mut effects).is_ok());
     }
 
     #[test]

@@ -118,7 +118,8 @@ impl Replica {
             tidelog_types::Branch::BaseInstalled.mark();
         }
         // The rest is handled like an empty append after the base.
-        let append = Append { generation, prev: start, count: 0, high_water: start.index, round };
+        let append =
+            Append { generation, prev: start, count: 0, high_water: start.index, round, frees: false };
         self.on_append(clock, from, &append, Entries::plain(&[]), effects);
     }
 

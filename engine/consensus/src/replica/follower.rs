@@ -383,7 +383,7 @@ mod tests {
     }
 
     fn append(prev: Position, count: u64) -> Append {
-        Append { generation: Generation(3), prev, count, high_water: Index(u64::MAX), round: 1 }
+        Append { generation: Generation(3), prev, count, high_water: Index(u64::MAX), round: 1, frees: false }
     }
 
     #[test]

@@ -230,6 +230,7 @@ impl Replica {
             count,
             high_water: self.log.high_water(),
             round: leader.round,
+            frees: count > 0 && self.leads_to_log_start(first),
         })
     }
 

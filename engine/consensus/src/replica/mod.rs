@@ -40,6 +40,7 @@ mod status;
 mod tickets;
 mod transfer;
 
+pub use admission::SPARE_ENTRIES;
 pub use environment::Environment;
 pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
@@ -47,6 +48,7 @@ pub use marks::Marks;
 pub use memory::Common;
 pub use observation::Observation;
 pub use read_index::READS_MAX;
+pub use retention::GAIN;
 pub use shard_heartbeats::AnsweredHeartbeat;
 pub use status::{Peer, Status};
 

@@ -386,6 +386,13 @@ impl Progress {
         self.repeats = self.repeats.saturating_add(1);
     }
 
+    /// Ends the wait for the next resend, because the peer may now take entries that it has dropped.
+    pub(super) fn resend_now(&mut self) {
+        if self.mode == Mode::Pipeline && self.repeats > 0 {
+            self.restart();
+        }
+    }
+
     /// Prefetches the memory that the next entry touches.
     pub(super) fn prefetch<P: Prefetch>(&self) {
         P::ends(&self.flights);

@@ -19,7 +19,23 @@ use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
 use tidelog_types::{Clock, Control, EntryMeta, Index, Monotonic, Position, ReplicatedMs};
 
+/// A full disk takes entries that lead to a log start only if that releases at least this multiple of their bytes.
+pub const GAIN: u64 = 2;
+
 impl Replica {
+    /// Whether this leader's entries from `first` on lead to an uncommitted log start that releases [`GAIN`] times
+    /// their bytes.
+    pub(super) fn leads_to_log_start(&self, first: Index) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        let Some((at, start)) = self.log.starts().newest_pending() else { return false };
+        let between = |from, to| self.log.bytes_from(from).saturating_sub(self.log.bytes_from(to));
+        // The samples of a long log are far apart, but the leader knows the size of its own uncommitted entries.
+        let is_counted = first >= leader.first && first > self.log.high_water();
+        let bytes =
+            between(first, at.next()).min(if is_counted { leader.uncommitted_bytes } else { u64::MAX });
+        first <= at && between(self.log_start(), start) >= bytes.saturating_mul(GAIN)
+    }
+
     /// Returns the first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark
     /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
     pub fn log_start(&self) -> Index {

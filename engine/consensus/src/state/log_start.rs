@@ -32,6 +32,11 @@ impl LogStarts {
         !self.pending.is_empty()
     }
 
+    /// The index of the newest uncommitted entry that sets a log start, and that log start.
+    pub(crate) fn newest_pending(&self) -> Option<(Index, Index)> {
+        self.pending.back().copied()
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.committed.0);
         put(out, self.pending.len() as u64);

@@ -68,7 +68,8 @@ fn append(
     let mut effects = Effects::default();
     let entries = entries(prev, generation, count);
     let high_water = Index(mark);
-    let append = Append { generation: Generation(generation), prev, count, high_water, round: 1 };
+    let append =
+        Append { generation: Generation(generation), prev, count, high_water, round: 1, frees: false };
     let (from, came) = (Member::initial(NodeId(from)), Entries::plain(&entries));
     replica.step(at(1), from, Message::Free(Free::Append(append)), came, &mut effects);
     effects

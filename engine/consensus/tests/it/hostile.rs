@@ -112,6 +112,7 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                 count,
                 high_water: Index(mark),
                 round,
+                frees: false,
             };
             (append, entries)
         },
@@ -152,7 +153,7 @@ fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
         4 => fitting().prop_map(|(append, entries)| (Message::Free(Free::Append(append)), entries)),
         2 => (g(), position(), number(), (number(), number()), proptest::collection::vec(entry(), 0..4)).prop_map(
             |(generation, prev, count, (round, mark), entries)| {
-                let append = Append { generation, prev, count, high_water: Index(mark), round };
+                let append = Append { generation, prev, count, high_water: Index(mark), round, frees: false };
                 (Message::Free(Free::Append(append)), entries)
             }
         ),
@@ -461,7 +462,14 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
             payload_crc: 0,
         };
         let prev = Position::new(Index(index - 1), Generation(before));
-        let append = Append { generation: Generation(1), prev, count: 1, high_water: Index(0), round: index };
+        let append = Append {
+            generation: Generation(1),
+            prev,
+            count: 1,
+            high_water: Index(0),
+            round: index,
+            frees: false,
+        };
         let message = Message::Free(Free::Append(append));
         replica.step(Clock::default(), member(2), message, Entries::plain(&[entry]), &mut Effects::default());
         (replica.marks().last.0, replica.status().malformed_messages)

@@ -233,8 +233,14 @@ pub(crate) fn heartbeat(round: u64) -> PeerMessage {
 }
 
 pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
-    let append =
-        Append { generation: Generation(1), prev: Position::ZERO, count: 1, high_water: Index(0), round };
+    let append = Append {
+        generation: Generation(1),
+        prev: Position::ZERO,
+        count: 1,
+        high_water: Index(0),
+        round,
+        frees: false,
+    };
     PeerMessage {
         partition: PartitionId(1),
         ends: Default::default(),

@@ -141,7 +141,7 @@ impl Checkers {
             hosted: BTreeMap::new(),
             segment_bytes: profile.segment_bytes(),
             sizes: Sizes::new(profile),
-            uncommitted_max: profile.uncommitted_entries_max(),
+            uncommitted_max: profile.uncommitted_entries_max() + tidelog_consensus::SPARE_ENTRIES,
             memory_max: profile.memory_max(),
             disks: profile
                 .all_nodes()

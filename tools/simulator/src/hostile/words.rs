@@ -426,7 +426,14 @@ impl Words<'_> {
             2 | 3 => {
                 let (prev, high_water, round) = (self.position(), self.index(), self.round());
                 let count = if self.random.below(8) == 0 { self.near(1) } else { 0 };
-                Message::Free(Free::Append(Append { generation, prev, count, high_water, round }))
+                Message::Free(Free::Append(Append {
+                    generation,
+                    prev,
+                    count,
+                    high_water,
+                    round,
+                    frees: false,
+                }))
             }
             4 => Message::Free(Free::Heartbeat { generation, high_water: self.index(), round: self.round() }),
             5 => {
@@ -504,7 +511,7 @@ impl Words<'_> {
         let (payload, count) = self.records(prev, generation);
         let count = if self.random.below(16) == 0 { self.near(count) } else { count };
         let (high_water, round) = (self.index(), self.round());
-        let append = Append { generation, prev, count, high_water, round };
+        let append = Append { generation, prev, count, high_water, round, frees: false };
         let append = PeerBody::Raft(Message::Free(Free::Append(append)));
         frame(FrameKind::Append, &encode_message(self.partition, &append), &payload)
     }

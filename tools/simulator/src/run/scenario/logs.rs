@@ -1,7 +1,7 @@
 //! Logs that are created, written and deleted while nodes are away, restart or lose their disks.
 
 use super::*;
-use tidelog_net::client::{Batch, Log, LogChange, LogOptions, Start, TailError, TailEvent};
+use tidelog_net::client::{AppendOptions, Batch, Log, LogChange, LogOptions, Start, TailError, TailEvent};
 
 fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
     s.wait(client.handle.cluster().create_log("wal", options)).unwrap()
@@ -60,7 +60,7 @@ fn a_node_that_was_away_drops_a_deleted_log_and_never_begins_it_again() {
 #[test]
 fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_name() {
     scenario(|s| {
-        let (client, deleted) = (s.client(), ClientError::Refused(RequestError::LogDeleted));
+        let (client, deleted) = (s.client(), Error::Refused(RequestError::LogDeleted));
         let log = create(s, &client, LogOptions::until_trimmed());
         let old = log.partition(0);
         let (mut writer, mut tail) = (s.wait(old.take_over()).unwrap(), old.tail(Start::First));
@@ -129,6 +129,46 @@ fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_
         assert_eq!((after.writer_token, after.cursors.len()), (before.writer_token, 1));
         assert_eq!(s.wait(writer.try_send("next").unwrap()).unwrap().start, Offset(100));
     });
+}
+
+/// Regression: the leader has as many uncommitted entries as it admits, and they fill several messages.
+#[test]
+fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {
+    for one_is_down in [false, true] {
+        scenario_with(
+            |profile| profile.uncommitted_entries = 16,
+            |s| {
+                let (operator, writer) = (s.client(), s.client());
+                let partition = create(s, &operator, LogOptions::until_trimmed()).partition(0);
+                let (id, text) = (partition.id(), "x".repeat(50_000));
+                let append = |client: &Client| client.append_with(id, AppendOptions::new(), &text);
+                let leader = s.leader(id);
+                let marks = || s.run.borrow().cluster.replica(leader, id).unwrap().marks();
+                s.wait(partition.set_cursor("consumer", Offset::ZERO)).unwrap();
+                (0..60).for_each(|_| _ = s.wait(append(&writer)).unwrap());
+                let followers = s.others(leader);
+                if one_is_down {
+                    s.kill(followers[0]);
+                }
+                followers.iter().for_each(|node| s.world.set_capacity(*node, Some(s.world.disk_used(*node))));
+                while marks().last < marks().high_water.plus(16) {
+                    assert!(marks().last.0 < 500, "the followers fill up");
+                    let _sent = append(&writer);
+                    s.pass(ms(50));
+                }
+                s.kill(writer.id());
+                let committed = marks().high_water;
+                s.throughout(secs(17), "nothing is committed", || marks().high_water == committed);
+
+                let released = partition.delete_cursor("consumer");
+                s.pass(ms(100));
+                s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(60);
+                assert_eq!(s.wait_within(secs(5), partition.trim(Offset(60))).unwrap().start, Offset(60));
+                s.wait(released).unwrap();
+                s.wait(append(&operator)).unwrap();
+            },
+        );
+    }
 }
 
 #[test]
