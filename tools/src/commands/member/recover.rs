@@ -313,7 +313,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
             let mut text = format!("{why}. Node {node} can go on\n  surely kept: entries up to {sure}");
             if !p.missing.is_empty() {
                 text += &format!(
-                    "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged"
+                    "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged; likewise trims, seals, cursors, settings and deletions"
                 );
             }
             if let Some(DamagedEntry { index, .. }) =
