@@ -45,4 +45,4 @@ pub use open::{open, open_with};
 pub use tidelog_client as client;
 #[doc(hidden)]
 pub use tidelog_client::wire::{ClientCore, ClientRequest};
-pub use tidelog_client::{Client, ClientError, ClientOptions, Completed, RequestQueue, Target};
+pub use tidelog_client::{Client, ClientOptions, Completed, Error, RequestQueue, Target};

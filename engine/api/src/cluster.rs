@@ -2,10 +2,10 @@
 
 use crate::backend::{Backend, Via, send};
 use crate::partition::{answered, appended};
-use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, RequestQueue};
+use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, PerPartition, RequestQueue};
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_metadata::{Answer, Command, LogRefusal, LogState, LogView, Outcome, Query};
+use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogState, LogView, Outcome, Query};
 use tidelog_protocol::{
     InvalidReason, Level, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy,
 };
@@ -73,17 +73,17 @@ impl Cluster {
         Pending::started(async move {
             let (name, spec) = (name?, options.spec()?);
             let id = LogId(call.cluster.backend.clock().unique());
-            let view = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
+            let info = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
                 Err(exists @ Error::Log(LogRefusal::Exists { .. })) => {
-                    let is_equal = |view: &LogView| {
-                        (view.partitions.len(), view.settings) == (spec.partitions, spec.settings)
-                            && spec.replicas.is_none_or(|replicas| replicas == view.replicas)
+                    let is_equal = |info: &LogInfo| {
+                        (info.partitions.len(), info.settings) == (spec.partitions, spec.settings)
+                            && spec.replicas.is_none_or(|replicas| replicas == info.replicas)
                     };
                     call.find(&name).await.ok().filter(is_equal).ok_or(exists)?
                 }
-                created => created?,
+                created => created?.info,
             };
-            Ok(Log::new(call.cluster, view))
+            Ok(Log::new(call.cluster, info))
         })
     }
 
@@ -102,32 +102,38 @@ impl Cluster {
         let (call, name) = (Call { level, ..self.call() }, name.parse::<LogName>());
         Pending::started(async move {
             let name = name?;
-            let view = call.find(&name).await?;
-            if view.state == LogState::Deleting {
+            let info = call.find(&name).await?;
+            if info.state == LogState::Deleting {
                 return Err(no_such_log(&name));
             }
-            Ok(Log::new(call.cluster, view))
+            Ok(Log::new(call.cluster, info))
         })
         .without_effect()
     }
 
     /// Changes a log, and waits until every partition enforces the new settings. [`Error::Incomplete`] names the
-    /// partitions that do not yet when the time is up.
+    /// partitions that do not yet when the time is up. A log whose partitions all answer that they are sealed gets no
+    /// further ones.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
         let (call, name) = (self.call(), name.parse::<LogName>());
         Pending::started(async move {
             let name = name?;
             let altered = loop {
-                let view = call.find(&name).await?;
-                let spec = change.applied_to(view.spec())?;
-                match call.command(Command::alter_log(view.log, Some(view.version), spec)).await {
+                let info = call.find(&name).await?;
+                let spec = change.applied_to(info.spec())?;
+                if spec.partitions > info.partitions.len() && call.is_sealed(&info).await {
+                    let why =
+                        format!("the log {name} is sealed and takes no more partitions: create another log");
+                    return Err(LogRefusal::Invalid(why).into());
+                }
+                match call.command(Command::alter_log(info.id, Some(info.version), spec)).await {
                     // Another change came first, and this one must not undo it.
                     Err(Error::Log(LogRefusal::Changed { .. })) if !call.left().is_zero() => {}
                     altered => break altered?,
                 }
             };
-            let view = call.settle(altered).await?.ok_or_else(|| no_such_log(&name))?;
-            Ok(Log::new(call.cluster, view))
+            let info = call.settle(altered).await?.ok_or_else(|| no_such_log(&name))?;
+            Ok(Log::new(call.cluster, info))
         })
     }
 
@@ -137,8 +143,10 @@ impl Cluster {
         self.delete(name, false)
     }
 
-    /// Deletes a log without waiting for its partitions, because some have lost their quorum for good. A node that is
-    /// cut off may serve its replicas until it hears of the deletion.
+    /// Deletes a log without waiting for its partitions, because some have lost their quorum for good.
+    ///
+    /// **Nodes that are away must not start again without the others.** A replica serves the deleted log until its node
+    /// hears of the deletion, and **records that it acknowledges meanwhile are lost**.
     pub fn delete_log_by_force(&self, name: &str) -> Pending<()> {
         self.delete(name, true)
     }
@@ -146,7 +154,7 @@ impl Cluster {
     fn delete(&self, name: &str, force: bool) -> Pending<()> {
         let (call, name) = (self.call(), name.parse::<LogName>());
         Pending::started(async move {
-            let log = call.find(&name?).await?.log;
+            let log = call.find(&name?).await?.id;
             match call.command(Command::DeleteLog { log, force }).await {
                 Ok(view) => call.settle(view).await.map(drop),
                 // An earlier try, or another caller, has deleted it.
@@ -157,17 +165,17 @@ impl Cluster {
     }
 
     /// Returns all logs, ordered by name.
-    pub fn list_logs(&self) -> Pending<Vec<LogView>> {
+    pub fn list_logs(&self) -> Pending<Vec<LogInfo>> {
         let cluster = self.clone();
         Pending::started(async move {
-            let mut all: Vec<LogView> = Vec::new();
+            let mut all: Vec<LogInfo> = Vec::new();
             loop {
                 let query = Query::Logs { behind: all.last().map(|log| log.name.clone()) };
                 let Answer::Logs { logs, more } = cluster.call().ask(query).await? else {
                     return Err(Error::mismatched());
                 };
                 let is_last = !more || logs.is_empty();
-                all.extend(logs);
+                all.extend(logs.into_iter().map(|log| log.info));
                 if is_last {
                     return Ok(all);
                 }
@@ -270,40 +278,60 @@ impl Call {
         (!answer.is_empty()).then(|| Answer::decode(&answer).ok_or_else(Error::mismatched)).transpose()
     }
 
-    async fn find(&self, name: &LogName) -> Result<LogView, Error> {
+    async fn find(&self, name: &LogName) -> Result<LogInfo, Error> {
         match self.ask(Query::Log(name.as_str().into())).await? {
-            Answer::Log(view) => view.ok_or_else(|| no_such_log(name)),
+            Answer::Log(view) => view.map(|view| view.info).ok_or_else(|| no_such_log(name)),
             _ => Err(Error::mismatched()),
         }
     }
 
+    /// Whether every partition answers that it is sealed. The catalog does not know of seals.
+    async fn is_sealed(&self, info: &LogInfo) -> bool {
+        let log = Log::new(self.cluster.clone().within(ASKED_AGAIN_AFTER), info.clone());
+        // An open log costs one request.
+        log.partition(0).describe().await.is_ok_and(|first| first.bounds.sealed)
+            && log
+                .describe()
+                .await
+                .and_then(PerPartition::all)
+                .is_ok_and(|all| all.iter().all(|it| it.bounds.sealed))
+    }
+
     /// Waits until every partition has committed the last change of a log. Returns `None` if the log is gone.
-    async fn settle(&self, mut view: LogView) -> Result<Option<LogView>, Error> {
-        while view.pending > 0 {
+    async fn settle(&self, mut view: LogView) -> Result<Option<LogInfo>, Error> {
+        while view.info.pending > 0 {
             let time = self.left().min(ASKED_AGAIN_AFTER);
             if time.is_zero() {
                 break;
             }
-            match self.query(Query::Settled(view.log), WaitPolicy { time, until: Until::Answered }).await {
+            match self.query(Query::Settled(view.info.id), WaitPolicy { time, until: Until::Answered }).await
+            {
                 Ok(Some(Answer::Log(Some(now)))) => view = now,
                 Ok(Some(Answer::Log(None))) => return Ok(None),
                 Ok(None) => {}
                 _ => break,
             }
         }
-        if view.pending > 0 {
+        if view.info.pending > 0 {
             // The error is to name the partitions that are pending now, not those of the command's answer.
-            match self.cluster.clone().within(ASKED_AGAIN_AFTER).call().ask(Query::LogById(view.log)).await {
+            match self
+                .cluster
+                .clone()
+                .within(ASKED_AGAIN_AFTER)
+                .call()
+                .ask(Query::LogById(view.info.id))
+                .await
+            {
                 Ok(Answer::Log(Some(now))) => view = now,
                 Ok(Answer::Log(None)) => return Ok(None),
                 _ => {}
             }
         }
-        if view.pending > 0 {
-            let LogView { name, pending, pending_numbers: partitions, .. } = view;
+        if view.info.pending > 0 {
+            let LogView { info: LogInfo { name, pending, .. }, pending_numbers: partitions } = view;
             return Err(Error::Incomplete { name, pending, partitions });
         }
-        Ok(Some(view).filter(|view| view.state != LogState::Deleting))
+        Ok(Some(view.info).filter(|info| info.state != LogState::Deleting))
     }
 }
 

@@ -53,7 +53,7 @@ mod writer;
 pub mod public {
     pub use crate::cluster::Cluster;
     pub use crate::error::Error;
-    pub use crate::log::Log;
+    pub use crate::log::{Log, PerPartition};
     pub use crate::log_options::{LogChange, LogOptions};
     pub use crate::partition::Partition;
     pub use crate::pending::Pending;
@@ -65,7 +65,7 @@ pub mod public {
     pub use crate::target::Target;
     pub use crate::writer::{Sending, Writer, WriterOptions};
     pub use futures_core::Stream;
-    pub use tidelog_metadata::{LogRefusal, LogState, LogView};
+    pub use tidelog_metadata::{LogInfo, LogRefusal, LogState};
     pub use tidelog_protocol::{
         Appended, Batch, BoundStatus, Bounds, BusyReason, Cursor, DamageStatus, Description, FollowerStatus,
         InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome, Page, PartitionStatus, ReadToken,

@@ -1,14 +1,14 @@
 //! [`Log`]: a named log, and its partitions.
 
-use crate::{Cluster, Partition, Pending};
+use crate::{Cluster, Error, Partition, Pending};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
-use tidelog_metadata::LogView;
+use tidelog_metadata::LogInfo;
 use tidelog_protocol::{Bounds, Description};
 use tidelog_types::LogId;
 
 /// The most partitions that one call asks at a time.
-const ASKED_AT_ONCE: usize = 64;
+const ASKED_AT_ONCE: usize = 256;
 
 /// A log: a handle, cheap to clone, usable from any thread. It knows the partitions that the log had when it was
 /// opened. It never reaches a later log of the same name.
@@ -19,7 +19,7 @@ const ASKED_AT_ONCE: usize = 64;
 /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
 /// let log = engine.cluster().open_log("default").wait()?;
 /// log.partition_for("customer 7").append("two apples").wait()?;
-/// for (number, partition) in log.describe().wait()?.iter().enumerate() {
+/// for (number, partition) in log.describe().wait()?.all()?.iter().enumerate() {
 ///     println!("partition {number} has the offsets {}..{}", partition.bounds.start, partition.bounds.end);
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -27,35 +27,35 @@ const ASKED_AT_ONCE: usize = 64;
 #[derive(Clone, Debug)]
 pub struct Log {
     cluster: Cluster,
-    view: Arc<LogView>,
+    info: Arc<LogInfo>,
     /// The handles that were asked for. Making one takes a lock, and a program may ask for every record.
     partitions: Arc<[OnceLock<Box<Partition>>]>,
 }
 
 impl Log {
-    pub(crate) fn new(cluster: Cluster, view: LogView) -> Log {
-        let partitions = (0..view.partitions.len()).map(|_| OnceLock::new()).collect();
-        Log { cluster, view: Arc::new(view), partitions }
+    pub(crate) fn new(cluster: Cluster, info: LogInfo) -> Log {
+        let partitions = (0..info.partitions.len()).map(|_| OnceLock::new()).collect();
+        Log { cluster, info: Arc::new(info), partitions }
     }
 
     /// The name of the log.
     pub fn name(&self) -> &str {
-        &self.view.name
+        &self.info.name
     }
 
     /// The id of the log.
     pub fn id(&self) -> LogId {
-        self.view.log
+        self.info.id
     }
 
     /// The log's settings and state, as of its opening.
-    pub fn info(&self) -> &LogView {
-        &self.view
+    pub fn info(&self) -> &LogInfo {
+        &self.info
     }
 
     /// The number of partitions.
     pub fn partition_count(&self) -> u32 {
-        self.view.partitions.len()
+        self.info.partitions.len()
     }
 
     /// Returns the partition with this number. Every log has a partition 0.
@@ -74,7 +74,7 @@ impl Log {
 
     /// Returns the partition with this number, if the log has it.
     pub fn get_partition(&self, number: u32) -> Option<Partition> {
-        let (id, known) = (self.view.partitions.get(number)?, self.partitions.get(number as usize)?);
+        let (id, known) = (self.info.partitions.get(number)?, self.partitions.get(number as usize)?);
         Some(Partition::clone(known.get_or_init(|| Box::new(self.cluster.partition(self.id(), id)))))
     }
 
@@ -94,26 +94,65 @@ impl Log {
         self.partition(self.number_for(key))
     }
 
-    /// Describes every partition, in the order of their numbers: see [`Partition::describe`].
-    pub fn describe(&self) -> Pending<Vec<Description>> {
+    /// Describes every partition: see [`Partition::describe`].
+    pub fn describe(&self) -> Pending<PerPartition<Description>> {
         self.each(Partition::describe).without_effect()
     }
 
-    /// Seals every partition: see [`Partition::seal`]. After an error some of them may be sealed; call it again.
-    pub fn seal(&self) -> Pending<Vec<Bounds>> {
+    /// Seals every partition: see [`Partition::seal`]. A partition that fails does not stop the others, and the call can
+    /// be repeated.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let log = engine.cluster().open_log("default").wait()?;
+    /// for (number, sealed) in log.seal().wait()? {
+    ///     match sealed {
+    ///         Ok(bounds) => println!("partition {number} ends at offset {}", bounds.end),
+    ///         Err(error) => println!("partition {number} may still be open: {error}"),
+    ///     }
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn seal(&self) -> Pending<PerPartition<Bounds>> {
         self.each(Partition::seal)
     }
 
-    fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<Vec<T>> {
+    fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<PerPartition<T>> {
         let log = self.clone();
         Pending::started(async move {
             let (mut numbers, mut asked, mut all) = (0..log.partition_count(), VecDeque::new(), Vec::new());
             loop {
                 let room = ASKED_AT_ONCE - asked.len();
                 asked.extend(numbers.by_ref().take(room).map(|number| call(&log.partition(number))));
-                let Some(first) = asked.pop_front() else { return Ok(all) };
-                all.push(first.await?);
+                let Some(first) = asked.pop_front() else { return Ok(PerPartition(all)) };
+                all.push(first.await);
             }
         })
+    }
+}
+
+/// The results of a call to all partitions of a log. It iterates over their numbers and results, in order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[must_use = "some partitions may have failed"]
+pub struct PerPartition<T>(Vec<Result<T, Error>>);
+
+impl<T> PerPartition<T> {
+    /// Returns the values of all partitions, in the order of their numbers.
+    ///
+    /// # Errors
+    /// That of the first partition which has failed.
+    pub fn all(self) -> Result<Vec<T>, Error> {
+        self.0.into_iter().collect()
+    }
+}
+
+impl<T> IntoIterator for PerPartition<T> {
+    type Item = (u32, Result<T, Error>);
+    type IntoIter = std::iter::Zip<std::ops::RangeFrom<u32>, std::vec::IntoIter<Result<T, Error>>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        (0..).zip(self.0)
     }
 }

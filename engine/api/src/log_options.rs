@@ -39,12 +39,13 @@ impl LogOptions {
         LogOptions(self.0.retention_age(Some(age)))
     }
 
-    /// Removes the oldest records of a partition that has more bytes than this, unless a cursor holds them.
+    /// Removes the oldest records of a partition that has more bytes than this, unless a cursor holds them. The entries
+    /// that set cursors and open sessions count too.
     pub fn retention_bytes(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.retention_bytes(Some(bytes)))
     }
 
-    /// Refuses appends to a partition that has this many bytes.
+    /// Refuses appends to a partition that has this many bytes, counted as for [`Self::retention_bytes`].
     pub fn quota(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.quota(Some(bytes)))
     }

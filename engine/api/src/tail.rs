@@ -56,7 +56,7 @@ pub enum TailError {
     /// The log has lost its end in a recovery. The records from `next` on that this tail has returned are not in it.
     /// The next poll continues at `next`.
     #[error(
-        "the log has other records than this tail has given: it has lost its end in a recovery or a restore. The tail goes on at offset {next}"
+        "the tail's position is not from this log's history: its era is wrong, or the log has lost records in a recovery or a restore. The tail goes on at offset {next}"
     )]
     Diverged {
         /// The first offset whose record is lost.

@@ -58,7 +58,7 @@ impl core::fmt::Display for LogState {
 
 /// A log in the catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Log {
+pub struct LogInfo {
     /// The id, which its creator has drawn.
     pub id: LogId,
     /// The name.
@@ -78,7 +78,12 @@ pub struct Log {
     pub pending: u32,
 }
 
-impl Log {
+impl LogInfo {
+    /// The log's shape, as the start of an alteration.
+    pub fn spec(&self) -> LogSpec {
+        LogSpec { partitions: self.partitions.len(), replicas: Some(self.replicas), settings: self.settings }
+    }
+
     /// The state that each of its partitions is to reach.
     pub fn goal(&self) -> Goal {
         Goal { version: self.version, settings: self.settings, deleted: self.state == LogState::Deleting }
@@ -166,7 +171,7 @@ pub fn check_log_name(name: &str) -> Result<(), LogRefusal> {
 pub(crate) struct Catalog {
     /// A snapshot has them in parts of their own.
     #[serde(skip)]
-    logs: Pages<Log, LogId>,
+    logs: Pages<LogInfo, LogId>,
     #[serde(skip)]
     names: Pages<LogId>,
     /// The logs that were deleted last, the oldest first.
@@ -174,16 +179,16 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) fn get(&self, id: LogId) -> Option<&Log> {
+    pub(crate) fn get(&self, id: LogId) -> Option<&LogInfo> {
         self.logs.get(&id)
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&Log> {
+    pub(crate) fn named(&self, name: &str) -> Option<&LogInfo> {
         self.get(*self.names.get(name.as_bytes())?)
     }
 
     /// The logs from this name on, in the order of their names.
-    pub(crate) fn from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Log> {
+    pub(crate) fn from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LogInfo> {
         self.names.from(name).filter_map(|(_, id)| self.get(*id))
     }
 
@@ -193,7 +198,7 @@ impl Catalog {
     }
 
     /// Adds a log, or replaces one that has the same id and name.
-    pub(crate) fn put(&mut self, log: Log) {
+    pub(crate) fn put(&mut self, log: LogInfo) {
         if self.names.get(log.name.as_bytes()).is_none() {
             self.names.insert(log.name.clone().into_bytes(), log.id);
         }
@@ -220,12 +225,12 @@ impl Catalog {
     }
 
     /// The logs, for a snapshot.
-    pub(crate) fn pages(&self) -> &Pages<Log, LogId> {
+    pub(crate) fn pages(&self) -> &Pages<LogInfo, LogId> {
         &self.logs
     }
 
     /// Takes the logs of a snapshot.
-    pub(crate) fn restore(&mut self, logs: Pages<Log, LogId>) {
+    pub(crate) fn restore(&mut self, logs: Pages<LogInfo, LogId>) {
         self.names = Pages::default();
         logs.iter().for_each(|(id, log)| self.names.insert(log.name.clone().into_bytes(), *id));
         self.logs = logs;

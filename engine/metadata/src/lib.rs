@@ -49,7 +49,9 @@ mod strays;
 mod table;
 mod voters;
 
-pub use catalog::{DEFAULT_LOG, DEFAULT_LOG_ID, Goal, Log, LogRefusal, LogSpec, LogState, check_log_name};
+pub use catalog::{
+    DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name,
+};
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};

@@ -8,7 +8,7 @@
 
 mod logs;
 
-use crate::catalog::{Catalog, DEFAULT_LOG, DEFAULT_LOG_ID, Goal, Log, LogState};
+use crate::catalog::{Catalog, DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
 use crate::ids::{Fate, IdSource, PartitionIds};
@@ -155,7 +155,7 @@ impl Map {
         if count > 0 {
             let mut partitions = PartitionIds::default();
             partitions.push(PartitionId(0), count);
-            catalog.put(Log {
+            catalog.put(LogInfo {
                 id: DEFAULT_LOG_ID,
                 name: DEFAULT_LOG.into(),
                 state: LogState::Live,
@@ -185,17 +185,17 @@ impl Map {
     /// Gives the log `default` the settings of the bootstrap.
     pub(crate) fn seed(&mut self, settings: LogSettings) {
         if let Some(log) = self.log(DEFAULT_LOG_ID).filter(|log| log.settings != settings) {
-            self.renew_goal(&mut Log { version: 1, settings, ..log.clone() });
+            self.renew_goal(&mut LogInfo { version: 1, settings, ..log.clone() });
         }
     }
 
     /// The partitions and the logs, for a snapshot.
-    pub(crate) fn pages(&self) -> (&Pages<Held, PartitionId>, &Pages<Log, LogId>) {
+    pub(crate) fn pages(&self) -> (&Pages<Held, PartitionId>, &Pages<LogInfo, LogId>) {
         (self.table.pages(), self.catalog.pages())
     }
 
     /// Takes the partitions and the logs of a snapshot.
-    pub(crate) fn restore(&mut self, partitions: Pages<Held, PartitionId>, logs: Pages<Log, LogId>) {
+    pub(crate) fn restore(&mut self, partitions: Pages<Held, PartitionId>, logs: Pages<LogInfo, LogId>) {
         self.table = Table::of(partitions);
         self.catalog.restore(logs);
     }
@@ -281,28 +281,28 @@ impl Map {
     }
 
     /// Returns a log by its id.
-    pub fn log(&self, id: LogId) -> Option<&Log> {
+    pub fn log(&self, id: LogId) -> Option<&LogInfo> {
         self.catalog.get(id)
     }
 
     /// Returns a log by its name.
-    pub fn log_named(&self, name: &str) -> Option<&Log> {
+    pub fn log_named(&self, name: &str) -> Option<&LogInfo> {
         self.catalog.named(name)
     }
 
     /// All logs, in the order of their names.
-    pub fn logs(&self) -> impl Iterator<Item = &Log> {
+    pub fn logs(&self) -> impl Iterator<Item = &LogInfo> {
         self.logs_from("")
     }
 
     /// The logs from this name on, in the order of their names.
-    pub(crate) fn logs_from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Log> {
+    pub(crate) fn logs_from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LogInfo> {
         self.catalog.from(name)
     }
 
     /// Returns the state that a partition's leader is to write into its log.
     pub fn goal(&self, partition: PartitionId) -> Option<Goal> {
-        self.log(self.held(partition)?.log).map(Log::goal)
+        self.log(self.held(partition)?.log).map(LogInfo::goal)
     }
 
     /// The change of a partition's members that is under way.

@@ -1,17 +1,17 @@
 //! Queries of the core's state. Every node answers them from its own copy.
 
-use crate::catalog::{Log, LogSpec, LogState};
+use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
 use crate::groups::Task;
 use crate::history::{self, Change};
-use crate::ids::{Fate, PartitionIds};
+use crate::ids::Fate;
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{LogId, LogSettings, NodeId, PartitionId, ResourceId};
+use tidelog_types::{LogId, NodeId, PartitionId, ResourceId};
 
 /// Most bytes of an answer.
 pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
@@ -153,51 +153,21 @@ pub enum Answer {
 /// A log in an answer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogView {
-    /// Its id.
-    pub log: LogId,
-    /// Its name.
-    pub name: String,
-    /// The stage of its life.
-    pub state: LogState,
-    /// A number that rises with each alteration.
-    pub version: u64,
-    /// Its settings.
-    pub settings: LogSettings,
-    /// The wanted number of replicas of each partition.
-    pub replicas: u32,
-    /// Its partitions.
-    pub partitions: PartitionIds,
-    /// The number of partitions that have not reported these settings, or their deletion.
-    pub pending: u32,
-    /// The numbers of the first 64 of them. A list of logs leaves them out.
+    /// Its entry in the catalog.
+    pub info: LogInfo,
+    /// The numbers of its first 64 pending partitions. A list of logs leaves them out.
     pub pending_numbers: Vec<u32>,
 }
 
 impl LogView {
-    fn of(log: &Log) -> LogView {
-        let Log { id, name, state, version, settings, replicas, partitions, pending } = log.clone();
-        LogView {
-            log: id,
-            name,
-            state,
-            version,
-            settings,
-            replicas,
-            partitions,
-            pending,
-            pending_numbers: Vec::new(),
-        }
+    fn of(log: &LogInfo) -> LogView {
+        LogView { info: log.clone(), pending_numbers: Vec::new() }
     }
 
-    pub(crate) fn with_pending(map: &Map, log: &Log) -> LogView {
+    pub(crate) fn with_pending(map: &Map, log: &LogInfo) -> LogView {
         let pending = log.partitions.iter().filter_map(|id| map.held(id)).filter(|held| held.pending);
         let named = pending.take(PENDING_NAMED_MAX.min(log.pending as usize)).map(|held| held.number);
-        LogView { pending_numbers: named.collect(), ..LogView::of(log) }
-    }
-
-    /// The log's shape, as the start of an alteration.
-    pub fn spec(&self) -> LogSpec {
-        LogSpec { partitions: self.partitions.len(), replicas: Some(self.replicas), settings: self.settings }
+        LogView { info: log.clone(), pending_numbers: named.collect() }
     }
 }
 
@@ -364,7 +334,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
         let (number, lease) = leases.resource(name).unzip();
         Answer::Resource { number, lease: lease.unwrap_or(0) }
     };
-    let described = |log: Option<&Log>| Answer::Log(log.map(|log| LogView::with_pending(map, log)));
+    let described = |log: Option<&LogInfo>| Answer::Log(log.map(|log| LogView::with_pending(map, log)));
     Some(match query {
         Query::Changes { prefix, from } => return changes(space, prefix, *from),
         &Query::Leases(behind) => {

@@ -80,10 +80,8 @@ pub enum RequestError {
         end: Offset,
     },
     /// The log has lost records below the place that the request names. Other records may have their offsets by now.
-    /// Nothing was changed.
-    #[error(
-        "the log has lost its records from offset {from} on in a recovery, so the position is not valid any more: go back to offset {from}"
-    )]
+    /// A place of an era that the log does not have gets this error too, with the offset 0. Nothing was changed.
+    #[error("{}", diverged(*from))]
     Diverged {
         /// The first offset whose record is lost.
         from: Offset,
@@ -224,6 +222,18 @@ pub enum RequestError {
         /// The reason.
         why: String,
     },
+}
+
+/// A log cannot tell an era that never existed from one that it has lost completely.
+fn diverged(from: Offset) -> String {
+    match from {
+        Offset::ZERO => "the position is not from this log's history: check its era. If the era is right, the log has lost \
+             those records: read it from its start"
+            .into(),
+        _ => format!(
+            "the log has lost its records from offset {from} on in a recovery, so the position is not valid any more: go back to offset {from}"
+        ),
+    }
 }
 
 impl RequestError {

@@ -1,7 +1,7 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
 use crate::handle::appended;
-use crate::{Client, ClientError, ClientRequest, Pending, Target};
+use crate::{Client, ClientRequest, Error, Pending, Target};
 use core::time::Duration;
 use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query};
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
@@ -185,14 +185,14 @@ impl ConsistentCore {
 
     /// Runs a command that is safe to apply twice, and returns its outcome. A refusal is an error, and `NotYet` becomes
     /// [`RequestError::Unavailable`].
-    pub(crate) async fn outcome(&self, command: Command) -> Result<Outcome, ClientError> {
+    pub(crate) async fn outcome(&self, command: Command) -> Result<Outcome, Error> {
         let mut earlier = None;
         for _ in 0..TRIES {
             let error = match self.once(command.clone()).await {
                 Ok(None) => unknown(),
                 Ok(Some(Outcome::Refused(why))) => refused(why),
                 Ok(Some(Outcome::NotYet(why))) => {
-                    ClientError::Refused(RequestError::unavailable(UnavailableReason::Other, why))
+                    Error::Refused(RequestError::unavailable(UnavailableReason::Other, why))
                 }
                 Ok(Some(outcome)) => return Ok(outcome),
                 Err(error) => error,
@@ -204,7 +204,7 @@ impl ConsistentCore {
             earlier = Some(error);
         }
         let why = "the consistent core has not answered, and may still carry the command out. Check with `tidelog status` that a majority of its voters runs and has disk space. The command can be given again";
-        Err(ClientError::Unknown { why: why.into() })
+        Err(Error::Unknown { why: why.into() })
     }
 
     /// Sends a command once. Returns `None` if the command is in the log but the node does not know its outcome.
@@ -217,15 +217,15 @@ impl ConsistentCore {
     }
 }
 
-pub(crate) async fn ask(client: &Client, query: Query) -> Result<Answer, ClientError> {
+pub(crate) async fn ask(client: &Client, query: Query) -> Result<Answer, Error> {
     ask_at(client, &query, Level::Linearizable).await
 }
 
-pub(crate) async fn ask_at(client: &Client, query: &Query, level: Level) -> Result<Answer, ClientError> {
+pub(crate) async fn ask_at(client: &Client, query: &Query, level: Level) -> Result<Answer, Error> {
     ask_of(client, query, level, Target::Leader).await
 }
 
-async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) -> Result<Answer, ClientError> {
+async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) -> Result<Answer, Error> {
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), level).at(target);
     match client.request(request).await? {
         Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(mismatched),
@@ -234,7 +234,7 @@ async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) ->
 }
 
 /// Waits up to [`ASKED_AGAIN_AFTER`] for an answer. Returns `None` if there is none yet.
-pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option<Answer>, ClientError> {
+pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option<Answer>, Error> {
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
     match client.request(request.wait_for_answer(ASKED_AGAIN_AFTER)).await? {
         Reply::Answer { answer } if answer.is_empty() => Ok(None),
@@ -243,17 +243,17 @@ pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option
     }
 }
 
-pub(crate) fn refused(why: String) -> ClientError {
-    ClientError::Refused(RequestError::invalid(InvalidReason::NotPermitted, why))
+pub(crate) fn refused(why: String) -> Error {
+    Error::Refused(RequestError::invalid(InvalidReason::NotPermitted, why))
 }
 
 /// Returns the error for a command that is in the log with an unknown outcome.
-pub(crate) fn unknown() -> ClientError {
-    ClientError::Unknown {
+pub(crate) fn unknown() -> Error {
+    Error::Unknown {
         why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
     }
 }
 
-pub(crate) fn mismatched() -> ClientError {
-    ClientError::mismatched()
+pub(crate) fn mismatched() -> Error {
+    Error::mismatched()
 }

@@ -3,7 +3,7 @@
 use crate::Pending;
 use crate::consistent_core::{ConsistentCore, ask, await_answer, mismatched};
 use crate::leases::{Lease, milliseconds};
-use crate::{ClientError, Held};
+use crate::{Error, Held};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
@@ -128,7 +128,7 @@ impl Membership {
     ///
     /// # Errors
     /// If the nodes do not understand the query, perhaps because they run another version.
-    pub async fn next_event(&mut self) -> Result<TaskEvent, ClientError> {
+    pub async fn next_event(&mut self) -> Result<TaskEvent, Error> {
         loop {
             if self.ended || self.lease.left().is_zero() {
                 self.tasks.clear();
@@ -154,7 +154,7 @@ impl Membership {
     ///
     /// # Errors
     /// See [`Membership::next_event`].
-    pub fn wait_next(&mut self) -> Result<TaskEvent, ClientError> {
+    pub fn wait_next(&mut self) -> Result<TaskEvent, Error> {
         let mut next = core::pin::pin!(self.next_event());
         tidelog_io::wait_on_this_thread(None, |cx| next.as_mut().poll(cx))
             .unwrap_or_else(|| Err(mismatched()))

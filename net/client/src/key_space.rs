@@ -67,7 +67,7 @@ impl ConsistentCore {
 
     /// Sets a key if it has the `expected` version, where 0 means that it must not exist. Returns its new version.
     ///
-    /// It is sent only once. After [`crate::ClientError::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
+    /// It is sent only once. After [`crate::Error::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
     ///
     /// # Examples
     /// ```no_run

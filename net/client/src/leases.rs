@@ -4,7 +4,7 @@
 //! leases that are due soon in the same request.
 
 use crate::consistent_core::{ConsistentCore, ask_at, await_answer, mismatched};
-use crate::{ClientError, ClientRequest, Pending};
+use crate::{ClientRequest, Error, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -258,11 +258,7 @@ impl ConsistentCore {
     }
 
     /// Sends a command that grants a lease, and renews the lease from then on.
-    pub(crate) async fn hold(
-        &self,
-        command: Command,
-        time: Duration,
-    ) -> Result<Result<Lease, Held>, ClientError> {
+    pub(crate) async fn hold(&self, command: Command, time: Duration) -> Result<Result<Lease, Held>, Error> {
         let sent = self.client.shared.clock.now();
         let fence = match self.granted(command).await? {
             Ok((resource, token)) => Fence { resource, token },
@@ -281,7 +277,7 @@ impl ConsistentCore {
     /// token.
     ///
     /// The same command gets the same lease, so it is sent again if its outcome is unknown.
-    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), Held>, ClientError> {
+    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), Held>, Error> {
         match self.outcome(command).await? {
             Outcome::Granted { lease, resource } => Ok(Ok((resource, lease))),
             Outcome::Held { holder } => Ok(Err(Held { holder })),
@@ -355,7 +351,7 @@ impl ConsistentCore {
     }
 
     /// Returns this client's lease keeper, and starts its thread if there is none.
-    fn keeper(&self) -> Result<Arc<Keeper>, ClientError> {
+    fn keeper(&self) -> Result<Arc<Keeper>, Error> {
         let mut known = self.client.keeper();
         if let Some(keeper) = known.upgrade() {
             return Ok(keeper);
@@ -366,7 +362,7 @@ impl ConsistentCore {
         std::thread::Builder::new()
             .name("tidelog-leases".into())
             .spawn(move || Keeper::run(own, &core))
-            .map_err(|error| ClientError::Unavailable {
+            .map_err(|error| Error::Unavailable {
                 why: format!("starting the thread that keeps leases: {error}"),
             })?;
         Ok(keeper)

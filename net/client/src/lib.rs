@@ -75,8 +75,6 @@ pub use handle::{Client, connect};
 pub use key_space::Conflict;
 pub use leases::{Held, Lease};
 pub use options::ClientOptions;
-/// [`Error`] under a second name, for programs that have an `Error` of their own.
-pub use tidelog_api::Error as ClientError;
 #[doc(inline)]
 pub use tidelog_api::public::*;
 pub use tidelog_io::{BackEnd, BackEndError};

@@ -1,7 +1,7 @@
 //! [`Watch`]: the changes of the key space, one after the other.
 
 use crate::consistent_core::{ConsistentCore, await_answer, mismatched};
-use crate::{Blocking, ClientError, Pending, Stream};
+use crate::{Blocking, Error, Pending, Stream};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -23,7 +23,7 @@ pub enum WatchError {
     },
     /// No node has answered. The watch can be asked again, and has missed nothing.
     #[error(transparent)]
-    Failed(#[from] ClientError),
+    Failed(#[from] Error),
 }
 
 /// A stream of the changes of keys with a given prefix: see [`ConsistentCore::watch`]. It never ends.

@@ -2,7 +2,7 @@
 
 use crate::leases::Keeper;
 use crate::reserve::Waiting;
-use crate::{ClientCore, ClientError, ClientOptions, ClientRequest, Done};
+use crate::{ClientCore, ClientOptions, ClientRequest, Done, Error};
 use core::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use std::collections::{BTreeMap, BTreeSet};
@@ -291,7 +291,7 @@ impl Worker {
         let key = self.sinks.insert(Sink { responder, awaits_news, is_read });
         let kept_out = !has_permit && !self.waiting.is_empty() && request.bytes() > 0;
         if kept_out || self.core.submit(self.io.as_mut(), request, key.0).is_err() {
-            self.done.push(Done { tag: key.0, result: Err(ClientError::Full) });
+            self.done.push(Done { tag: key.0, result: Err(Error::Full) });
         }
     }
 
@@ -319,7 +319,7 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         for key in self.sinks.keys() {
-            let error = ClientError::Unknown { why: "the client's thread has ended".into() };
+            let error = Error::Unknown { why: "the client's thread has ended".into() };
             self.sinks.remove(key).into_iter().for_each(|sink| sink.responder.fail(error.clone()));
         }
     }

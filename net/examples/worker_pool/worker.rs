@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_client::{
-    AppendOptions, Client, ClientError, HeldTask, Offset, Outcome, Partition, PartitionId, RequestError,
-    Sequence, SessionKey, SessionRef, TaskEvent,
+    AppendOptions, Client, Error, HeldTask, Offset, Outcome, Partition, PartitionId, RequestError, Sequence,
+    SessionKey, SessionRef, TaskEvent,
 };
 
 /// A job, and the partition that its results go to.
@@ -44,7 +44,7 @@ struct Done {
 
 impl Done {
     /// Reads the records below this offset.
-    fn read_to(&mut self, log: &Partition, job: &Job, to: Offset) -> Result<(), ClientError> {
+    fn read_to(&mut self, log: &Partition, job: &Job, to: Offset) -> Result<(), Error> {
         let records = log.read(self.read..to).wait()?;
         self.parts.extend(records.iter().filter_map(|record| job.part_of(&record.payload)));
         self.read = self.read.max(to);
@@ -60,14 +60,14 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// Appends a record, and returns the offset after it. Returns `None` if another worker holds the part by now.
-    fn append(&mut self, task: HeldTask, record: String) -> Result<Option<Offset>, ClientError> {
+    fn append(&mut self, task: HeldTask, record: String) -> Result<Option<Offset>, Error> {
         let options = AppendOptions::new().fence(task.fence).session(self.next);
         loop {
             match self.log.append_with(options, record.clone()).wait() {
                 // Retry with the same sequence number. If the record is in the log already, the retry returns its
                 // position.
                 Err(error) if error.outcome() == Outcome::Unknown => {}
-                Err(ClientError::Refused(RequestError::TokenTooOld { .. })) => return Ok(None),
+                Err(Error::Refused(RequestError::TokenTooOld { .. })) => return Ok(None),
                 Err(error) => return Err(error),
                 Ok(done) => {
                     self.next.sequence = Sequence(self.next.sequence.0 + 1);

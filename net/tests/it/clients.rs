@@ -4,7 +4,7 @@ use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{ClientError, ClientOptions, Target};
+use tidelog_net::client::{ClientOptions, Error, Target};
 use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, Request, RequestError, Routes, Start};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
@@ -139,7 +139,7 @@ fn followers_that_name_each_other_do_not_make_a_storm() {
     let options = ClientRequest::append(P, payload(1)).within(Duration::from_secs(3));
     cluster.ask(CLIENT, 1, options);
     all_done(&mut cluster, 1, 4 * SECOND);
-    assert!(matches!(cluster.done(CLIENT)[0].result, Err(ClientError::Unavailable { .. })));
+    assert!(matches!(cluster.done(CLIENT)[0].result, Err(Error::Unavailable { .. })));
     let asked: u64 = cluster.nodes.values().map(|n| n.asked).sum();
     assert!(asked < 200, "{asked}");
 }
@@ -169,7 +169,7 @@ fn busy_to_the_end_is_told_with_its_reason() {
     cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)).within(Duration::from_secs(1)));
     all_done(&mut cluster, 1, 2 * SECOND);
     let Err(error) = &cluster.done(CLIENT)[0].result else { panic!("it was refused") };
-    assert!(matches!(error, ClientError::Busy { reason: BusyReason::DiskFull, .. }), "{error:?}");
+    assert!(matches!(error, Error::Busy { reason: BusyReason::DiskFull, .. }), "{error:?}");
     assert!(error.to_string().contains("busy: the disk is full"), "{error}");
     assert!(cluster.nodes[&1].log.is_empty());
 }
@@ -179,7 +179,7 @@ fn a_gap_that_nothing_of_this_client_fills_is_said() {
     let mut cluster = cluster(4, 1);
     cluster.ask(CLIENT, 1, once(5));
     all_done(&mut cluster, 1, SECOND);
-    let gap = ClientError::Refused(RequestError::SequenceGap { expected: Sequence(1) });
+    let gap = Error::Refused(RequestError::SequenceGap { expected: Sequence(1) });
     assert_eq!(cluster.done(CLIENT)[0].result, Err(gap));
 }
 
@@ -203,7 +203,7 @@ fn a_broken_connection_makes_plain_appends_unknown_and_sessions_are_retried() {
         all_done(&mut cluster, 22, 4 * SECOND);
         for done in &cluster.done(CLIENT)[1..] {
             if done.tag == 1000 {
-                assert!(matches!(done.result, Err(ClientError::Unknown { .. })), "{done:?}");
+                assert!(matches!(done.result, Err(Error::Unknown { .. })), "{done:?}");
             } else {
                 let Ok(Reply::Appended { position, .. }) = &done.result else { panic!("{done:?}") };
                 assert_eq!(position.index, Index(done.tag), "in order, once");
@@ -220,7 +220,7 @@ fn a_leader_that_steps_down_says_unknown() {
     cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
     cluster.ask(CLIENT, 2, once(1));
     all_done(&mut cluster, 1, SECOND);
-    assert!(matches!(cluster.done(CLIENT)[0].result, Err(ClientError::Unknown { .. })));
+    assert!(matches!(cluster.done(CLIENT)[0].result, Err(Error::Unknown { .. })));
     cluster.node(1).mood = Mood::Follows(Some(2));
     cluster.node(2).mood = Mood::Leads;
     all_done(&mut cluster, 2, 2 * SECOND);
@@ -240,7 +240,7 @@ fn an_append_with_an_unanswered_try_stays_unknown_whatever_a_later_try_is_told()
     cluster.node(1).mood = Mood::Follows(Some(2));
     cluster.node(2).mood = Mood::Leads;
     all_done(&mut cluster, 1, 2 * SECOND);
-    let Err(ClientError::Unknown { why }) = &cluster.done(CLIENT)[0].result else {
+    let Err(Error::Unknown { why }) = &cluster.done(CLIENT)[0].result else {
         panic!("{:?}", cluster.done(CLIENT));
     };
     assert!(why.contains("sequence gap"), "it says what it was told: {why}");
@@ -278,8 +278,8 @@ fn a_refusal_says_nothing_of_an_earlier_try_without_an_answer() {
                 matches!(error, RequestError::SequenceReused { .. } | RequestError::TokenTooOld { .. });
             let known = !ambiguous || settled;
             match &cluster.done(CLIENT)[0].result {
-                Err(ClientError::Refused(told)) if known => assert_eq!(*told, error),
-                Err(ClientError::Unknown { .. }) if !known => {}
+                Err(Error::Refused(told)) if known => assert_eq!(*told, error),
+                Err(Error::Unknown { .. }) if !known => {}
                 other => panic!("{error:?}, asked before: {ambiguous}: {other:?}"),
             }
         }
@@ -295,7 +295,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
     cluster.ask(CLIENT, 2, once(1).within(short));
     all_done(&mut cluster, 2, SECOND);
     for done in cluster.done(CLIENT) {
-        assert!(matches!(done.result, Err(ClientError::Unknown { .. })), "{done:?}");
+        assert!(matches!(done.result, Err(Error::Unknown { .. })), "{done:?}");
     }
     // Late answers change nothing.
     cluster.node(1).answer_all();
@@ -312,7 +312,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
     cluster.ask(CLIENT, 5, ClientRequest::read(P, Offset(0).., Level::Linearizable).within(short));
     all_done(&mut cluster, 5, 2 * SECOND);
     for done in &cluster.done(CLIENT)[2..] {
-        assert!(matches!(done.result, Err(ClientError::Unavailable { .. })), "{done:?}");
+        assert!(matches!(done.result, Err(Error::Unavailable { .. })), "{done:?}");
     }
     assert_eq!(cluster.clients[&CLIENT].core.in_flight(), 0);
 }
@@ -330,7 +330,7 @@ fn a_node_that_falls_silent_is_left_before_the_request_s_time_is_up() {
     all_done(&mut cluster, 3, 5 * SECOND);
     let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
     assert!(of(1).is_ok());
-    assert!(matches!(of(2), Err(ClientError::Unknown { .. })));
+    assert!(matches!(of(2), Err(Error::Unknown { .. })));
 }
 
 #[test]
@@ -369,12 +369,11 @@ fn named_nodes_answer_for_themselves() {
         other => panic!("{other:?}"),
     };
     assert_eq!((node(of(2)), node(of(3))), (2, 3));
-    let Err(ClientError::Refused(RequestError::Invalid { reason: InvalidReason::UnknownNode, why })) = of(4)
-    else {
+    let Err(Error::Refused(RequestError::Invalid { reason: InvalidReason::UnknownNode, why })) = of(4) else {
         panic!("{:?}", of(4))
     };
     assert!(why.contains("this cluster has no node 17; its nodes are 1, 2, 3"), "{why}");
-    assert!(matches!(of(5), Err(ClientError::Refused(RequestError::Invalid { .. }))));
+    assert!(matches!(of(5), Err(Error::Refused(RequestError::Invalid { .. }))));
     assert_eq!(cluster.nodes[&3].asked, 2);
     cluster.ask(CLIENT, 6, nobody());
     let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).map(|d| d.result.clone());
@@ -406,7 +405,7 @@ fn sessions_are_opened_and_too_large_payloads_never_sent() {
     let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
     assert!(matches!(of(1), Ok(Reply::SessionOpened { session: SessionId(9), .. })));
     let too_large = RequestError::TooLarge { bytes: limit as u64 + 1, limit: limit as u64 };
-    assert_eq!(of(2), Err(ClientError::Refused(too_large)));
+    assert_eq!(of(2), Err(Error::Refused(too_large)));
     assert!(of(3).is_ok());
     assert!(cluster.nodes[&2].log[0].1 == vec![9u8; limit]);
 }
@@ -418,7 +417,7 @@ fn another_cluster_s_node_is_refused() {
     cluster.client(20, ClientOptions::new(vec![address]).cluster("other"));
     cluster.ask(20, 1, ClientRequest::append(P, payload(1)).within(Duration::from_secs(1)));
     assert!(cluster.run_until(2 * SECOND, |c| c.done(20).len() == 1));
-    let Err(ClientError::Unavailable { why }) = &cluster.done(20)[0].result else { panic!() };
+    let Err(Error::Unavailable { why }) = &cluster.done(20)[0].result else { panic!() };
     assert!(why.contains("this is cluster \"test\", not \"other\""), "{why}");
     assert_eq!(cluster.nodes[&1].asked, 0);
 }
@@ -445,7 +444,7 @@ fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
                 assert!(cluster.run_until(SECOND, |c| c.done(20).len() as u64 > n));
                 match &cluster.done(20)[n as usize].result {
                     Ok(_) => assert!(is_served),
-                    Err(ClientError::Refused(error)) if !is_served => {
+                    Err(Error::Refused(error)) if !is_served => {
                         let (why, wrong) = (error.to_string(), cluster.address(1).to_string());
                         assert!(why.contains("different clusters") && why.contains(&wrong), "{why}");
                     }
@@ -528,7 +527,7 @@ fn every_request_ends_exactly_once_whatever_breaks() {
             let there = log.binary_search(&payload(done.tag)).is_ok();
             match &done.result {
                 Ok(_) => assert!(there),
-                Err(ClientError::Unavailable { .. } | ClientError::Refused(_)) => assert!(!there, "{done:?}"),
+                Err(Error::Unavailable { .. } | Error::Refused(_)) => assert!(!there, "{done:?}"),
                 Err(_) => {}
             }
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{ClientError, TailEvent, Target};
+use tidelog_client::{Error, TailEvent, Target};
 use tidelog_protocol::{InvalidReason, Level, ReadToken, Request, RequestError, Start, Until, WaitPolicy};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
@@ -50,7 +50,7 @@ fn a_follower_asks_the_next_leader_when_one_is_gone() {
     let read =
         ClientRequest::read(P, at.offsets.start.., Level::Linearizable).at(Target::Node(NodeId(follower)));
     let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
-    assert!(matches!(late, ClientError::Unavailable { .. }), "{late:?}");
+    assert!(matches!(late, Error::Unavailable { .. }), "{late:?}");
     let local = client
         .partition_by_id(P)
         .at(Target::Node(NodeId(follower)))
@@ -95,7 +95,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
             let refused = read(Level::Session(token), 1 + round % 3).wait().unwrap_err();
             let of_token = |reason| matches!(reason, InvalidReason::Token);
             assert!(
-                matches!(&refused, ClientError::Refused(RequestError::Invalid { reason, .. }) if of_token(*reason)),
+                matches!(&refused, Error::Refused(RequestError::Invalid { reason, .. }) if of_token(*reason)),
                 "{refused:?}"
             );
         }
@@ -110,7 +110,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     wait_policy.time = Duration::from_millis(300);
     let late = client.request(request).wait().unwrap_err();
     assert!(
-        matches!(late, ClientError::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
+        matches!(late, Error::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
         "{late:?}"
     );
     nodes.close();
@@ -233,7 +233,7 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
     wait_for("both followers to be close", || {
         match client.request(ClientRequest::change_members(P, Index(0), others.clone(), []).forced()).wait() {
-            Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
+            Err(Error::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
             changed => Some(changed.unwrap()),
         }
     });
@@ -242,7 +242,7 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let read = reader.join().unwrap();
     assert!(matches!(&read[..], [(index, _)] if *index > first.index.get()), "{read:?}");
     let answer = waits.wait();
-    assert!(matches!(answer, Ok(_) | Err(ClientError::Refused(_))), "the node did not answer: {answer:?}");
+    assert!(matches!(answer, Ok(_) | Err(Error::Refused(_))), "the node did not answer: {answer:?}");
     nodes.close();
 }
 

@@ -13,7 +13,7 @@ use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{Client, ClientError, ClientOptions, Target};
+use tidelog_net::client::{Client, ClientOptions, Error, Target};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, Request, RequestError};
 use tidelog_types::{ClusterId, Incarnation, Index, NodeId, PartitionId, filled};
@@ -225,9 +225,9 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
         .unwrap();
     server.stop();
     let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
-    assert!(matches!(error, ClientError::Unavailable { .. } | ClientError::Unknown { .. }), "{error}");
+    assert!(matches!(error, Error::Unavailable { .. } | Error::Unknown { .. }), "{error}");
     let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
-    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{Engine, MachineFactory};
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Client, ClientError, ClientOptions, Level, Outcome, RequestError};
+use tidelog_client::{Client, ClientOptions, Error, Level, Outcome, RequestError};
 use tidelog_protocol::{Request, Until, WaitPolicy};
 use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionKey, SessionRef};
 
@@ -80,10 +80,7 @@ fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
     drop(client);
     append.wait().unwrap();
     let news = news.wait();
-    assert!(
-        matches!(&news, Err(ClientError::Unknown { why }) if why.contains("thread has ended")),
-        "{news:?}"
-    );
+    assert!(matches!(&news, Err(Error::Unknown { why }) if why.contains("thread has ended")), "{news:?}");
     node.close().unwrap();
 }
 
@@ -106,7 +103,7 @@ fn a_client_appends_and_reads_through_a_node() {
     }
 
     let other = client.partition_by_id(P).append_once(once, "another").wait().unwrap_err();
-    assert_eq!(other, ClientError::Refused(RequestError::SequenceReused { offset: second.offsets.start }));
+    assert_eq!(other, Error::Refused(RequestError::SequenceReused { offset: second.offsets.start }));
     assert_eq!(other.outcome(), Outcome::NotDone);
     drop(client);
     node.close().unwrap();

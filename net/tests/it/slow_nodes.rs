@@ -5,7 +5,7 @@ use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{ClientError, ClientOptions};
+use tidelog_net::client::{ClientOptions, Error};
 use tidelog_protocol::{Level, Reply};
 use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionId, SessionRef};
 
@@ -41,13 +41,13 @@ fn cluster(seed: u64, leader: u64, order: [u64; 3]) -> Cluster {
     cluster
 }
 
-fn of(cluster: &Cluster, tag: u64) -> Option<Result<Reply, ClientError>> {
+fn of(cluster: &Cluster, tag: u64) -> Option<Result<Reply, Error>> {
     cluster.done(CLIENT).iter().find(|d| d.tag == tag).map(|d| d.result.clone())
 }
 
 /// Returns the outcome of each request, without records.
 fn ends(cluster: &Cluster) -> Vec<(u64, String)> {
-    let end = |result: &Result<Reply, ClientError>| match result {
+    let end = |result: &Result<Reply, Error>| match result {
         Ok(_) => "ok".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -112,7 +112,7 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
         let all = |c: &Cluster| (2..=4).all(|tag| of(c, tag).is_some_and(|r| r.is_ok()));
         assert!(cluster.run_until(600 * MS, all), "seed {seed}: {:?}", ends(&cluster));
         // The plain append may be in the log, so it was not sent to another node. Waiting longer is pointless.
-        assert!(matches!(of(&cluster, 1), Some(Err(ClientError::Unknown { .. }))), "{:?}", ends(&cluster));
+        assert!(matches!(of(&cluster, 1), Some(Err(Error::Unknown { .. }))), "{:?}", ends(&cluster));
         let log = &cluster.nodes[&2].log;
         assert!(!log.iter().any(|(_, p)| *p == payload(100)), "a plain append was sent again");
         assert_eq!(log.len(), 3);
@@ -138,7 +138,7 @@ fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads(
         cluster.node(3).mood = Mood::Follows(Some(2));
         assert!(cluster.run_until(500 * MS, |c| c.done(CLIENT).len() == 51), "{:?}", ends(&cluster));
         for n in 1..=50 {
-            let Some(Err(error @ ClientError::Unknown { .. })) = of(&cluster, n) else {
+            let Some(Err(error @ Error::Unknown { .. })) = of(&cluster, n) else {
                 panic!("{n}: {:?}", ends(&cluster))
             };
             let (text, old, new) = (error.to_string(), cluster.address(1), cluster.address(2));
@@ -239,7 +239,7 @@ fn a_request_that_failed_says_what_each_node_did() {
     hang(&mut cluster, 1, false);
     cluster.ask(CLIENT, 1, plain(1).within(Duration::from_secs(1)));
     assert!(cluster.run_until(2 * SECOND, |c| of(c, 1).is_some()));
-    let Some(Err(error @ ClientError::Unavailable { .. })) = of(&cluster, 1) else {
+    let Some(Err(error @ Error::Unavailable { .. })) = of(&cluster, 1) else {
         panic!("{:?}", of(&cluster, 1))
     };
     let text = error.to_string();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog::internal::request::{Appended, Reply, RequestError};
 use tidelog_io::{Completion, Io, Wait};
 use tidelog_net::client::wire::Done;
-use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::{ClientCore, ClientOptions, ClientRequest, Error, Target};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
@@ -368,7 +368,7 @@ impl Client {
             }
             (Asked::Append(append, first), Err(error)) => {
                 match &error {
-                    ClientError::Unknown { .. } => history.outcomes.unknown += 1,
+                    Error::Unknown { .. } => history.outcomes.unknown += 1,
                     _ => history.outcomes.refused += 1,
                 }
                 self.failed(&append, first, &error, checkers, expiry_ms, refusals)?;
@@ -404,7 +404,7 @@ impl Client {
                 history.read(&read, &records, commits)?;
                 Ok(None)
             }
-            (Asked::Read(read), Err(ClientError::Refused(refusal))) => {
+            (Asked::Read(read), Err(Error::Refused(refusal))) => {
                 checkers.refused(read.partition, &refusal)?;
                 Ok(None)
             }
@@ -460,14 +460,14 @@ impl Client {
         &mut self,
         append: &Appending,
         first: bool,
-        error: &ClientError,
+        error: &Error,
         checkers: &mut Checkers,
         expiry_ms: u64,
         refusals: &mut [u64; 5],
     ) -> Verdict {
         let Some((id, sequence)) = append.session else {
             // Anything but "unknown" says that nothing was appended.
-            if let ClientError::Refused(error) = error {
+            if let Error::Refused(error) = error {
                 refusals[3] += u64::from(matches!(error, RequestError::Mismatch { .. }));
                 refusals[4] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
             }
@@ -480,7 +480,7 @@ impl Client {
         let is_open = kept.is_some();
         let mut refused = |which: usize| refusals[which] += 1;
         match error {
-            ClientError::Refused(RequestError::SessionExpired) => {
+            Error::Refused(RequestError::SessionExpired) => {
                 refused(0);
                 checkers.commits_mut().expired(partition, id, expiry_ms)?;
                 if first {
@@ -490,7 +490,7 @@ impl Client {
                     session.restart(None);
                 }
             }
-            ClientError::Refused(RequestError::SequenceReused { offset }) => {
+            Error::Refused(RequestError::SequenceReused { offset }) => {
                 refused(1);
                 checkers.commits_mut().reused(partition, (id, sequence), append.ident, offset.0)?;
                 checkers.denied(append, &error.to_string())?;
@@ -500,19 +500,19 @@ impl Client {
                 }
             }
             _ => {
-                if let ClientError::Refused(RequestError::SequenceGap { expected }) = error {
+                if let Error::Refused(RequestError::SequenceGap { expected }) = error {
                     refused(2);
                     checkers.commits_mut().gap(partition, id, expected.0)?;
                 }
                 if let Some(session) = own.filter(|_| is_open) {
-                    let forgotten = matches!(error, ClientError::Refused(RequestError::SequenceTooOld));
+                    let forgotten = matches!(error, Error::Refused(RequestError::SequenceTooOld));
                     ensure(12, !forgotten, || {
                         format!(
                             "partition {partition}: session {id}: unacknowledged sequence {sequence} is too old"
                         )
                     })?;
                     if let Some(entry) = session.open.get_mut(&sequence) {
-                        entry.unknown |= matches!(error, ClientError::Unknown { .. });
+                        entry.unknown |= matches!(error, Error::Unknown { .. });
                     }
                     session.parked.insert(sequence);
                 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog::internal::request::{Level, Reply};
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Answer, Command, Outcome, Query};
-use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::{ClientCore, ClientOptions, ClientRequest, Error, Target};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{Generation, Monotonic, NodeId, PartitionId};
 use watcher::Watcher;
@@ -58,7 +58,7 @@ enum Told {
 }
 
 impl Told {
-    fn of(result: Result<Reply, ClientError>) -> Result<Told, Violation> {
+    fn of(result: Result<Reply, Error>) -> Result<Told, Violation> {
         let told = match &result {
             Err(_) | Ok(Reply::Appended { result: None, .. }) => Some(Told::Nothing),
             Ok(Reply::Appended { position, result: Some(bytes), .. }) => {

@@ -134,7 +134,7 @@ fn change(args: &NameArgs, to: Option<(At, Option<Duration>)>) -> Result<(), Fai
 
 fn list(args: &ListArgs) -> Result<(), Failure> {
     let log = log::open(&args.common.connect()?, &args.log, args.common.timeout);
-    let partitions = log.and_then(|log| log.describe().wait());
+    let partitions = log.and_then(|log| log.describe().wait()?.all());
     let partitions = partitions.map_err(|error| {
         Failure::failed(format!("cannot list the cursors of the log {}: {error}", args.log))
     })?;

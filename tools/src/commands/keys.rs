@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::io::{Read, Write};
 use tidelog_metadata::VALUE_BYTES_MAX;
-use tidelog_net::ClientError;
+use tidelog_net::Error;
 use tidelog_net::client::{Change, Conflict, Outcome, WatchError};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -294,7 +294,7 @@ fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<C
 }
 
 /// The outcome of a change for programs, and the version of the key if it is known.
-fn outcome(done: &Result<Result<u64, Conflict>, ClientError>) -> (&'static str, Option<u64>) {
+fn outcome(done: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option<u64>) {
     match done {
         Ok(Ok(version)) => ("done", Some(*version)),
         Ok(Err(conflict)) => ("conflict", Some(conflict.version)),
@@ -305,7 +305,7 @@ fn outcome(done: &Result<Result<u64, Conflict>, ClientError>) -> (&'static str, 
 
 fn changed(
     KeyArgs { key, output, .. }: &KeyArgs,
-    done: Result<Result<u64, Conflict>, ClientError>,
+    done: Result<Result<u64, Conflict>, Error>,
 ) -> Result<Exit, Failure> {
     let (outcome, version) = outcome(&done);
     let mut out = Printer::new();
@@ -344,12 +344,12 @@ fn changed(
 mod tests {
     use super::*;
 
-    fn unavailable() -> ClientError {
-        ClientError::Unavailable { why: "no node answers".into() }
+    fn unavailable() -> Error {
+        Error::Unavailable { why: "no node answers".into() }
     }
 
-    fn unknown() -> ClientError {
-        ClientError::Unknown { why: "the connection broke".into() }
+    fn unknown() -> Error {
+        Error::Unknown { why: "the connection broke".into() }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::{RequestError, TransferReason};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue};
+use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -151,8 +151,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 /// Whether a retry may succeed. A transfer that timed out has blocked writers, and is not retried.
-fn may_pass(outcome: &Result<Reply, ClientError>, args: &Args) -> bool {
-    let Err(ClientError::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
+fn may_pass(outcome: &Result<Reply, Error>, args: &Args) -> bool {
+    let Err(Error::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
         return false;
     };
     match reason {
@@ -221,7 +221,7 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
 }
 
 impl Line {
-    fn new(partition: u64, outcome: Result<Reply, ClientError>, took_ms: u64) -> Line {
+    fn new(partition: u64, outcome: Result<Reply, Error>, took_ms: u64) -> Line {
         let line = Line {
             partition,
             transferred: Some(false),

@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{LEASE_TIME_MS, check_name};
-use tidelog_net::ClientError;
+use tidelog_net::Error;
 use tidelog_net::client::{Claim, Held, HeldTask, Outcome, TaskEvent};
 use tidelog_types::Fence;
 
@@ -244,7 +244,7 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 /// Converts an error. A command that got no answer may have been carried out.
-fn failed(error: ClientError) -> Failure {
+fn failed(error: Error) -> Failure {
     match error.outcome() {
         Outcome::Unknown => Failure::failed(
             "no answer came from the consistent core: the command may or may not have been carried out",
@@ -267,7 +267,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
         if args.output.output == Output::Json && !(args.wait && matches!(&granted, Ok(Err(_)))) {
             tell_refusal(&granted)?;
         }
-        let not_granted = |error: ClientError| match error.outcome() {
+        let not_granted = |error: Error| match error.outcome() {
             Outcome::Unknown => failed(error)
                 .advise(format!("run the command again with --holder {holder}: it gets the same lease")),
             _ => failed(error),
@@ -302,7 +302,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
 }
 
 /// Prints the reason why a lease was not granted, as JSON.
-fn tell_refusal(granted: &Result<Result<Fence, Held>, ClientError>) -> std::io::Result<()> {
+fn tell_refusal(granted: &Result<Result<Fence, Held>, Error>) -> std::io::Result<()> {
     let refusal = match granted {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(held)) => NotGranted { outcome: "held", holder: Some(held.holder.clone()), error: None },

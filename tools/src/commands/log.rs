@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::time::Duration;
-use tidelog::{Cluster, Error, Log, LogChange, LogOptions, LogView, Partition};
+use tidelog::{Cluster, Error, Log, LogChange, LogInfo, LogOptions, Partition};
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{At, LogName, LogSettings, PartitionId};
@@ -22,7 +22,8 @@ const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log create clicks --partitions 8 --retention-age 168h --cluster 127.0.0.1:7101
 
-Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition.";
+Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition, \
+and include the entries that set cursors and open sessions.";
 const ALTER_EXAMPLES: &str = "Examples:
   tidelog log alter clicks --retention-age 24h --quota 100GiB --cluster 127.0.0.1:7101
   tidelog log alter clicks --retention-age none --require-fence=false --cluster 127.0.0.1:7101
@@ -43,7 +44,7 @@ const SEAL_EXAMPLES: &str = "Example:
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
 Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
-partition does not answer: the others are sealed, and the command can be repeated. A partition that is added later is not sealed.";
+partition does not answer: the others are sealed, and the command can be repeated. No partition can be added to a sealed log.";
 const DELETE_EXAMPLES: &str = "Example:
   tidelog log delete region-7 --cluster 127.0.0.1:7101
 
@@ -383,10 +384,10 @@ struct PartitionState {
 }
 
 impl LogLine<'_> {
-    fn of(info: &LogView) -> LogLine<'_> {
+    fn of(info: &LogInfo) -> LogLine<'_> {
         LogLine {
             name: info.name.as_ref(),
-            id: info.log.to_string(),
+            id: info.id.to_string(),
             state: format!("{:?}", info.state).to_lowercase(),
             partition_count: info.partitions.len(),
             settings: Settings { replicas: info.replicas, enforced: info.settings },
@@ -453,52 +454,39 @@ impl PartitionLine {
     }
 }
 
-/// The most partitions that are asked at a time.
-const ASKED_MAX: usize = 256;
-
 /// Describes each partition of a log. A partition that does not answer does not hide the others.
-fn describe(log: &Log) -> Vec<PartitionLine> {
-    let partitions: Vec<(u32, Partition)> = (0..).zip(log.partitions()).collect();
-    let mut lines = Vec::new();
-    for some in partitions.chunks(ASKED_MAX) {
-        let asked: Vec<_> = some.iter().map(|(_, partition)| partition.describe()).collect();
-        lines.extend(some.iter().zip(asked).map(|((number, partition), answer)| {
-            let answer = answer.wait();
-            let state = answer.as_ref().ok().map(|described| PartitionState {
-                start: described.bounds.start.get(),
-                end: described.bounds.end.get(),
-                era: described.bounds.era.get(),
-                sealed: described.bounds.sealed,
-                bytes: described.bytes,
-                leader: described.leader.get(),
-                writer_token: described.writer_token,
-                cursors: described.cursors.iter().map(CursorLine::of).collect(),
-            });
-            let error = answer.err().map(|error| error.to_string());
-            PartitionLine { partition: *number, id: partition.id().get(), state, error }
-        }));
-    }
-    lines
+fn describe(log: &Log) -> Result<Vec<PartitionLine>, Error> {
+    let lines = log.describe().wait()?.into_iter().map(|(number, answer)| {
+        let state = answer.as_ref().ok().map(|described| PartitionState {
+            start: described.bounds.start.get(),
+            end: described.bounds.end.get(),
+            era: described.bounds.era.get(),
+            sealed: described.bounds.sealed,
+            bytes: described.bytes,
+            leader: described.leader.get(),
+            writer_token: described.writer_token,
+            cursors: described.cursors.iter().map(CursorLine::of).collect(),
+        });
+        let error = answer.err().map(|error| error.to_string());
+        PartitionLine { partition: number, id: log.partition(number).id().get(), state, error }
+    });
+    Ok(lines.collect())
 }
 
-/// Seals each partition of a log. A seal is final, so a partition that fails must not hide the others' seals.
+/// Seals a log, and reports each partition.
 fn seal(args: &NameArgs) -> Result<Exit, Failure> {
-    let partitions: Vec<(u32, Partition)> = (0..).zip(args.open()?.partitions()).collect();
     let (name, mut exit) = (&args.name, Exit::Done);
-    for some in partitions.chunks(ASKED_MAX) {
-        let asked: Vec<_> = some.iter().map(|(number, partition)| (number, partition.seal())).collect();
-        for (number, answer) in asked {
-            match answer.wait().map(|bounds| bounds.end) {
-                Ok(end) => {
-                    let json = serde_json::json!({ "log": name, "partition": number, "end": end });
-                    let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
-                    args.common.print(&json, text)?;
-                }
-                Err(error) => {
-                    let why = format!("cannot seal partition {number} of the log {name}: {error}");
-                    Failure::failed(why).advise("give the command again").report();
-                    exit = Exit::Failed;
-                }
+    for (number, sealed) in args.open()?.seal().wait().map_err(args.cannot("seal"))? {
+        match sealed.map(|bounds| bounds.end) {
+            Ok(end) => {
+                let json = serde_json::json!({ "log": name, "partition": number, "end": end });
+                let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
+                args.common.print(&json, text)?;
+            }
+            Err(error) => {
+                let why = format!("cannot seal partition {number} of the log {name}: {error}");
+                Failure::failed(why).advise("give the command again").report();
+                exit = Exit::Failed;
             }
         }
     }
@@ -537,7 +525,8 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
         }
         Command::Describe(args) => {
             let log = args.open()?;
-            let line = LogLine { partitions: describe(&log), ..LogLine::of(log.info()) };
+            let partitions = describe(&log).map_err(args.cannot("describe"))?;
+            let line = LogLine { partitions, ..LogLine::of(log.info()) };
             args.common.print(&line, || {
                 let head = [line.words(), format!("id {}", line.id)];
                 head.into_iter()

@@ -21,7 +21,7 @@ use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientRequest, Target};
+use tidelog_net::{Client, ClientRequest, Error, Target};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -369,7 +369,7 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     let read =
         ClientRequest::read(PartitionId(partition), ..Offset::ZERO, Level::Linearizable).within(REQUEST);
     match client.request(read).wait() {
-        Err(ClientError::Refused(error @ (RequestError::NoSuchPartition(_) | RequestError::LogDeleted))) => {
+        Err(Error::Refused(error @ (RequestError::NoSuchPartition(_) | RequestError::LogDeleted))) => {
             Err(Failure::failed(error))
         }
         _ => Ok(()),
@@ -503,21 +503,21 @@ fn ask(
 }
 
 /// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.
-fn asked(answer: Result<Reply, ClientError>, expect: Option<Index>) -> Result<Position, Refused> {
+fn asked(answer: Result<Reply, Error>, expect: Option<Index>) -> Result<Position, Refused> {
     match answer {
         Ok(Reply::Reconfigured { position }) => Ok(position),
         Ok(_) => Err(Refused::mismatched()),
         // Another party, or an earlier attempt, has changed the configuration meanwhile. Poll again.
-        Err(ClientError::Refused(RequestError::MembersUnchanged { current, why, .. }))
+        Err(Error::Refused(RequestError::MembersUnchanged { current, why, .. }))
             if expect.is_some_and(|expect| current != expect) =>
         {
             Err(Refused::Later(why))
         }
-        Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, why, .. })) => {
+        Err(Error::Refused(RequestError::MembersUnchanged { again: true, why, .. })) => {
             Err(Refused::Later(why))
         }
-        Err(ClientError::Refused(RequestError::MembersUnchanged { why, .. })) => Err(Refused::Never(why)),
-        Err(ClientError::Refused(
+        Err(Error::Refused(RequestError::MembersUnchanged { why, .. })) => Err(Refused::Never(why)),
+        Err(Error::Refused(
             error @ (RequestError::Invalid { .. }
             | RequestError::NoSuchPartition(_)
             | RequestError::LogDeleted),

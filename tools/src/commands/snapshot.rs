@@ -10,7 +10,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue, Target};
+use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue, Target};
 use tidelog_types::{Address, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -128,7 +128,7 @@ struct Asked {
     /// The result of the snapshot request, once it is known.
     line: Option<Line>,
     /// The result of the latest status request.
-    seen: Option<Result<Reply, ClientError>>,
+    seen: Option<Result<Reply, Error>>,
 }
 
 impl Asked {
@@ -203,7 +203,7 @@ impl Progress {
 }
 
 impl Line {
-    fn new(address: &Address, partition: u64, result: Result<Reply, ClientError>, timeout: Duration) -> Line {
+    fn new(address: &Address, partition: u64, result: Result<Reply, Error>, timeout: Duration) -> Line {
         let line = Line {
             address: address.to_string(),
             partition,
@@ -225,7 +225,7 @@ impl Line {
                 let why = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
                 Line { error: Some(why.into()), ..line }
             }
-            Err(error @ (ClientError::Unavailable { .. } | ClientError::Busy { .. })) => {
+            Err(error @ (Error::Unavailable { .. } | Error::Busy { .. })) => {
                 let within = timeout.as_secs_f64();
                 let why = format!(
                     "no answer within {within} s (--timeout); a node that has begun one goes on with it: {error}"

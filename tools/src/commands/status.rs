@@ -16,7 +16,7 @@ use tidelog::internal::request::{
 };
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientRequest, RequestQueue, Target};
+use tidelog_net::{Client, ClientRequest, Error, RequestQueue, Target};
 use tidelog_types::{Address, Index, NodeId, PartitionId, filled, is_before_recovery};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -96,7 +96,7 @@ impl Asked {
     }
 
     /// Handles a piece of the node's answer. Returns the partition to ask for next.
-    fn answered(&mut self, result: Result<Reply, ClientError>) -> Option<PartitionId> {
+    fn answered(&mut self, result: Result<Reply, Error>) -> Option<PartitionId> {
         self.done = true;
         let status = match result {
             Ok(Reply::Status(status)) => *status,

@@ -89,15 +89,10 @@ fn the_life_of_a_log() {
     assert_eq!((field(&lines, "offset"), tail.wait_end()), (vec![3, 4, 5], Some(0)));
     cluster.start_node(leader);
 
-    let altered = done(&cluster, "log alter orders --partitions 2 --quota 1MiB").remove(0);
-    assert_eq!(
-        (&altered["partition_count"], &altered["settings"]["quota_bytes"]),
-        (&json!(2), &json!(1 << 20))
-    );
+    assert_eq!(done(&cluster, "log alter orders --quota 1MiB")[0]["settings"]["quota_bytes"], 1 << 20);
     let described = done(&cluster, "log describe orders").remove(0);
     let extent = |p: &Value| json!([p["partition"], p["start"], p["end"], p["sealed"]]);
     assert_eq!(extent(&described["partitions"][0]), json!([0, 3, 6, true]), "{described}");
-    assert_eq!(extent(&described["partitions"][1]), json!([1, 0, 0, false]), "{described}");
 
     done(&cluster, "log delete orders");
     let names: Vec<Value> = done(&cluster, "log list").iter().map(|log| log["name"].clone()).collect();
@@ -110,6 +105,9 @@ fn the_life_of_a_log() {
     assert_ne!(done(&cluster, "log create orders")[0]["id"], created["id"]);
     assert_eq!(field(&cluster.append("new\n", &["--log", "orders"]).json(), "offset"), [0]);
     assert_eq!(read(&cluster, "--log orders"), "new");
+    assert_eq!(done(&cluster, "log alter orders --partitions 2")[0]["partition_count"], 2);
+    let described = done(&cluster, "log describe orders").remove(0);
+    assert_eq!(extent(&described["partitions"][1]), json!([1, 0, 0, false]), "{described}");
     cluster.stop();
 
     let data = cluster.place(leader % 3 + 1).data_name();
@@ -168,6 +166,9 @@ fn bad_input_gets_a_clear_error_and_changes_nothing() {
         ("log create b --partitions 65536", 1, "more partitions, not for 65536"),
         ("log create b --replicas 2", 1, "2 replicas need as many nodes, and the cluster has 1"),
         ("log alter a --replicas 2", 1, "2 replicas need as many nodes"),
+        ("log alter sealed --partitions 2", 1, "the log sealed is sealed and takes no more partitions"),
+        ("read --log a --from 1@7", 1, "the position is not from this log's history"),
+        ("log trim a --before 2@7", 1, "the position is not from this log's history"),
         ("log create a --partitions 2", 1, "the log a exists already"),
         ("read --log a --from 3", 1, "offset 3 lies behind the end of the log, which is at offset 2"),
         ("read --log a --from 0", 1, "the records before offset 1 have been removed"),
@@ -195,6 +196,21 @@ fn bad_input_gets_a_clear_error_and_changes_nothing() {
         assert!(why.contains(part), "{flags}: {why}");
     }
     assert_eq!(state(), before);
+}
+
+#[test]
+fn a_seal_reports_the_partition_that_fails_and_seals_the_others() {
+    let mut cluster = Cluster::start(&Shape::default());
+    done(&cluster, "log create a --partitions 3 --replicas 1");
+    let described = done(&cluster, "log describe a").remove(0);
+    let leaders = field(described["partitions"].as_array().expect("a list"), "leader");
+    cluster.take(leaders[0]).kill();
+    // On a busy machine, more than one partition may miss the time-out.
+    let said = wait_for("two seals", || {
+        Some(said(&cluster, "log seal a --timeout 300ms")).filter(|said| said.json().len() == 2)
+    });
+    assert!(said.code == 1 && said.stderr.contains("cannot seal partition 0 "), "{}", said.stderr);
+    assert_eq!(field(&said.json(), "partition"), [1, 2], "{leaders:?}");
 }
 
 #[test]

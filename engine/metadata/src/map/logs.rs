@@ -5,7 +5,7 @@
 //! the same one.
 
 use super::Map;
-use crate::catalog::{Goal, Log, LogRefusal, LogSpec, LogState, check_log_name};
+use crate::catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 use crate::command::Outcome;
 use crate::ids::PartitionIds;
 use crate::plan::Site;
@@ -23,7 +23,7 @@ type Sites = BTreeMap<NodeId, Site>;
 
 impl Map {
     /// Returns the outcome of a command for a log. A log that is gone by now is described as it was.
-    pub(super) fn outcome(&self, result: Result<Log, LogRefusal>) -> Outcome {
+    pub(super) fn outcome(&self, result: Result<LogInfo, LogRefusal>) -> Outcome {
         result.map_or_else(Outcome::LogRefused, |log| Outcome::Log(LogView::with_pending(self, &log)))
     }
 
@@ -34,7 +34,7 @@ impl Map {
         name: String,
         spec: LogSpec,
         sites: &Sites,
-    ) -> Result<Log, LogRefusal> {
+    ) -> Result<LogInfo, LogRefusal> {
         check_log_name(&name)?;
         match self.catalog.named(&name) {
             Some(log) if log.state == LogState::Deleting => return Err(LogRefusal::Deleting { name }),
@@ -50,7 +50,7 @@ impl Map {
         let replicas = self.replication.max(REPLICAS_USUAL).min(nodes.max(1));
         let (state, settings, partitions) = (LogState::Creating, spec.settings, PartitionIds::default());
         self.shape(
-            Log { id, name, state, version: 0, settings, replicas, partitions, pending: 0 },
+            LogInfo { id, name, state, version: 0, settings, replicas, partitions, pending: 0 },
             spec,
             sites,
         )
@@ -63,7 +63,7 @@ impl Map {
         expected: Option<u64>,
         spec: LogSpec,
         sites: &Sites,
-    ) -> Result<Log, LogRefusal> {
+    ) -> Result<LogInfo, LogRefusal> {
         let log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
         if log.state == LogState::Deleting {
             return Err(LogRefusal::Deleting { name: log.name });
@@ -79,7 +79,7 @@ impl Map {
     }
 
     /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
-    fn shape(&mut self, mut log: Log, spec: LogSpec, sites: &Sites) -> Result<Log, LogRefusal> {
+    fn shape(&mut self, mut log: LogInfo, spec: LogSpec, sites: &Sites) -> Result<LogInfo, LogRefusal> {
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         let hosts: Vec<_> = self.hosts(sites).collect();
         let added = self.check_shape(&log, spec, hosts.len())?;
@@ -109,7 +109,7 @@ impl Map {
     }
 
     /// Checks that a log can get the shape `spec` on so many nodes. Returns the number of partitions to add.
-    fn check_shape(&self, log: &Log, spec: LogSpec, nodes: usize) -> Result<u32, LogRefusal> {
+    fn check_shape(&self, log: &LogInfo, spec: LogSpec, nodes: usize) -> Result<u32, LogRefusal> {
         let invalid = |why: String| Err(LogRefusal::Invalid(why));
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         if spec.partitions == 0 {
@@ -168,7 +168,7 @@ impl Map {
     }
 
     /// Begins the deletion of a log. With `force`, its partitions are forgotten at once.
-    pub(super) fn delete_log(&mut self, id: LogId, force: bool) -> Result<Log, LogRefusal> {
+    pub(super) fn delete_log(&mut self, id: LogId, force: bool) -> Result<LogInfo, LogRefusal> {
         let mut log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
         if log.state != LogState::Deleting {
             log.state = LogState::Deleting;
@@ -212,7 +212,7 @@ impl Map {
     }
 
     /// Stores a log whose goal has changed. All its partitions are pending.
-    pub(super) fn renew_goal(&mut self, log: &mut Log) {
+    pub(super) fn renew_goal(&mut self, log: &mut LogInfo) {
         log.partitions.iter().for_each(|partition| self.table.change(partition, |held| held.pending = true));
         log.pending = log.partitions.len();
         self.catalog.put(log.clone());

@@ -4,7 +4,7 @@
 //! The client tells the node of each long poll that it cancels. The node answers it at once, which frees its place.
 
 use super::{ClientCore, Place};
-use crate::ClientError;
+use crate::Error;
 use std::collections::BTreeSet;
 
 /// The most cancellations in one send.
@@ -28,7 +28,7 @@ impl ClientCore {
                 self.links.get_mut(link).into_iter().for_each(|link| link.cancelled.push(key));
                 self.mark(link);
             }
-            self.finish(key, Err(ClientError::Unavailable { why: "the request was cancelled".into() }));
+            self.finish(key, Err(Error::Unavailable { why: "the request was cancelled".into() }));
         }
     }
 }

@@ -12,7 +12,7 @@ pub use routing::Routing;
 
 use super::link::{Link, State};
 use super::route::{Addresses, Route, RouteKey, Site, SiteId};
-use super::{ClientError, ClientOptions, ClientRequest, Target};
+use super::{ClientOptions, ClientRequest, Error, Target};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -185,7 +185,7 @@ pub struct Done {
     /// The tag under which the request was submitted.
     pub tag: u64,
     /// The reply, or the error.
-    pub result: Result<Reply, ClientError>,
+    pub result: Result<Reply, Error>,
 }
 
 /// A client without a thread. The caller drives it together with a back-end of `tidelog-io`.
@@ -360,7 +360,7 @@ impl ClientCore {
             (Target::Leader, request) if request.partition().is_none() => {
                 let why = "a status is of a node or an address, and so is a drain";
                 let error = RequestError::invalid(InvalidReason::Other, why);
-                self.done.push(Done { tag, result: Err(ClientError::Refused(error)) });
+                self.done.push(Done { tag, result: Err(Error::Refused(error)) });
                 return Ok(());
             }
             (Target::Leader, _) => RouteKey::Leader(partition),
@@ -380,7 +380,7 @@ impl ClientCore {
         };
         if size > limit {
             let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
-            self.done.push(Done { tag, result: Err(ClientError::Refused(error)) });
+            self.done.push(Done { tag, result: Err(Error::Refused(error)) });
             return Ok(());
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
@@ -425,13 +425,13 @@ impl ClientCore {
 
     /// Returns the refusal for a request to a node that is not in the cluster. Refuses nothing until the cluster's
     /// nodes are known.
-    pub(super) fn unknown(&self, node: NodeId) -> Option<ClientError> {
+    pub(super) fn unknown(&self, node: NodeId) -> Option<Error> {
         if self.nodes.is_empty() || self.nodes.contains_key(&node) {
             return None;
         }
         let known: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
         let why = format!("this cluster has no node {node}; its nodes are {}", known.join(", "));
-        Some(ClientError::Refused(RequestError::invalid(InvalidReason::UnknownNode, why)))
+        Some(Error::Refused(RequestError::invalid(InvalidReason::UnknownNode, why)))
     }
 
     /// Moves the available results to `out`.

@@ -2,7 +2,7 @@
 
 use super::routing::may_exist;
 use super::{ClientCore, Done, Place};
-use crate::ClientError;
+use crate::Error;
 use crate::link::State;
 use crate::request::{awaits_news, payload_bytes};
 use crate::route::RouteKey;
@@ -21,7 +21,7 @@ const REDIRECTS_MAX: u32 = 3;
 const GATHER_MAX: Duration = Duration::from_millis(250);
 
 impl ClientCore {
-    pub(super) fn finish(&mut self, key: Key, result: Result<Reply, ClientError>) {
+    pub(super) fn finish(&mut self, key: Key, result: Result<Reply, Error>) {
         let Some(asked) = self.requests.remove(key) else { return };
         self.request_bytes -= payload_bytes(&asked.request);
         self.long_polls -= usize::from(awaits_news(&asked.request));
@@ -53,12 +53,12 @@ impl ClientCore {
         let Some(asked) = self.requests.get(key) else { return };
         let sent = asked.ambiguous || matches!(asked.place, Place::Sent(_));
         let error = if asked.is_write() && sent {
-            ClientError::Unknown { why: asked.unknown(what) }
+            Error::Unknown { why: asked.unknown(what) }
         } else {
             let why = asked.not_done(what);
             match asked.busy {
-                Some(reason) => ClientError::Busy { reason, why },
-                None => ClientError::Unavailable { why },
+                Some(reason) => Error::Busy { reason, why },
+                None => Error::Unavailable { why },
             }
         };
         self.finish(key, Err(error));
@@ -254,14 +254,14 @@ impl ClientCore {
                     return self.give_up(key, &why);
                 }
                 if !earlier {
-                    return self.finish(key, Err(ClientError::Refused(error)));
+                    return self.finish(key, Err(Error::Refused(error)));
                 }
                 // An earlier sequence was refused temporarily and is being retried.
                 route.hold(now, back_off, Duration::ZERO, random);
                 self.note(address, error.to_string());
                 self.wait(key);
             }
-            Err(error) => self.finish(key, Err(ClientError::Refused(error))),
+            Err(error) => self.finish(key, Err(Error::Refused(error))),
         }
     }
 

@@ -6,7 +6,7 @@
 //! keeps to the first cluster, and ignores nodes of other clusters that it meets later.
 
 use super::ClientCore;
-use crate::ClientError;
+use crate::Error;
 use crate::link::State;
 use crate::route::SiteId;
 use tidelog_io::Io;
@@ -67,7 +67,7 @@ impl ClientCore {
             Seeds::Disagree { why } => {
                 let error = RequestError::invalid(InvalidReason::NotPermitted, why.clone());
                 for key in self.requests.keys() {
-                    self.finish(key, Err(ClientError::Refused(error.clone())));
+                    self.finish(key, Err(Error::Refused(error.clone())));
                 }
                 return;
             }

@@ -5,9 +5,7 @@ use core::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog_client::{
-    Client, ClientError, ClientOptions, Partition, PartitionId, Pending, Permit, RequestError,
-};
+use tidelog_client::{Client, ClientOptions, Error, Partition, PartitionId, Pending, Permit, RequestError};
 
 const P: PartitionId = PartitionId(0);
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,8 +23,8 @@ fn with_client(check: impl FnOnce(&Client, Partition)) {
     node.close().unwrap();
 }
 
-fn is_full<T>(result: Result<T, ClientError>) -> bool {
-    matches!(result, Err(ClientError::Full))
+fn is_full<T>(result: Result<T, Error>) -> bool {
+    matches!(result, Err(Error::Full))
 }
 
 #[test]
@@ -42,9 +40,9 @@ fn a_permit_is_for_its_owner_until_it_is_used_or_dropped() {
         drop(unused);
         let permit = log.reserve(1000).wait_timeout(PATIENCE).unwrap();
         let error = permit.append(vec![0; 1001]).wait().unwrap_err();
-        assert_eq!(error, ClientError::Refused(RequestError::TooLarge { bytes: 1001, limit: 1000 }));
+        assert_eq!(error, Error::Refused(RequestError::TooLarge { bytes: 1001, limit: 1000 }));
         log.append(vec![0; 1000]).wait().unwrap();
-        assert!(matches!(log.reserve(1 << 30).wait(), Err(ClientError::Refused(_))));
+        assert!(matches!(log.reserve(1 << 30).wait(), Err(Error::Refused(_))));
     });
 }
 

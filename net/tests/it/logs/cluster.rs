@@ -6,10 +6,10 @@ use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog_io::{Io, Wait};
-use tidelog_metadata::{Answer, Command, LogRefusal, LogSpec, LogView, Map, Outcome, Query};
+use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Map, Outcome, Query};
 use tidelog_net::client::wire::ClientCore;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{ClientError, ClientOptions};
+use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request};
 use tidelog_sim::{SimEvent, SimIo, World};
@@ -102,7 +102,7 @@ impl Cluster {
     pub(super) fn ask_all(
         &mut self,
         requests: impl Iterator<Item = ClientRequest>,
-    ) -> Vec<Result<Reply, ClientError>> {
+    ) -> Vec<Result<Reply, Error>> {
         let Asker { io, core, .. } = &mut self.client;
         let count =
             (0..).zip(requests).map(|(tag, request)| core.submit(io, request, tag).expect("room")).count();
@@ -112,26 +112,26 @@ impl Cluster {
         self.client.done.drain(..).map(|done| done.result).collect()
     }
 
-    pub(super) fn ask(&mut self, request: ClientRequest) -> Result<Reply, ClientError> {
+    pub(super) fn ask(&mut self, request: ClientRequest) -> Result<Reply, Error> {
         self.ask_all([request].into_iter()).remove(0)
     }
 
     /// Sends commands for logs at once. Those whose outcomes are unknown are sent again.
-    pub(super) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogView, LogRefusal>> {
+    pub(super) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRefusal>> {
         let results = self.ask_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
             Ok(Reply::Appended { result: Some(result), .. }) => match Outcome::decode(&result) {
-                Some(Outcome::Log(log)) => Ok(log),
+                Some(Outcome::Log(log)) => Ok(log.info),
                 Some(Outcome::LogRefused(refusal)) => Err(refusal),
                 other => panic!("{other:?}"),
             },
-            Err(ClientError::Unknown { .. }) => self.order(command.clone()),
+            Err(Error::Unknown { .. }) => self.order(command.clone()),
             other => panic!("{other:?}"),
         };
         results.into_iter().zip(commands).map(outcome).collect()
     }
 
-    pub(super) fn order(&mut self, command: Command) -> Result<LogView, LogRefusal> {
+    pub(super) fn order(&mut self, command: Command) -> Result<LogInfo, LogRefusal> {
         self.order_all(&[command]).remove(0)
     }
 
@@ -144,7 +144,7 @@ impl Cluster {
     pub(super) fn create(&mut self, name: &str) -> (LogId, PartitionId) {
         let command = self.creation(name, LogSpec::default());
         let log = self.order(command).unwrap();
-        (log.log, log.partitions.get(0).unwrap())
+        (log.id, log.partitions.get(0).unwrap())
     }
 
     /// Deletes a log, and waits until the core has forgotten it.
@@ -166,16 +166,12 @@ impl Cluster {
     }
 
     /// Waits until no partition of a log is pending.
-    pub(super) fn settled(&mut self, log: LogId) -> Option<LogView> {
-        (0..60).find_map(|_| self.query(&Query::Settled(log))).expect("the log settles")
+    pub(super) fn settled(&mut self, log: LogId) -> Option<LogInfo> {
+        (0..60).find_map(|_| self.query(&Query::Settled(log))).expect("the log settles").map(|log| log.info)
     }
 
     /// Appends a record, and returns its offset.
-    pub(super) fn append(
-        &mut self,
-        partition: PartitionId,
-        record: &'static str,
-    ) -> Result<u64, ClientError> {
+    pub(super) fn append(&mut self, partition: PartitionId, record: &'static str) -> Result<u64, Error> {
         let Reply::Appended { offsets, .. } = self.ask(ClientRequest::append(partition, record))? else {
             panic!()
         };

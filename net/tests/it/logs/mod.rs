@@ -5,12 +5,12 @@ mod cluster;
 use crate::common::{MS, PORT, SECOND};
 use cluster::Cluster;
 use tidelog_metadata::{Command, DEFAULT_LOG_ID, LogRefusal, LogSpec, LogState};
-use tidelog_net::client::ClientError;
+use tidelog_net::client::Error;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_protocol::RequestError;
 use tidelog_types::{LogSettings, NodeId, Offset, PartitionId};
 
-const DELETED: Result<u64, ClientError> = Err(ClientError::Refused(RequestError::LogDeleted));
+const DELETED: Result<u64, Error> = Err(Error::Refused(RequestError::LogDeleted));
 
 impl Cluster {
     fn has(&self, node: u64, partition: PartitionId) -> bool {
@@ -59,8 +59,8 @@ fn a_new_log_takes_its_first_record_at_once() {
             .collect();
         times.sort_unstable();
         assert!(times[4] < 20 * MS && times[8] < 100 * MS, "{size} nodes: {times:?}");
-        let log = cluster.log("log-8").unwrap();
-        assert_eq!(cluster.settled(log.log).unwrap().state, LogState::Live);
+        let log = cluster.log("log-8").unwrap().info;
+        assert_eq!(cluster.settled(log.id).unwrap().state, LogState::Live);
         let too_many = cluster.creation("wide", LogSpec { replicas: Some(4), ..LogSpec::default() });
         assert!(matches!(cluster.order(too_many), Err(LogRefusal::TooFewNodes { replicas: 4, .. })));
     }
@@ -143,12 +143,12 @@ fn an_alteration_reaches_every_partition_and_changes_its_replicas() {
     for replicas in [3, 1] {
         cluster
             .order(Command::alter_log(
-                log.log,
+                log.id,
                 None,
                 LogSpec { partitions: 2, replicas: Some(replicas), settings },
             ))
             .unwrap();
-        let altered = cluster.settled(log.log).unwrap();
+        let altered = cluster.settled(log.id).unwrap();
         for partition in altered.partitions.iter() {
             cluster.until("the replicas", |c| {
                 let is_settled = c.map(1).is_some_and(|map| map.orders().next().is_none());
@@ -158,11 +158,22 @@ fn an_alteration_reaches_every_partition_and_changes_its_replicas() {
             assert_eq!((description.settings, description.settings_version), (settings, altered.version));
         }
     }
-    assert!(matches!(
-        cluster.append(first, "large"),
-        Err(ClientError::Refused(RequestError::TooLarge { .. }))
-    ));
+    assert!(matches!(cluster.append(first, "large"), Err(Error::Refused(RequestError::TooLarge { .. }))));
     assert_eq!(cluster.append(first, "b"), Ok(1));
+}
+
+#[test]
+fn a_log_that_gets_fewer_replicas_just_after_a_crash_keeps_those_that_work() {
+    let mut cluster = Cluster::start(1, 3);
+    let creation = cluster.creation("a", LogSpec { partitions: 6, ..LogSpec::default() });
+    let log = cluster.order(creation).unwrap();
+    cluster.settled(log.id);
+    cluster.crash(3);
+    cluster.order(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
+    for partition in log.partitions.iter() {
+        cluster.until("one replica", |c| c.has(1, partition) != c.has(2, partition));
+        assert_eq!(cluster.append(partition, "a"), Ok(0));
+    }
 }
 
 #[test]
@@ -170,13 +181,13 @@ fn a_deletion_waits_for_a_partition_without_a_quorum_unless_it_is_forced() {
     let mut cluster = Cluster::start(1, 3);
     let creation = cluster.creation("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
     let log = cluster.order(creation).unwrap();
-    cluster.settled(log.log);
+    cluster.settled(log.id);
     let (number, stranded) = (0..).zip(log.partitions.iter()).find(|(_, id)| cluster.has(3, *id)).unwrap();
     cluster.crash(3);
-    cluster.order(Command::DeleteLog { log: log.log, force: false }).unwrap();
+    cluster.order(Command::DeleteLog { log: log.id, force: false }).unwrap();
     cluster.run_until(3 * SECOND, |_| false);
     assert_eq!(cluster.log("a").unwrap().pending_numbers, [number]);
-    cluster.order(Command::DeleteLog { log: log.log, force: true }).unwrap();
+    cluster.order(Command::DeleteLog { log: log.id, force: true }).unwrap();
     cluster.boot(3);
     cluster.until("the replica to go", |c| c.has(3, PartitionId::CORE) && !c.has(3, stranded));
     assert_eq!((cluster.log("a"), cluster.append(stranded, "late")), (None, DELETED));
@@ -191,8 +202,7 @@ fn churn(cluster: &mut Cluster, count: usize) -> u64 {
     let appends = logs.iter().map(|log| ClientRequest::append(log.partitions.get(0).unwrap(), "a"));
     cluster.ask_all(appends).into_iter().for_each(|appended| drop(appended.unwrap()));
     let took = cluster.world.now() - begun;
-    let deletions: Vec<_> =
-        logs.iter().map(|log| Command::DeleteLog { log: log.log, force: false }).collect();
+    let deletions: Vec<_> = logs.iter().map(|log| Command::DeleteLog { log: log.id, force: false }).collect();
     cluster.order_all(&deletions);
     cluster.until("the logs to go", |c| {
         (1..=3).all(|node| c.map(node).is_some_and(|map| map.partitions() == 1))
@@ -233,7 +243,7 @@ fn a_hundred_thousand_logs_leave_nothing_behind() {
 fn a_log_is_created_at_once_beside_the_most_partitions() {
     let mut cluster = Cluster::start(1, 3);
     let creation = cluster.creation("wide", LogSpec { partitions: 65_435, ..LogSpec::default() });
-    let wide = cluster.order(creation).unwrap().log;
+    let wide = cluster.order(creation).unwrap().id;
     cluster.settled(wide);
     for number in 0..100 {
         let begun = cluster.world.now();

@@ -6,7 +6,7 @@ use crate::key_history::{self, Call, Told, Value};
 use tidelog::internal::request::Reply;
 use tidelog_metadata::{Answer, Command, Outcome, Query};
 use tidelog_net::client::Outcome as Effect;
-use tidelog_net::{ClientError, ClientRequest, Target};
+use tidelog_net::{ClientRequest, Error, Target};
 use tidelog_types::{NodeId, PartitionId};
 
 /// An operation on a key that has no answer yet.
@@ -58,11 +58,7 @@ impl Client {
 }
 
 /// Records the answer to a key operation.
-pub(super) fn answered(
-    asked: AskedKey,
-    result: Result<Reply, ClientError>,
-    checkers: &mut Checkers,
-) -> Verdict {
+pub(super) fn answered(asked: AskedKey, result: Result<Reply, Error>, checkers: &mut Checkers) -> Verdict {
     match told(&result, asked.deletes) {
         Some(told) => checkers.keys.answer(asked.call, told),
         None => return broken(17, format!("{asked:?} was answered with {result:?}")),
@@ -71,7 +67,7 @@ pub(super) fn answered(
 }
 
 /// Interprets the answer to a key operation. Returns `None` if it is of another kind.
-fn told(result: &Result<Reply, ClientError>, deletes: bool) -> Option<Told> {
+fn told(result: &Result<Reply, Error>, deletes: bool) -> Option<Told> {
     let result = match result {
         Ok(Reply::Appended { result, .. }) => result.as_ref().map(|result| Outcome::decode(result)),
         Ok(Reply::Answer { answer }) => {

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tidelog_metadata::Map;
 use tidelog_net::client::wire::Reply;
 use tidelog_net::client::{NodeStatus, Offset, RequestError, TransferReason};
-use tidelog_net::{ClientError, ClientOptions, ClientRequest};
+use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, SimEvent, World};
 use tidelog_types::{NodeId, PartitionId};
 
@@ -322,7 +322,7 @@ impl Scenario {
             loop {
                 match operator.request(request.clone()).await {
                     Ok(Reply::Transferred { leader, generation }) if leader.0 == node => break generation.0,
-                    Err(ClientError::Refused(RequestError::NotTransferred {
+                    Err(Error::Refused(RequestError::NotTransferred {
                         reason: Behind | Changing | Overtaken | Unsteady,
                         ..
                     })) => operator.sleep(ms(50)).await,
@@ -346,7 +346,7 @@ impl Scenario {
 
     /// Admits a node that waits, as `tidelog member add` or `replace` does. Returns when it is a member of the core.
     #[track_caller]
-    fn admit(&self, node: u64, replace: bool) -> Result<(), ClientError> {
+    fn admit(&self, node: u64, replace: bool) -> Result<(), Error> {
         self.insist(ClientRequest::admit(NodeId(node), self.address(node), replace))
     }
 
@@ -360,16 +360,16 @@ impl Scenario {
 
     /// Repeats a request about members until it is carried out, or refused for good.
     #[track_caller]
-    fn insist(&self, request: ClientRequest) -> Result<(), ClientError> {
+    fn insist(&self, request: ClientRequest) -> Result<(), Error> {
         use RequestError::{Invalid, MembersUnchanged};
         let operator = self.client();
         let result = self.wait(async {
             loop {
                 match operator.request(request.clone()).await {
                     Ok(_) => break Ok(()),
-                    Err(
-                        never @ ClientError::Refused(Invalid { .. } | MembersUnchanged { again: false, .. }),
-                    ) => break Err(never),
+                    Err(never @ Error::Refused(Invalid { .. } | MembersUnchanged { again: false, .. })) => {
+                        break Err(never);
+                    }
                     Err(_) => operator.sleep(ms(100)).await,
                 }
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog::internal::request::{Level, NodeStatus, Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query, Stated, Statement};
-use tidelog_net::{ClientError, ClientRequest};
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
 
 /// Least time between two lines about the progress.
@@ -84,7 +84,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Sends one request.
-    pub(crate) fn ask(&self, request: ClientRequest) -> Result<Reply, ClientError> {
+    pub(crate) fn ask(&self, request: ClientRequest) -> Result<Reply, Error> {
         let time = request_time(self.until);
         self.cluster.client.request(request.within(time)).wait()
     }
@@ -173,9 +173,9 @@ impl<'a> Watch<'a> {
 }
 
 /// Classifies an error of the core. Only an invalid request is refused permanently.
-fn of_core(error: ClientError) -> Refused {
+fn of_core(error: Error) -> Refused {
     match error {
-        ClientError::Refused(error @ RequestError::Invalid { .. }) => Refused::Never(error.to_string()),
+        Error::Refused(error @ RequestError::Invalid { .. }) => Refused::Never(error.to_string()),
         error => Refused::Later(format!("the consistent core does not answer: {error}")),
     }
 }

@@ -15,7 +15,7 @@ use tidelog_bench::clock;
 use tidelog_cluster::Ring;
 use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::client::{Members as Held, NodeView, PartitionView};
-use tidelog_net::{ClientError, ClientRequest};
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 
@@ -311,7 +311,7 @@ type LogNames = BTreeMap<LogId, String>;
 /// Returns the names of the logs. They are only for the reader, so the command goes on without them.
 fn log_names(cluster: &Cluster<'_>) -> LogNames {
     let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
-    logs.into_iter().map(|view| (view.log, view.name)).collect()
+    logs.into_iter().map(|log| (log.id, log.name)).collect()
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
@@ -384,7 +384,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     let until = clock::now().after(REPORTED_WITHIN);
     let map_version = loop {
         match core.move_replica(PartitionId(partition), NodeId(from), NodeId(to)).wait() {
-            Err(ClientError::Refused(RequestError::Unavailable { .. })) if clock::now() < until => {
+            Err(Error::Refused(RequestError::Unavailable { .. })) if clock::now() < until => {
                 std::thread::park_timeout(LOOK);
             }
             told => break told.map_err(Failure::failed)?,

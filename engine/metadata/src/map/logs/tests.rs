@@ -10,6 +10,7 @@ struct Cluster {
     core: Core,
     at: Position,
     sites: Sites,
+    absent: Vec<NodeId>,
 }
 
 impl Cluster {
@@ -18,6 +19,7 @@ impl Cluster {
             core: Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3),
             at: Position::new(Index(0), Generation(1)),
             sites: (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect(),
+            absent: Vec::new(),
         }
     }
 
@@ -32,10 +34,10 @@ impl Cluster {
     }
 
     /// Applies a command for a log, and checks that a refusal changes nothing.
-    fn order(&mut self, command: Command) -> Result<LogView, LogRefusal> {
+    fn order(&mut self, command: Command) -> Result<LogInfo, LogRefusal> {
         let before = self.map().clone();
         match self.apply(command) {
-            Outcome::Log(view) => Ok(view),
+            Outcome::Log(view) => Ok(view.info),
             Outcome::LogRefused(refusal) => {
                 assert!(*self.map() == before, "{refusal}");
                 Err(refusal)
@@ -44,11 +46,11 @@ impl Cluster {
         }
     }
 
-    fn create(&mut self, id: u128, name: &str, partitions: u32) -> Result<LogView, LogRefusal> {
+    fn create(&mut self, id: u128, name: &str, partitions: u32) -> Result<LogInfo, LogRefusal> {
         self.order(Command::create_log(LogId(id), name, LogSpec { partitions, ..LogSpec::default() }))
     }
 
-    fn delete(&mut self, log: LogId) -> Result<LogView, LogRefusal> {
+    fn delete(&mut self, log: LogId) -> Result<LogInfo, LogRefusal> {
         self.order(Command::DeleteLog { log, force: false })
     }
 
@@ -69,11 +71,15 @@ impl Cluster {
         self.apply(Command::Tick);
     }
 
+    fn plan(&mut self) {
+        self.apply(Command::Plan(plan(self.map(), &self.sites, &self.absent)));
+    }
+
     /// Carries out plans until nothing is left to do. Returns the reasons of all moves.
     fn settle(&mut self) -> Vec<Reason> {
         let mut reasons = Vec::new();
         loop {
-            self.apply(Command::Plan(plan(self.map(), &self.sites)));
+            self.plan();
             let done = |(id, order): (_, &crate::Order)| (id, Members { at: self.at, ..order.to.clone() });
             let reports: Vec<_> = self.map().orders().map(done).collect();
             if reports.is_empty() {
@@ -84,7 +90,7 @@ impl Cluster {
         }
     }
 
-    fn initial(&self, log: &LogView) -> Vec<Vec<u64>> {
+    fn initial(&self, log: &LogInfo) -> Vec<Vec<u64>> {
         let nodes = |id| self.map().held(id).unwrap().initial.iter().map(|(node, _)| node.0).collect();
         log.partitions.iter().map(nodes).collect()
     }
@@ -98,14 +104,15 @@ fn aged(ms: u64) -> LogSettings {
 fn a_repeated_creation_is_told_from_another_one_of_the_same_name() {
     let mut cluster = Cluster::new(3);
     let log = cluster.create(1, "a", 2).unwrap();
-    assert_eq!((log.state, log.replicas, &log.pending_numbers[..]), (LogState::Creating, 3, &[0, 1][..]));
+    assert_eq!((log.state, log.replicas), (LogState::Creating, 3));
+    assert_eq!(cluster.describe("a").unwrap().pending_numbers, [0, 1]);
     assert_eq!(cluster.create(1, "a", 2), Ok(log.clone()));
     assert_eq!(cluster.create(2, "a", 2), Err(LogRefusal::Exists { name: "a".into(), log: LogId(1) }));
     assert!(matches!(cluster.create(1, "b", 2), Err(LogRefusal::Invalid(_))));
-    assert_eq!(cluster.core.answer(&Query::Settled(log.log)), None);
+    assert_eq!(cluster.core.answer(&Query::Settled(log.id)), None);
     cluster.attain(log.partitions.iter());
-    let live = cluster.describe("a").filter(|log| log.state == LogState::Live && log.pending == 0);
-    assert!(live.is_some() && cluster.core.answer(&Query::Settled(log.log)) == Some(Answer::Log(live)));
+    let live = cluster.describe("a").filter(|log| log.info.state == LogState::Live && log.info.pending == 0);
+    assert!(live.is_some() && cluster.core.answer(&Query::Settled(log.id)) == Some(Answer::Log(live)));
 }
 
 #[test]
@@ -144,18 +151,18 @@ fn a_log_is_forgotten_only_when_every_partition_has_committed_its_deletion() {
     let log = cluster.create(1, "a", 2).unwrap();
     let [first, second] = [0, 1].map(|number| log.partitions.get(number).unwrap());
     let settings = cluster.map().goal(second).unwrap();
-    assert_eq!(cluster.delete(log.log), cluster.delete(log.log));
+    assert_eq!(cluster.delete(log.id), cluster.delete(log.id));
     cluster.attain([first]);
     cluster.apply(Command::Attained(vec![(second, settings)]));
     assert_eq!([first, second].map(|id| cluster.map().fate(id)), [Fate::Deleted, Fate::Live]);
     assert_eq!(cluster.describe("a").unwrap().pending_numbers, [1]);
     assert_eq!(cluster.create(2, "a", 1), Err(LogRefusal::Deleting { name: "a".into() }));
     cluster.attain([second]);
-    assert_eq!(cluster.core.answer(&Query::Settled(log.log)), Some(Answer::Log(None)));
+    assert_eq!(cluster.core.answer(&Query::Settled(log.id)), Some(Answer::Log(None)));
     assert_eq!(cluster.create(1, "a", 2), Err(LogRefusal::NotFound), "a late copy of its creation");
     let next = cluster.create(2, "a", 1).unwrap();
     assert!(next.partitions.get(0) > Some(second));
-    assert_eq!(cluster.order(Command::DeleteLog { log: next.log, force: true }).unwrap().pending, 0);
+    assert_eq!(cluster.order(Command::DeleteLog { log: next.id, force: true }).unwrap().pending, 0);
     assert_eq!((cluster.describe("a"), cluster.map().partitions()), (None, 2));
 }
 
@@ -164,15 +171,15 @@ fn an_alteration_can_be_repeated_and_does_not_undo_a_later_one() {
     let mut cluster = Cluster::new(3);
     let log = cluster.create(1, "a", 1).unwrap();
     cluster.create(2, "b", 1).unwrap();
-    let old = (log.partitions.get(0).unwrap(), cluster.map().log(log.log).unwrap().goal());
-    let alter = Command::alter_log(log.log, Some(log.version), LogSpec { partitions: 3, ..log.spec() });
+    let old = (log.partitions.get(0).unwrap(), cluster.map().log(log.id).unwrap().goal());
+    let alter = Command::alter_log(log.id, Some(log.version), LogSpec { partitions: 3, ..log.spec() });
     let grown = cluster.order(alter.clone()).unwrap();
     assert_eq!(cluster.order(alter.clone()), Ok(grown.clone()));
     assert!(grown.partitions.iter().map(|id| id.get() - PARTITIONS_MAX).eq([0, 2, 3]));
     cluster.apply(Command::Attained(vec![old]));
-    assert_eq!(cluster.describe("a").unwrap().pending, 3, "a report of earlier settings");
+    assert_eq!(cluster.describe("a").unwrap().info.pending, 3, "a report of earlier settings");
     let later =
-        cluster.order(Command::alter_log(log.log, None, LogSpec { settings: aged(5), ..grown.spec() }));
+        cluster.order(Command::alter_log(log.id, None, LogSpec { settings: aged(5), ..grown.spec() }));
     assert_eq!(cluster.order(alter), Err(LogRefusal::Changed { version: later.unwrap().version }));
 }
 
@@ -181,10 +188,10 @@ fn the_seed_of_the_default_log_is_older_than_its_first_alteration() {
     let mut cluster = Cluster::new(3);
     assert_eq!(cluster.core.clone().with_default_settings(aged(0)), cluster.core, "no entry is needed");
     cluster.core = cluster.core.with_default_settings(aged(5));
-    let seeded = cluster.describe("default").unwrap();
+    let seeded = cluster.describe("default").unwrap().info;
     assert_eq!((seeded.version, seeded.settings, seeded.pending), (1, aged(5), 2));
     let altered =
-        cluster.order(Command::alter_log(seeded.log, None, LogSpec { settings: aged(0), ..seeded.spec() }));
+        cluster.order(Command::alter_log(seeded.id, None, LogSpec { settings: aged(0), ..seeded.spec() }));
     assert!(altered.unwrap().version > seeded.version);
 }
 
@@ -212,15 +219,18 @@ fn a_recovered_core_takes_the_settings_and_the_deletion_that_it_has_lost_from_th
     let log = cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap();
     cluster.attain(log.partitions.iter());
     let (mut lost, first) = (cluster.clone(), log.partitions.get(0).unwrap());
-    lost.order(Command::alter_log(log.log, None, LogSpec { settings: aged(0), ..spec })).unwrap();
+    lost.order(Command::alter_log(log.id, None, LogSpec { settings: aged(0), ..spec })).unwrap();
     let newer = lost.map().goal(first).unwrap();
     cluster.recover();
     cluster.apply(Command::Attained(vec![(first, newer)]));
     let found = cluster.describe("a").unwrap();
-    assert_eq!((found.settings, found.pending_numbers), (aged(0), vec![1]));
+    assert_eq!((found.info.settings, found.pending_numbers), (aged(0), vec![1]));
     cluster.apply(Command::Attained(vec![(first, Goal { deleted: true, ..newer })]));
     let found = cluster.describe("a").unwrap();
-    assert_eq!((found.state, found.pending, found.pending_numbers), (LogState::Deleting, 1, vec![1]));
+    assert_eq!(
+        (found.info.state, found.info.pending, found.pending_numbers),
+        (LogState::Deleting, 1, vec![1])
+    );
 }
 
 /// Recorded when the format was made. Every version must choose these replicas.
@@ -262,12 +272,46 @@ fn the_planner_follows_the_number_of_replicas_of_each_log() {
     assert_eq!(cluster.settle(), []);
     for (replicas, reason) in [(3, Reason::Missing), (1, Reason::Surplus)] {
         cluster
-            .order(Command::alter_log(log.log, None, LogSpec { replicas: Some(replicas), ..spec }))
+            .order(Command::alter_log(log.id, None, LogSpec { replicas: Some(replicas), ..spec }))
             .unwrap();
         assert_eq!(cluster.settle(), [reason; 12]);
         let voters = cluster.map().all().map(|(_, held)| u32::try_from(held.members.voters.len()).unwrap());
         assert!(voters.eq([3; 2].into_iter().chain([replicas; 6])));
     }
+}
+
+/// Returns a cluster whose log 1 has six partitions, and has just gone from three replicas to one.
+fn lowered() -> (Cluster, LogSpec) {
+    let mut cluster = Cluster::new(3);
+    let log = cluster.create(1, "a", 6).unwrap();
+    cluster.order(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
+    cluster.attain(log.partitions.iter());
+    (cluster, log.spec())
+}
+
+#[test]
+fn fewer_replicas_leave_none_on_a_node_that_has_just_gone() {
+    for is_planned_before in [false, true] {
+        let (mut cluster, _) = lowered();
+        if is_planned_before {
+            cluster.plan();
+        }
+        cluster.absent.push(NodeId(3));
+        let reasons = cluster.settle();
+        assert_eq!(reasons.contains(&Reason::Cancelled), is_planned_before);
+        assert!(reasons.iter().all(|it| matches!(it, Reason::Surplus | Reason::Cancelled)), "{reasons:?}");
+        for (_, held) in cluster.map().all().filter(|(_, held)| held.log == LogId(1)) {
+            assert!(matches!(held.members.voters[..], [NodeId(1 | 2)]), "{held:?}");
+        }
+    }
+}
+
+#[test]
+fn no_replica_is_dropped_after_their_number_was_raised_again() {
+    let (mut cluster, before) = lowered();
+    cluster.plan();
+    cluster.order(Command::alter_log(LogId(1), None, before)).unwrap();
+    assert_eq!(cluster.settle(), [Reason::Cancelled; 6]);
 }
 
 #[test]
@@ -283,7 +327,7 @@ fn logs_are_listed_in_pages_and_a_new_one_is_the_only_change_of_the_map() {
         let answer = cluster.core.answer(&Query::Logs { behind: names.last().cloned() }).unwrap();
         assert!(answer.encode().len() <= ANSWER_BYTES_MAX);
         let Answer::Logs { logs, more } = answer else { panic!() };
-        names.extend(logs.into_iter().map(|log| log.name));
+        names.extend(logs.into_iter().map(|log| log.info.name));
         pages += 1;
         if !more {
             break;

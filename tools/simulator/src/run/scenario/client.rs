@@ -18,7 +18,7 @@ use tidelog_net::client::{
     AppendOptions, Appended, ConsistentCore, Level, Offset, Page, Partition, PartitionId, Pending, Record,
     Start, TailError, TailEvent,
 };
-use tidelog_net::{ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
 use tidelog_sim::World;
 use tidelog_types::Monotonic;
 
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Sends a plain append.
-    pub(super) fn append(&self, partition: PartitionId) -> Task<Result<Appended, ClientError>> {
+    pub(super) fn append(&self, partition: PartitionId) -> Task<Result<Appended, Error>> {
         self.append_with(partition, AppendOptions::new(), "")
     }
 
@@ -141,7 +141,7 @@ impl Client {
         partition: PartitionId,
         options: AppendOptions,
         text: &str,
-    ) -> Task<Result<Appended, ClientError>> {
+    ) -> Task<Result<Appended, Error>> {
         let number = self.shared.appends.replace(self.shared.appends.get() + 1);
         let ident = Ident { client: self.id(), number, random: 0 };
         let append = Appending {
@@ -172,7 +172,7 @@ impl Client {
         from: Offset,
         level: Level,
         target: Target,
-    ) -> Task<Result<Page, ClientError>> {
+    ) -> Task<Result<Page, Error>> {
         let history = &self.run.borrow().checkers.history;
         let floor = match level {
             Level::Local => 0,
@@ -195,7 +195,7 @@ impl Client {
                 let (history, commits) = run.checkers.clients();
                 history.read(&reading, &records, commits)
             });
-            Page::try_from(&*records).map_err(ClientError::Refused)
+            Page::try_from(&*records).map_err(Error::Refused)
         })
     }
 

@@ -17,7 +17,7 @@ fn clients_write_to_the_core_by_its_commands_only() {
         |s| {
             let client = s.client();
             let refusal = |request| match s.wait(client.request(request)) {
-                Err(ClientError::Refused(error)) => error,
+                Err(Error::Refused(error)) => error,
                 other => panic!("{other:?}"),
             };
             let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
@@ -165,7 +165,7 @@ fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
 }
 
 /// One operation on the key that is in use. `number` selects the operation, and is the value of a change.
-async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<Told, ClientError> {
+async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<Told, Error> {
     let (key, version) = run.borrow_mut().checkers.keys.key();
     let (core, name) = (client.core(), format!("key {key}"));
     let expected = if number.is_multiple_of(3) { 0 } else { version.unwrap_or(0) };

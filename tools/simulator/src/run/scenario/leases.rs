@@ -11,13 +11,13 @@ use tidelog_net::client::{
 const HOUR: Duration = secs(3600);
 
 /// Appends a record under a fence.
-fn append(s: &Scenario, client: &Client, partition: PartitionId, fence: Fence) -> Result<(), ClientError> {
+fn append(s: &Scenario, client: &Client, partition: PartitionId, fence: Fence) -> Result<(), Error> {
     s.wait(client.append_with(partition, AppendOptions::new().fence(fence), "")).map(drop)
 }
 
 /// The refusal of an append when a later holder has appended.
-fn overtaken_by(later: Fence) -> Result<(), ClientError> {
-    Err(ClientError::Refused(RequestError::TokenTooOld { newest: later.token }))
+fn overtaken_by(later: Fence) -> Result<(), Error> {
+    Err(Error::Refused(RequestError::TokenTooOld { newest: later.token }))
 }
 
 /// A member that no node answers loses its tasks when its lease ends, and not when a query fails.
@@ -135,10 +135,7 @@ fn a_late_holder_changes_nothing() {
         assert_eq!(append(s, &client, P0, first), overtaken_by(second));
         // A token that was never granted does not shut the holder out.
         let invented = append(s, &client, P0, Fence { token: u64::MAX, ..second });
-        assert!(
-            matches!(invented, Err(ClientError::Busy { reason: BusyReason::NotGranted, .. })),
-            "{invented:?}"
-        );
+        assert!(matches!(invented, Err(Error::Busy { reason: BusyReason::NotGranted, .. })), "{invented:?}");
         append(s, &client, P0, second).unwrap();
         assert_eq!(s.wait(core.resource("scanner")), Ok(None));
 
@@ -321,7 +318,7 @@ async fn work(client: Client, busy: Rc<Cell<bool>>) {
         let next = SessionRef { session, sequence: Sequence(sequence) };
         match client.append_with(P0, AppendOptions::new().fence(task.fence).session(next), text).await {
             Ok(_) => sequence += 1,
-            Err(ClientError::Refused(RequestError::TokenTooOld { .. })) => return false,
+            Err(Error::Refused(RequestError::TokenTooOld { .. })) => return false,
             Err(error) => panic!("{error}"),
         }
         true

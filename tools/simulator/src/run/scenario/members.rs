@@ -26,7 +26,7 @@ fn has_replica(s: &Scenario, node: u64, partition: PartitionId) -> bool {
 }
 
 /// A client appends one record after the other.
-fn appending(s: &Scenario) -> Load<Result<Appended, ClientError>> {
+fn appending(s: &Scenario) -> Load<Result<Appended, Error>> {
     let load = s.client().repeat(ms(5), async |client| client.append(P0).await);
     s.progress(&load, 20);
     load
@@ -43,7 +43,7 @@ fn frozen(s: &Scenario) -> (Vec<u64>, Vec<u64>) {
 }
 
 /// Asks for other members of partition 0, again and again while the answer says so.
-fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64], force: bool) -> Result<(), ClientError> {
+fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64], force: bool) -> Result<(), Error> {
     let nodes = |ids: &[u64]| Vec::from_iter(BTreeSet::from_iter(ids.iter().copied().map(NodeId)));
     let request = ClientRequest::change_members(P0, configuration(s, P0), nodes(voters), nodes(learners));
     s.insist(if force { request.forced() } else { request })

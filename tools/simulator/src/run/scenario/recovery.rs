@@ -353,7 +353,7 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
             |session| s.wait(client.append_once(SessionRef { session, sequence: Sequence(1) }, "same"));
         let first = append(later).unwrap();
         assert_eq!(append(later).unwrap().position, first.position);
-        assert_eq!(append(lost), Err(ClientError::Refused(RequestError::SessionExpired)));
+        assert_eq!(append(lost), Err(Error::Refused(RequestError::SessionExpired)));
     });
 }
 
@@ -479,7 +479,7 @@ fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
         let new = s.wait(partition.append(tidelog::Batch::from_iter(["new"; 3]))).unwrap().offsets;
         assert_eq!(new.end, checkpoint.offset);
 
-        let diverged = Some(ClientError::Refused(RequestError::Diverged { from: new.start }));
+        let diverged = Some(Error::Refused(RequestError::Diverged { from: new.start }));
         assert_eq!(s.wait(partition.trim(checkpoint)).err(), diverged);
         assert_eq!(s.wait(partition.set_cursor("consumer", checkpoint)).err(), diverged);
         assert_eq!(s.wait(partition.read_from(checkpoint).all()).err(), diverged);

@@ -65,7 +65,7 @@ fn the_log_of_a_removed_replica_is_kept_and_serves_nobody_until_its_time_is_over
             s.throughout(secs(10), "the node has no replica", || !s.has_replica(removed));
             assert!(s.last_on_disk(removed) >= last);
             let read = s.client().read(P0, Offset::ZERO, Level::Local, Target::Node(NodeId(removed)));
-            assert!(matches!(s.wait(read), Err(ClientError::Refused(RequestError::NoSuchPartition(_)))));
+            assert!(matches!(s.wait(read), Err(Error::Refused(RequestError::NoSuchPartition(_)))));
         }
         s.until(secs(25), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);
     });

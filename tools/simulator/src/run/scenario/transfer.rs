@@ -4,7 +4,7 @@ use super::*;
 use tidelog_net::client::Appended;
 
 /// A client appends one record after the other.
-fn appending(s: &Scenario) -> Load<Result<Appended, ClientError>> {
+fn appending(s: &Scenario) -> Load<Result<Appended, Error>> {
     let load = s.client().repeat(Duration::ZERO, async |client| client.append(P0).await);
     s.progress(&load, 20);
     load
@@ -12,7 +12,7 @@ fn appending(s: &Scenario) -> Load<Result<Appended, ClientError>> {
 
 /// No append failed or was left unknown: the client repeats by itself what was refused as busy.
 #[track_caller]
-fn assert_all_acknowledged(s: &Scenario, load: Load<Result<Appended, ClientError>>) {
+fn assert_all_acknowledged(s: &Scenario, load: Load<Result<Appended, Error>>) {
     s.progress(&load, 20);
     assert_eq!(s.wait(load.finish()).into_iter().find_map(Result::err), None);
 }
@@ -20,7 +20,7 @@ fn assert_all_acknowledged(s: &Scenario, load: Load<Result<Appended, ClientError
 /// Asks once for a transfer, which must be refused.
 fn refusal(s: &Scenario, to: u64) -> (TransferReason, String) {
     match s.wait(s.client().request(ClientRequest::transfer_leadership(P0, Some(NodeId(to))))) {
-        Err(ClientError::Refused(RequestError::NotTransferred { reason, why })) => (reason, why),
+        Err(Error::Refused(RequestError::NotTransferred { reason, why })) => (reason, why),
         other => panic!("{other:?}"),
     }
 }
