@@ -94,7 +94,7 @@ fn callers_that_give_up_at_any_moment_leave_the_room_as_it_was() {
 #[test]
 fn a_dropped_client_does_not_wait_for_a_read_that_was_given_up() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let options = ClientOptions::new(vec![silent.local_addr().unwrap().into()]).timeout(PATIENCE * 60);
+    let options = ClientOptions::new(vec![silent.local_addr().unwrap()]).timeout(PATIENCE * 60);
     let client = Client::connect(options).unwrap();
     assert!(client.cluster().open_log("orders").wait_timeout(MOMENT).is_err());
     let (dropped, seen) = std::sync::mpsc::channel();
