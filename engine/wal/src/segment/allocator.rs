@@ -344,8 +344,9 @@ impl SegmentAllocator {
             return Some(self.take_back(returned));
         }
         let missing = self.ready() < self.wanted();
-        if missing && self.retry.is_none_or(|at| now >= at) {
-            self.retry = None;
+        // A retry that is due ends also if reclaimed segments have made it needless.
+        self.retry.take_if(|at| now >= *at);
+        if missing && self.retry.is_none() {
             let number = self.spare_number;
             self.spare_number += 1;
             return Some(Job::Create { number });
@@ -561,5 +562,34 @@ impl SegmentAllocator {
             _ => "making a segment",
         };
         JobOutcome::Failed(WalError { file: path, offset: 0, what, error })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_types::{Incarnation, NodeId, ShardId};
+
+    /// Seed 5153: the retry stayed due, so the shard never slept.
+    #[test]
+    fn a_retry_ends_when_reclaimed_segments_have_made_it_needless() {
+        let header = SegmentHeader {
+            shard: ShardId(0),
+            store: Incarnation(7),
+            node: NodeId(1),
+            segment_seq: 1,
+            base: Lsn(0),
+            bytes: 1 << 20,
+            epoch: 1,
+            prev_epoch_end: Lsn(0),
+            recycled: false,
+            durable: Lsn(0),
+        };
+        let free = (1..=4).map(|n| Spare { file: FileId(n), path: PathBuf::new(), recycled: true }).collect();
+        let mut segments = SegmentAllocator::new(PathBuf::new(), BufferPool::new(0), header, 2, free, 5);
+        segments.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });
+        segments.retry = Some(Monotonic(10));
+        assert!(segments.operation(Monotonic(10)).is_none());
+        assert_eq!(segments.retry_at(), None);
     }
 }
