@@ -375,9 +375,11 @@ fn a_read_barrier_waits_for_a_state_machine_that_is_being_restored() {
     with_a_snapshot(&log);
     let gate = Arc::<AtomicBool>::default();
     let attaching = log.attach(Kept { gate: Some(Arc::clone(&gate)), ..Kept::default() });
+    // The shard has taken everything that came earlier when it answers the second of two appends.
+    let pass_turns = |first: u64| (first..first + 2).for_each(|n| drop(append_all(&log, n..n + 1)));
+    pass_turns(100);
     let mut barrier = log.read_barrier(tidelog::Level::Local);
-    // The shard takes requests in their order, so it has seen the barrier when it answers the second append.
-    (100..102).for_each(|number| drop(append_all(&log, number..number + 1)));
+    pass_turns(102);
     let early = std::pin::Pin::new(&mut barrier).poll(&mut Context::from_waker(Waker::noop()));
     gate.store(true, Ordering::SeqCst);
     assert!(early.is_pending(), "{early:?}");
