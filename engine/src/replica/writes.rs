@@ -285,7 +285,7 @@ impl PartitionReplica {
     /// Whether the catalog has newer settings than the log. A recovery can lose an acknowledged alteration, and the
     /// older retention must not remove records that the newer one keeps.
     pub(super) fn trails_catalog(&self, cx: &Context<'_>) -> bool {
-        let goal = cx.catalog.and_then(|map| Some(map.log(map.held(self.id)?.log)?.goal()));
+        let goal = cx.catalog.and_then(|map| map.goal(self.id));
         let written = self.replica.log().newest_state().settings_version().unwrap_or(0);
         goal.is_some_and(|goal| goal.version > written)
     }
