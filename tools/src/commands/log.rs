@@ -44,7 +44,8 @@ const SEAL_EXAMPLES: &str = "Example:
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
 Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
-partition does not answer: the others are sealed, and the command can be repeated. No partition can be added to a sealed log.";
+partition does not answer: the others are sealed, and the command can be repeated. `log alter` adds no partition to a log whose \
+partitions all answer that they are sealed.";
 const DELETE_EXAMPLES: &str = "Example:
   tidelog log delete region-7 --cluster 127.0.0.1:7101
 

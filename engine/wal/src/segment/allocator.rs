@@ -344,7 +344,7 @@ impl SegmentAllocator {
             return Some(self.take_back(returned));
         }
         let missing = self.ready() < self.wanted();
-        // A retry that is due ends also if reclaimed segments have made it needless.
+        // Reclaimed segments may have replaced the missing spare. A retry that stayed due would keep the shard awake.
         self.retry.take_if(|at| now >= *at);
         if missing && self.retry.is_none() {
             let number = self.spare_number;
