@@ -41,7 +41,9 @@ fn a_quiesced_leader_leaves_a_hanging_disk() {
             s.pass(ms(100));
             let profile = s.run.borrow().profile.clone();
             let bound = profile.stall_timeout() + 4 * profile.election_timeout;
-            s.wait_within(bound, async { while client.append(IDLE).await.is_err() {} });
+            // A smaller record would fit the rest of the batch, and so reach the replica.
+            let append = || client.partition(IDLE).append(vec![8; 128 << 10]);
+            s.wait_within(bound, async { while append().await.is_err() {} });
             s.world.thaw_disk(leader);
             s.converge();
         },
