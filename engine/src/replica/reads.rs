@@ -192,6 +192,9 @@ impl PartitionReplica {
             (Some(Round::Read(wanted)), ReadOutcome::NotLeader) if wanted.may_wait(cx.clock.now) => {
                 return Some(wanted);
             }
+            (Some(Round::Read(wanted)), ReadOutcome::NotLeader) if wanted.until.is_some() => {
+                self.answer_late(cx, Condition::Round, 0, wanted);
+            }
             (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
             (Some(Round::Operation(origin, awaited)), ReadOutcome::At(_)) => {
                 let response = self.outcome_of(cx.clock, awaited);

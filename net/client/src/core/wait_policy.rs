@@ -8,6 +8,9 @@ use tidelog_protocol::{Request, Until, WaitPolicy};
 /// The most time that is reserved for network transit, so that the answer arrives before the request's deadline.
 const WAY_MAX: Duration = Duration::from_millis(100);
 
+/// The shortest wait that a frame can carry. A read without a wait is meant for the leader, and other nodes refuse it.
+const WAIT_MIN: Duration = Duration::from_micros(1);
+
 /// Bounds of the wait at one node, for a read that other nodes can serve too. That node may be cut off from its peers.
 pub(super) const AT_ONE_NODE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 
@@ -25,7 +28,7 @@ pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Opti
         Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } => wait_policy,
         _ => return None,
     };
-    let left = time.saturating_sub((time / 8).min(WAY_MAX));
+    let left = time.saturating_sub((time / 8).min(WAY_MAX)).max(WAIT_MIN);
     let moves_on = matches!((route, until), (RouteKey::Leader(_), Until::Fresh | Until::Applied));
     let time = match wanted.is_zero() {
         true if moves_on && left > 2 * AT_ONE_NODE.0 => (left / 4).clamp(AT_ONE_NODE.0, AT_ONE_NODE.1),
@@ -37,4 +40,18 @@ pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Opti
         *wait_policy = WaitPolicy { time, until };
     }
     Some(fitted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::ClientRequest;
+    use tidelog_protocol::Level;
+    use tidelog_types::{NodeId, PartitionId};
+
+    #[test]
+    fn a_read_that_is_sent_at_its_deadline_is_still_meant_for_its_node() {
+        let read = ClientRequest::read(PartitionId(0), .., Level::Linearizable).request;
+        assert!(is_patient(&fitted(&read, RouteKey::Node(NodeId(2)), Duration::ZERO).unwrap()));
+    }
 }

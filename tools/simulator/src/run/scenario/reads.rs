@@ -35,6 +35,30 @@ fn every_node_serves_every_level() {
     });
 }
 
+/// Regression: a leader that stepped down in the tick in which a read's time was up refused the read as *not leader*.
+#[test]
+fn a_read_whose_time_is_up_is_late_also_if_its_leader_steps_down() {
+    scenario(|s| {
+        let (client, leader) = (s.client(), s.leader(P0));
+        s.wait(client.append(P0)).unwrap();
+        s.isolate(leader);
+        let read = || ClientRequest::read(P0, .., Level::Linearizable).at(Target::Node(NodeId(leader)));
+        let reads = Vec::from_iter((40..200).map(|n| client.request(read().at_most(64).within(ms(10 * n)))));
+        // Every tick is late, so some read has expired before each.
+        for _ in 0..60 {
+            s.pause(leader);
+            s.pass(ms(36));
+            s.resume(leader);
+            s.pass(ms(1));
+        }
+        assert_ne!(s.leading(P0), Some(leader));
+        for read in reads {
+            let error = s.wait(read).unwrap_err();
+            assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        }
+    });
+}
+
 #[test]
 fn a_tail_goes_on_when_its_leader_is_killed() {
     scenario(|s| {
