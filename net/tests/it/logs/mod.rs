@@ -162,17 +162,45 @@ fn an_alteration_reaches_every_partition_and_changes_its_replicas() {
     assert_eq!(cluster.append(first, "b"), Ok(1));
 }
 
-#[test]
-fn a_log_that_gets_fewer_replicas_just_after_a_crash_keeps_those_that_work() {
-    let mut cluster = Cluster::start(1, 3);
+/// Crashes node 3, and at once lowers a log's replicas from three to one. `is_noticed` resets the node's channels.
+fn shrink_after_a_crash(seed: u64, is_noticed: bool) -> (Cluster, Vec<PartitionId>) {
+    let mut cluster = Cluster::start(seed, 3);
     let creation = cluster.creation("a", LogSpec { partitions: 6, ..LogSpec::default() });
     let log = cluster.order(creation).unwrap();
     cluster.settled(log.id);
+    let partitions = Vec::from_iter(log.partitions.iter());
+    partitions.iter().for_each(|partition| assert_eq!(cluster.append(*partition, "a"), Ok(0)));
+    if is_noticed {
+        (1..=2).for_each(|node| cluster.world.break_connections(node, 3));
+    }
     cluster.crash(3);
     cluster.order(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
-    for partition in log.partitions.iter() {
-        cluster.until("one replica", |c| c.has(1, partition) != c.has(2, partition));
-        assert_eq!(cluster.append(partition, "a"), Ok(0));
+    (cluster, partitions)
+}
+
+#[test]
+fn a_log_that_gets_fewer_replicas_just_after_a_crash_keeps_those_that_work() {
+    for seed in 1..=6 {
+        let (mut cluster, partitions) = shrink_after_a_crash(seed, true);
+        for partition in partitions {
+            cluster.until("one replica", |c| c.has(1, partition) != c.has(2, partition));
+            assert_eq!(cluster.append(partition, "b"), Ok(1));
+        }
+    }
+}
+
+/// For one election time-out, a silent node still counts as working. A partition may keep its replica, and then waits.
+#[test]
+fn a_log_that_gets_fewer_replicas_just_after_a_silent_crash_goes_on_when_the_node_is_back() {
+    for seed in 1..=4 {
+        let (mut cluster, partitions) = shrink_after_a_crash(seed, false);
+        cluster.run_until(3 * SECOND, |_| false);
+        cluster.boot(3);
+        for partition in partitions {
+            let voters = |c: &Cluster| Some(c.map(1)?.held(partition)?.members.voters.len());
+            cluster.until("one voter", |c| voters(c) == Some(1));
+            assert_eq!(cluster.append(partition, "b"), Ok(1));
+        }
     }
 }
 
