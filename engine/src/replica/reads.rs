@@ -384,7 +384,15 @@ impl PartitionReplica {
         }
         let (last, bytes_max) = (high_water.min(sequenced), wanted.bytes_max.clamp(1, APPEND_BYTES_MAX));
         wanted.least = first;
-        let found = cx.wal.find_cached(self.id, seek).filter(|found| *found <= last);
+        let found @ (Ok(from) | Err(from)) = cx.wal.find_cached(self.id, seek);
+        if from > last && matches!(seek, Seek::Time(_)) {
+            // Every committed entry is older than the time, so the read is answered now or waits.
+            wanted.least = self.bounds().end;
+            let located = self.locate(cx, wanted);
+            assert!(located.is_none(), "no record lies behind the end");
+            return Ok(0);
+        }
+        let found = found.ok().filter(|found| *found <= last);
         if let Some(run) = found.and_then(|found| cx.wal.cached(self.id, found, last, bytes_max)) {
             let bytes = run.bytes;
             self.answer_read(cx, wanted, run);
@@ -438,9 +446,9 @@ impl PartitionReplica {
             }
             // The run was read from the log of an earlier replica.
             Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
-            // Every entry is older than the time.
+            // Every entry was older than the time. Those that were committed meanwhile may be older too.
             Err(ReadError::NotHere { .. }) if matches!(wanted.from, Start::Time(_)) => {
-                (wanted.from, wanted.least) = (Start::First, wanted.search.end);
+                wanted.least = wanted.search.end;
                 return self.serve(cx, wanted);
             }
             // The records were removed meanwhile.

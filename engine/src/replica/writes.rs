@@ -227,7 +227,7 @@ impl PartitionReplica {
     /// Returns a committed entry at or before the one that holds `offset`, without I/O.
     fn entry_before(&self, cx: &Context<'_>, offset: Offset) -> Index {
         let seek = Seek::Offset(offset);
-        let found = cx.wal.find_cached(self.id, seek).unwrap_or_else(|| cx.wal.floor(self.id, seek));
+        let found = cx.wal.find_cached(self.id, seek).unwrap_or_else(|_| cx.wal.floor(self.id, seek));
         // The WAL names its first entry also for a record that only other replicas still have.
         if found > cx.wal.low_water(self.id) {
             found.min(self.replica.marks().high_water)

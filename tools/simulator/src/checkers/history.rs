@@ -365,7 +365,10 @@ impl History {
                     && page.records.first().is_none_or(|record| record.timestamp >= time)
             }
         };
-        ensure(14, begins || is_cut, || format!("{}: it begins elsewhere", here()))?;
+        ensure(14, begins || is_cut, || {
+            let times = [first.0.checked_sub(1), Some(first.0)].map(|offset| stamp(offset?));
+            format!("{}: it begins elsewhere. The timestamps before and at its start are {times:?}", here())
+        })?;
         let consecutive = page.records.iter().map(|record| record.offset.0).eq(first.0..next.0);
         let ends = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
         ensure(40, consecutive && ends, || format!("{}: it has a gap, or goes too far", here()))

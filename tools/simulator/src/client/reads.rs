@@ -49,7 +49,9 @@ impl Client {
             0 => (Start::First, to),
             1 => (Start::End, None),
             2 | 3 => {
-                (Start::Time(ReplicatedMs(checkers.timestamp(partition, first) + self.random.below(2))), None)
+                let later = if self.random.below(4) == 0 { 2_000 } else { 2 };
+                let time = checkers.timestamp(partition, first) + self.random.below(later);
+                (Start::Time(ReplicatedMs(time)), None)
             }
             _ => (Offset(first).into(), to),
         }

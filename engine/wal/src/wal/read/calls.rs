@@ -67,8 +67,11 @@ impl Wal {
     }
 
     /// The entry that `seek` names, if the recent batches in memory can tell.
-    pub fn find_cached(&self, partition: PartitionId, seek: Seek) -> Option<Index> {
-        self.reader.search(&self.core, partition, seek, Index(1)).ok()
+    ///
+    /// # Errors
+    /// The first index that they do not rule out. It is behind the log if they rule out every entry.
+    pub fn find_cached(&self, partition: PartitionId, seek: Seek) -> Result<Index, Index> {
+        self.reader.search(&self.core, partition, seek, Index(1))
     }
 
     /// An index at or before the entry that `seek` names, but not below the first entry kept. It is found without I/O,

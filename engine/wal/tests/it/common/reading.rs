@@ -75,7 +75,10 @@ impl Rig {
         for (seek, wanted) in self.seeks(partition, index) {
             assert!(self.wal().floor(PartitionId(partition), seek).0 <= wanted, "{seek:?}");
             let found = self.wal().find_cached(PartitionId(partition), seek);
-            assert!(found.is_none_or(|found| found.0 == wanted), "{seek:?}: {found:?}");
+            assert!(
+                found.map_or_else(|from| from.0 <= wanted, |found| found.0 == wanted),
+                "{seek:?}: {found:?}"
+            );
             match self.read_at(partition, seek, 1) {
                 Ok(run) => assert_eq!(run.first.0, wanted, "partition {partition}: {seek:?}"),
                 Err(_) if !self.alive() => return false,

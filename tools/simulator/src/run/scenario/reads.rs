@@ -3,6 +3,7 @@
 use super::*;
 use tidelog_net::Target;
 use tidelog_net::client::{Level, Start, TailEvent};
+use tidelog_types::ReplicatedMs;
 
 /// One follower lacks the record when it is asked.
 #[test]
@@ -55,6 +56,32 @@ fn a_read_whose_time_is_up_is_late_also_if_its_leader_steps_down() {
         for read in reads {
             let error = s.wait(read).unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        }
+    });
+}
+
+/// Regression: a search that found only older entries went on at the former end, and returned what had come since.
+#[test]
+fn a_read_by_time_returns_no_older_record_that_is_committed_during_its_search() {
+    scenario(|s| {
+        let writer = s.client().repeat(ms(1), async |client| client.append(P0).await);
+        let (node, later) = (s.others(s.leader(P0))[0], Start::Time(ReplicatedMs(1 << 50)));
+        let read =
+            move || ClientRequest::read_from(P0, later, None, Level::Local).at(Target::Node(NodeId(node)));
+        let readers = [(); 8].map(|()| {
+            s.client().repeat(ms(0), async move |client| {
+                let reply = client.request(read()).await?;
+                let Reply::Records(page) = reply else { panic!("{reply:?}") };
+                assert_eq!((page.offsets.start, page.offsets.end), (page.bounds.end, page.bounds.end));
+                Ok::<(), Error>(())
+            })
+        });
+        // After a start, the cache is empty and the high-water mark rises.
+        for _ in 0..10 {
+            s.kill(node);
+            s.progress(&writer, 20);
+            s.start(node);
+            readers.iter().for_each(|reader| s.progress(reader, 20));
         }
     });
 }
