@@ -3,7 +3,7 @@
 use crate::blocking::BlockingIo;
 #[cfg(feature = "uring")]
 use crate::uring::UringIo;
-use crate::{BackEnd, Io, IoOptions};
+use crate::{BackEnd, Capabilities, Io, IoOptions};
 
 /// The reason why a back-end cannot be opened. The text says what to change.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -63,6 +63,38 @@ pub enum BackEndError {
         /// The system's error message.
         message: String,
     },
+}
+
+impl BackEndError {
+    /// The cause, without the advice.
+    pub(crate) fn cause(&self) -> String {
+        match self {
+            BackEndError::Forbidden { reason } => (*reason).into(),
+            BackEndError::Absent { kernel } => format!("kernel {kernel} lacks it, or a filter hides it"),
+            BackEndError::Memory => "the limit on locked memory (`ulimit -l`) is too low".into(),
+            BackEndError::Missing { kernel, missing } => format!("that of kernel {kernel} lacks: {missing}"),
+            BackEndError::NotBuilt => "this program was built without it".into(),
+            BackEndError::Options { .. } | BackEndError::System { .. } => self.to_string(),
+        }
+    }
+}
+
+impl BackEnd {
+    /// Returns io_uring if the calling thread may use it, and blocking calls otherwise.
+    pub fn best() -> BackEnd {
+        if try_uring(&IoOptions::small()).is_ok() { BackEnd::Uring } else { BackEnd::Blocking }
+    }
+}
+
+/// Opens a ring and closes it again.
+#[cfg(feature = "uring")]
+pub(crate) fn try_uring(options: &IoOptions) -> Result<Capabilities, BackEndError> {
+    UringIo::open_silently(options).map(|io| io.capabilities().clone())
+}
+
+#[cfg(not(feature = "uring"))]
+pub(crate) fn try_uring(_: &IoOptions) -> Result<Capabilities, BackEndError> {
+    Err(BackEndError::NotBuilt)
 }
 
 /// Opens a back-end for the calling thread. It must be used and dropped on that thread.

@@ -11,6 +11,8 @@ pub struct RingFeatures {
     pub registered_files: bool,
     /// Bytes of registered buffer memory.
     pub registered_bytes: usize,
+    /// Whether durable writes go through a ring that polls the device.
+    pub polled: bool,
 }
 
 /// A feature that was requested but is unavailable.
@@ -20,6 +22,13 @@ pub struct SwitchedOff {
     pub what: &'static str,
     /// The reason, as the system reported it.
     pub why: String,
+}
+
+impl SwitchedOff {
+    /// The name of io_uring as a whole.
+    pub const URING: &'static str = "io_uring";
+    /// The name of [`crate::IoOptions::polled`].
+    pub const POLLED: &'static str = "polled I/O";
 }
 
 /// The host features that a back-end uses, and those that are unavailable.

@@ -34,15 +34,18 @@ pub mod conformance;
 mod cores;
 mod directory;
 mod foreground;
+mod host;
 mod lock;
 mod op;
 mod options;
 mod parking;
+mod plan;
 mod prefetch;
 mod preflight;
 mod resolver;
 pub mod signals;
 mod space;
+mod spin;
 mod sys;
 mod table;
 #[cfg(feature = "uring")]
@@ -55,13 +58,15 @@ pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, give_way, pin_to_core, unpin};
 pub use foreground::{Begun, Foreground};
-pub use lock::{DirectoryLock, LockError, lock_directory, may_lock_directory};
+pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
+pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_lock_directory};
 pub use op::{
     Completion, ConnId, FileId, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode, Output,
     PIECES_MAX, Place, Wait,
 };
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{on_this_thread, wait_on_this_thread};
+pub use plan::IoPlan;
 pub use prefetch::Processor;
 pub use preflight::{
     FileSystem, Latency, Limit, Preflight, SyncLatency, descriptor_limit, is_left_by_probe, measure_sync,

@@ -102,6 +102,29 @@ fn lock_itself(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
     }
 }
 
+/// Checks that no process holds the lock of the directory at `path`, which need not exist. The check writes nothing, and
+/// holds a shared lock for an instant.
+///
+/// # Errors
+/// [`LockError::Held`] if a process holds the lock.
+pub fn check_unlocked(path: &Path) -> Result<(), LockError> {
+    let lock = path.join("LOCK");
+    let is_held = |path: &Path| {
+        // Without `O_NONBLOCK`, opening a pipe would wait.
+        let opened = c_path("lock", path).ok().map(|raw| sys::open(&raw, libc::O_RDONLY | libc::O_NONBLOCK));
+        let Some(Ok(fd)) = opened else { return false };
+        // SAFETY: no memory is passed.
+        let flock = |how| check(unsafe { libc::flock(fd.as_raw_fd(), how) });
+        // Closing is not enough if a child is forked meanwhile.
+        flock(libc::LOCK_SH | libc::LOCK_NB).and_then(|_| flock(libc::LOCK_UN)) == Err(libc::EWOULDBLOCK)
+    };
+    if is_held(path) || is_held(&lock) {
+        let holder = std::fs::read_to_string(&lock).ok().and_then(|told| told.trim().parse().ok());
+        return Err(LockError::Held { directory: path.to_path_buf(), holder });
+    }
+    Ok(())
+}
+
 /// Checks that this user could create the directory at `path`, if it is missing, and lock it with [`lock_directory`].
 /// The check changes nothing, and ignores a process that holds the lock.
 ///

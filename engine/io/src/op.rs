@@ -134,6 +134,14 @@ pub enum Op {
         /// The file to sync.
         file: FileId,
     },
+    /// Reserves disk space for the first `bytes` bytes of the file, and extends it with zeros to at least that size
+    /// (`fallocate`). Durable after a `Sync` of the file. Output: `Done`, or the error `Unsupported`.
+    Allocate {
+        /// The file to extend.
+        file: FileId,
+        /// The least size of the file.
+        bytes: u64,
+    },
     /// Fills `buffer` from the file. Output: `Read`, with fewer bytes only at the end of the file.
     Read {
         /// The file to read from.
@@ -308,6 +316,8 @@ pub enum IoErrorKind {
     ShortWrite,
     /// Not allowed, or read-only.
     Denied,
+    /// The file system does not have this operation.
+    Unsupported,
     /// The address is in use.
     AddressInUse,
     /// The host answered that nobody listens at the address.

@@ -15,8 +15,8 @@ pub enum BackEnd {
 /// The method that makes a write durable. All methods are equally durable; the fastest depends on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMode {
-    /// The back-end's default, which is [`SyncMode::Dsync`]. A measurement of the host
-    /// ([`crate::SyncLatency::faster`]) may choose otherwise.
+    /// The method that [`crate::IoPlan`] chooses for the device. A back-end that is opened without a plan uses
+    /// [`SyncMode::Dsync`].
     Auto,
     /// A write, then `fdatasync` of the file.
     Fdatasync,
@@ -74,6 +74,12 @@ pub struct IoOptions {
     pub sync: SyncMode,
     /// The mode of the ring's task work.
     pub task_work: TaskWork,
+    /// The longest time for which a wait on io_uring polls before it sleeps. Up to the default of 50 µs, it polls only
+    /// for other threads. Above, it also polls for the disk and the network.
+    pub spin: Duration,
+    /// Whether writes with `RWF_DSYNC` go through a second ring that polls the device (`IORING_SETUP_IOPOLL`).
+    /// [`crate::IoPlan`] switches it off where it has no use.
+    pub polled: bool,
     /// Maximum file operations in flight. Further ones are queued.
     pub file_operations_max: u16,
     /// Maximum open files.
@@ -94,6 +100,8 @@ impl Default for IoOptions {
         IoOptions {
             sync: SyncMode::Auto,
             task_work: TaskWork::Deferred,
+            spin: crate::spin::DEFAULT,
+            polled: false,
             file_operations_max: 256,
             files_max: 4096,
             connections_max: 1024,

@@ -40,7 +40,7 @@ pub struct Limit {
 /// The capabilities of a directory's file system.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileSystem {
-    /// `ext4`, `xfs`, …, or its magic number.
+    /// `ext4`, `xfs`, …, or `unknown`.
     pub name: String,
     /// Whether direct I/O is available. If not, writes are buffered and then synced.
     pub direct: bool,
@@ -76,21 +76,11 @@ pub fn probe(dir: &Path, options: &IoOptions) -> Result<Preflight, IoError> {
     };
     Ok(Preflight {
         kernel: sys::kernel_release(),
-        io_uring: io_uring(options),
+        io_uring: crate::backend::try_uring(options),
         locked_bytes: limit(libc::RLIMIT_MEMLOCK),
         descriptors: limit(libc::RLIMIT_NOFILE),
         file_system: file_system(dir)?,
     })
-}
-
-#[cfg(feature = "uring")]
-fn io_uring(options: &IoOptions) -> Result<Capabilities, BackEndError> {
-    crate::UringIo::open(options).map(|io| io.capabilities().clone())
-}
-
-#[cfg(not(feature = "uring"))]
-fn io_uring(_: &IoOptions) -> Result<Capabilities, BackEndError> {
-    Err(BackEndError::NotBuilt)
 }
 
 fn file_system(dir: &Path) -> Result<FileSystem, IoError> {
@@ -101,37 +91,19 @@ fn file_system(dir: &Path) -> Result<FileSystem, IoError> {
     let removed = std::fs::remove_file(&path);
     removed.map_err(|error| refuse(error.raw_os_error().unwrap_or(libc::EIO)))?;
     let direct = sys::set_direct(fd.as_raw_fd()).map_err(refuse)?;
-    // SAFETY: all-zero values of both are valid.
-    let (mut status, mut system): (libc::statx, libc::statfs) = unsafe { std::mem::zeroed() };
+    // SAFETY: an all-zero value is valid.
+    let mut status: libc::statx = unsafe { std::mem::zeroed() };
     // SAFETY: the path is an empty C string, `status` is valid for writing during the call.
     let told = check(unsafe {
         libc::statx(fd.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN, &mut status)
     });
-    // SAFETY: `system` is valid for writing during the call.
-    check(unsafe { libc::fstatfs(fd.as_raw_fd(), &mut system) }).map_err(refuse)?;
     let aligned =
         told.is_ok() && status.stx_mask & libc::STATX_DIOALIGN != 0 && status.stx_dio_offset_align > 0;
     Ok(FileSystem {
-        name: file_system_name(system.f_type as u64 & 0xFFFF_FFFF),
+        name: crate::Storage::of(dir).mount.map_or("unknown".into(), |mount| mount.file_system),
         direct,
         alignment: aligned.then_some((status.stx_dio_mem_align, status.stx_dio_offset_align)),
     })
-}
-
-fn file_system_name(magic: u64) -> String {
-    let known = match magic {
-        0xEF53 => "ext4",
-        0x5846_5342 => "xfs",
-        0x9123_683E => "btrfs",
-        0xF2F5_2010 => "f2fs",
-        0x2FC1_2FC1 => "zfs",
-        0x0102_1994 => "tmpfs",
-        0x794C_7630 => "overlayfs",
-        0x6969 => "nfs",
-        0x6573_5546 => "fuse",
-        _ => return format!("{magic:#x}"),
-    };
-    known.to_owned()
 }
 
 /// Whether `name` is a temporary file that a killed process left behind in [`probe`] or [`measure_sync`]. Nothing

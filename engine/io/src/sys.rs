@@ -63,6 +63,7 @@ pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) 
         | libc::ENOLINK
         | libc::ETIMEDOUT => K::Device,
         libc::EACCES | libc::EPERM | libc::EROFS | libc::EBADF | libc::ETXTBSY => K::Denied,
+        libc::EOPNOTSUPP => K::Unsupported,
         libc::ECANCELED => K::Cancelled,
         _ => K::Other,
     };

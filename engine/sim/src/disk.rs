@@ -390,6 +390,18 @@ impl Disk {
         }
     }
 
+    /// Extends a file with zeros to at least `bytes`. The size is not durable yet.
+    pub(crate) fn allocate(&mut self, inode: Inode, bytes: u64) -> Result<(), Refusal> {
+        if !self.has_room(inode, bytes) {
+            return Err(Refusal::NO_SPACE);
+        }
+        let seq = self.next_seq();
+        if let Some(file) = self.file_mut(inode) {
+            file.grow(seq, bytes);
+        }
+        Ok(())
+    }
+
     /// Applies a write that a power loss interrupted. Exactly the sectors in `mask` arrived.
     pub(crate) fn write_sectors(&mut self, inode: Inode, offset: u64, data: &[Bytes], mask: u64) {
         self.next_seq();

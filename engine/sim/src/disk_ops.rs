@@ -21,7 +21,12 @@ fn fits(fault: DiskFault, work: &DiskWork) -> bool {
             matches!(work, DiskWork::Write { .. })
         }
         DiskFault::NoSpace => {
-            matches!(work, DiskWork::Write { .. } | DiskWork::Open { mode: OpenMode::Create, .. })
+            matches!(
+                work,
+                DiskWork::Write { .. }
+                    | DiskWork::Allocate { .. }
+                    | DiskWork::Open { mode: OpenMode::Create, .. }
+            )
         }
         DiskFault::SyncError => matches!(work, DiskWork::Sync { .. } | DiskWork::Write { durable: true, .. }),
         DiskFault::ReadError => matches!(work, DiskWork::Read { .. }),
@@ -160,6 +165,16 @@ impl State {
                 let runs = node.disk.file_mut(inode).map(|file| file.sync(upto)).unwrap_or_default();
                 node.note_durable(inode, runs);
                 Ok(Output::Done)
+            }
+            DiskWork::Allocate { inode, bytes } => {
+                let node = self.nodes.get_mut(&id).ok_or(DEVICE)?;
+                if fault != Some(DiskFault::NoSpace) && node.disk.allocate(inode, bytes).is_ok() {
+                    return Ok(Output::Done);
+                }
+                // A failed allocation may keep a part of the space.
+                let _ = node.disk.allocate(inode, self.random.below(bytes / PAGE + 1) / 2 * PAGE);
+                self.counts.add(fault::NO_SPACE, 1);
+                Err(Refusal::NO_SPACE)
             }
             DiskWork::Read { inode, offset, mut buffer } => {
                 let State { nodes, random, counts, .. } = self;

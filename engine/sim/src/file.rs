@@ -115,6 +115,11 @@ impl File {
             self.dirty.insert(number);
             self.unreadable.remove(&number);
         });
+        self.grow(seq, end);
+    }
+
+    /// Extends the file with zeros to at least `end`. A power loss before the next sync may undo that.
+    pub(crate) fn grow(&mut self, seq: u64, end: u64) {
         if end > self.size {
             self.size = end;
             self.growth.push((seq, end));

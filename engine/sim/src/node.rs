@@ -76,6 +76,7 @@ pub(crate) enum DiskWork {
     Open { path: PathBuf, mode: OpenMode },
     Write { inode: Inode, offset: u64, data: Vec<Bytes>, durable: bool },
     Sync { inode: Inode, upto: u64 },
+    Allocate { inode: Inode, bytes: u64 },
     Read { inode: Inode, offset: u64, buffer: AlignedBuf },
     Locate { inode: Inode },
     Rename { from: PathBuf, to: PathBuf },
@@ -93,6 +94,7 @@ impl DiskWork {
             DiskWork::Write { durable: false, .. } => "write",
             DiskWork::Write { durable: true, .. } => "write durable",
             DiskWork::Sync { .. } => "sync",
+            DiskWork::Allocate { .. } => "allocate",
             DiskWork::Read { .. } => "read",
             DiskWork::Locate { .. } => "locate",
             DiskWork::Rename { .. } => "rename",
@@ -186,6 +188,7 @@ impl Process {
             InFlight::Disk(DiskOp { work, .. }) => match work {
                 DiskWork::Write { inode, .. }
                 | DiskWork::Sync { inode, .. }
+                | DiskWork::Allocate { inode, .. }
                 | DiskWork::Read { inode, .. }
                 | DiskWork::Locate { inode } => Some(*inode),
                 _ => None,

@@ -268,6 +268,7 @@ impl State {
                 ("write durable", file.0, *offset, u64::from(crc(data)))
             }
             Op::Sync { file } => ("sync", file.0, 0, 0),
+            Op::Allocate { file, bytes } => ("allocate", file.0, *bytes, 0),
             Op::Read { file, offset, buffer } => ("read", file.0, *offset, buffer.len() as u64),
             Op::Locate { file } => ("locate", file.0, 0, 0),
             Op::Rename { from, to } => ("rename", path(from), path(to), 0),
@@ -325,6 +326,13 @@ impl State {
             Op::Sync { file } => {
                 let OpenFile { inode, path, .. } = open(file, "sync")?;
                 (path, DiskWork::Sync { inode, upto })
+            }
+            Op::Allocate { file, bytes } => {
+                let OpenFile { inode, path, writable } = open(file, "allocate")?;
+                if !writable {
+                    return Err(failed(tag, IoErrorKind::Denied, "allocate", &path, "opened for reading"));
+                }
+                (path, DiskWork::Allocate { inode, bytes })
             }
             Op::Read { file, offset, buffer } => {
                 let OpenFile { inode, path, .. } = open(file, "read")?;
@@ -567,6 +575,7 @@ fn interrupt(node: &mut Node, op: &DiskOp, random: &mut Random) {
         }
         _ if random.coin() => {}
         DiskWork::Locate { .. } => {}
+        DiskWork::Allocate { inode, bytes } => drop(disk.allocate(*inode, *bytes)),
         // Errors are ignored, because the process is gone.
         DiskWork::Open { path, mode: OpenMode::Create } => drop(disk.create(path)),
         DiskWork::Rename { from, to } => drop(disk.rename(from, to)),

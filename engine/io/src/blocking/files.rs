@@ -29,6 +29,12 @@ impl BlockingIo {
                 let file = self.file("sync", file)?;
                 fdatasync(file.fd.as_raw_fd()).map_err(|errno| file_error(errno, "sync", &file.path))?;
             }
+            Op::Allocate { file, bytes } => {
+                let file = self.file("allocate", file)?;
+                // SAFETY: no memory is passed.
+                uninterrupted(|| check(unsafe { libc::fallocate(file.fd.as_raw_fd(), 0, 0, bytes as i64) }))
+                    .map_err(|errno| file_error(errno, "allocate", &file.path))?;
+            }
             Op::Read { file, offset, buffer } => return self.read(file, offset, buffer),
             Op::Locate { file } => {
                 let file = self.file("locate", file)?;

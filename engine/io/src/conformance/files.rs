@@ -20,6 +20,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("files: errors name a renamed file by its new name", renamed_while_open),
     ("files: a file's place", place),
     ("files: many at once", many_writes_at_once),
+    ("files: allocating extends with zeros and keeps what is there", allocating),
     ("files: space", space_is_told),
 ];
 
@@ -47,6 +48,21 @@ fn files_round_trip(b: &mut Bench) {
     demand!(b, bytes == 3 * PAGE_BYTES as u64, "opening tells the size");
     let (got, _) = b.read(file, PAGE_BYTES as u64, PAGE_BYTES);
     demand!(b, got[..] == again[..], "overwritten bytes are read");
+    b.close(file);
+}
+
+fn allocating(b: &mut Bench) {
+    let file = b.create("file");
+    let data = b.pages(1, 1);
+    b.write(file, 0, vec![data.clone()]);
+    b.ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64 });
+    b.ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64 });
+    b.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
+    let (got, n) = b.read(file, 0, 8 * PAGE_BYTES);
+    demand!(b, n == 4 * PAGE_BYTES, "the file grows, and does not shrink");
+    let pages: Vec<&[u8]> = got.chunks(PAGE_BYTES).collect();
+    demand!(b, pages[0] == &data[..] && pages[2] == &data[..], "written pages are read");
+    demand!(b, pages[1].iter().chain(pages[3]).all(|byte| *byte == 0), "the others are zeros");
     b.close(file);
 }
 

@@ -48,6 +48,10 @@ impl UringIo {
                 self.use_file("sync", id)?;
                 Work::Sync { file: id }
             }
+            Op::Allocate { file: FileId(id), bytes } => {
+                self.use_file("allocate", id)?;
+                Work::Allocate { file: id, bytes }
+            }
             Op::Read { file: FileId(id), offset, buffer } => {
                 check_read(offset, &buffer)?;
                 self.use_file("read", id)?;
@@ -124,11 +128,11 @@ impl UringIo {
 
     /// The opposite of [`Self::use_file`].
     fn release_file(&mut self, work: &Work) {
-        let (Work::Write { file, .. } | Work::Sync { file } | Work::Read { file, .. }) = work else { return };
-        let Some(entry) = self.files.get_mut(*file) else { return };
+        let Some(file) = work.file() else { return };
+        let Some(entry) = self.files.get_mut(file) else { return };
         entry.pending -= 1;
         if entry.pending == 0 && entry.closing.is_some() {
-            self.close_file(*file);
+            self.close_file(file);
         }
     }
 
@@ -142,16 +146,28 @@ impl UringIo {
         }
     }
 
-    /// Queues a slot's entries.
+    /// Queues a slot's entries, on the polled ring if that is the place for them.
     pub(super) fn issue_file(&mut self, at: u32) {
+        if let Some(polled) = &mut self.polled
+            && let slot = self.slots.get(at)
+            && let Work::Write { file, offset, data, durable: true, .. } = &slot.work
+        {
+            let file = self.files.get(*file).expect("a file is not closed while an operation uses it");
+            slot.pieces.extend(data.iter().map(piece_of));
+            slot.awaited = 1;
+            // SAFETY: the slot owns the pieces and their memory, and is emptied only after the completion.
+            return unsafe { polled.write(u64::from(at) << 1, file.fd.as_raw_fd(), *offset, &slot.pieces) };
+        }
+        self.issue_unpolled(at);
+    }
+
+    /// Queues a slot's entries on the main ring.
+    pub(super) fn issue_unpolled(&mut self, at: u32) {
         let user_data = u64::from(at) << 1;
         let slot = self.slots.get(at);
-        let target = match &slot.work {
-            Work::Write { file, .. } | Work::Sync { file } | Work::Read { file, .. } => {
-                self.files.get(*file).expect("a file is not closed while an operation uses it").target
-            }
-            _ => Target::plain(libc::AT_FDCWD),
-        };
+        let target = slot.work.file().map_or(Target::plain(libc::AT_FDCWD), |file| {
+            self.files.get(file).expect("a file is not closed while an operation uses it").target
+        });
         let cwd = Fd(libc::AT_FDCWD);
         let mut sync_behind = false;
         let entry = match &mut slot.work {
@@ -192,6 +208,9 @@ impl UringIo {
                 entry.flags(target.flags())
             }
             Work::Sync { .. } => fdatasync(target),
+            Work::Allocate { bytes, .. } => {
+                opcode::Fallocate::new(target.fd(), *bytes).build().flags(target.flags())
+            }
             Work::Read { offset, buffer, filled, .. } => {
                 let from = *offset + *filled as u64;
                 let rest = &mut buffer[*filled..];
@@ -308,6 +327,7 @@ impl UringIo {
                     Ok(Output::Done)
                 }
             }
+            Work::Allocate { file, .. } => done("allocate", &path_of(self, *file)),
             Work::Read { file, .. } if result < 0 => Err(file_error(-result, "read", &path_of(self, *file))),
             Work::Read { .. } => Ok(Output::Done), // replaced below, where the buffer can be moved
             _ => unreachable!("a socket's work in a file's slot"),

@@ -13,14 +13,15 @@
 //! The back-end must be used and dropped on the thread that opened it.
 
 mod files;
-mod lookout;
+mod polled;
 mod ring;
 mod slots;
 mod sockets;
 
-use crate::capabilities::Capabilities;
+use crate::capabilities::{Capabilities, SwitchedOff};
 use crate::resolver::Resolver;
 use crate::space::{SpaceQuery, outlive_the_file_size_limit};
+use crate::spin::{self, SpinPolicy};
 use crate::sys::{self, Entropy};
 use crate::table::Table;
 use crate::waking::WakeFd;
@@ -31,7 +32,7 @@ use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
-use lookout::SpinPolicy;
+use polled::PolledRing;
 use ring::{Ring, Stay};
 use slots::{Slots, Work};
 use sockets::{Conn, Listener};
@@ -48,8 +49,8 @@ const CANCELLATION: u64 = u64::MAX - 1;
 /// Maximum time for which `drop` waits for the kernel.
 const FAREWELL: Duration = Duration::from_secs(10);
 
-/// Spin-loop iterations between two checks of the memory that other threads and the kernel write.
-const SPINS_PER_LOOK: u32 = 16;
+/// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
+const UNTIMED: Duration = Duration::from_micros(110);
 /// The thread pauses for `REST` after `SLEEPLESS` without a pause. The limit is `SLEEPLESS_SLOW` instead once file
 /// operations have been in flight for that long.
 const SLEEPLESS: Duration = Duration::from_millis(100);
@@ -70,6 +71,8 @@ enum Seen {
 pub struct UringIo {
     // Dropped first, so that nothing is freed that the ring may still refer to.
     ring: Ring,
+    /// The ring for durable writes, if they are polled.
+    polled: Option<PolledRing>,
     slots: Slots,
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
@@ -112,6 +115,14 @@ impl UringIo {
     /// # Errors
     /// If the kernel refuses, with the reason and what to do about it.
     pub fn open(options: &IoOptions) -> Result<UringIo, BackEndError> {
+        let io = UringIo::open_silently(options)?;
+        for off in &io.capabilities.switched_off {
+            tracing::info!(what = off.what, why = %off.why, "io_uring: done without");
+        }
+        Ok(io)
+    }
+
+    pub(crate) fn open_silently(options: &IoOptions) -> Result<UringIo, BackEndError> {
         if let Err(errno) = sys::raise_descriptor_limit() {
             tracing::debug!(errno, "the limit on descriptors stays as it is");
         }
@@ -136,18 +147,22 @@ impl UringIo {
             what: "eventfd",
             message: std::io::Error::from_raw_os_error(errno).to_string(),
         })?;
-        for off in &switched_off {
-            tracing::info!(what = off.what, why = %off.why, "io_uring: done without");
-        }
         let sync = options.sync.resolved();
+        let polled = (options.polled && sync == SyncMode::Dsync).then(|| PolledRing::open(file_slots));
+        let polled = polled.transpose().unwrap_or_else(|error| {
+            switched_off.push(SwitchedOff { what: SwitchedOff::POLLED, why: error.to_string() });
+            None
+        });
+        features.polled = polled.is_some();
         Ok(UringIo {
             ring,
+            polled,
             slots: Slots::new(slots),
             bell_word: Box::new(0),
             bell_armed: false,
             bell,
-            idle: SpinPolicy::default(),
-            writing: SpinPolicy::default(),
+            idle: SpinPolicy::new(options.spin),
+            writing: SpinPolicy::new(options.spin),
             sync,
             files: Table::new(options.files_max),
             conns: Table::new(options.connections_max),
@@ -180,6 +195,7 @@ impl UringIo {
     /// Whether the kernel has lacked memory for submissions for longer than a write may wait.
     fn is_starved(&self) -> bool {
         self.ring.refused_for() >= self.options.starved_max
+            || self.polled.as_ref().is_some_and(|polled| polled.refused_for() >= self.options.starved_max)
     }
 
     /// Fails the writes and syncs in flight. Their outcome is unknown, as after any failed write. Their memory stays in
@@ -229,6 +245,7 @@ impl UringIo {
             | Op::Write { .. }
             | Op::WriteDurable { .. }
             | Op::Sync { .. }
+            | Op::Allocate { .. }
             | Op::Read { .. }
             | Op::Locate { .. }
             | Op::Rename { .. }
@@ -304,6 +321,22 @@ impl UringIo {
             self.settle(*user_data, *result);
         }
         self.ring.give_back(reaped);
+        if let Some(polled) = &mut self.polled {
+            polled.poll_device();
+            self.settle_polled();
+        }
+    }
+
+    /// Handles the polled writes that have ended.
+    #[inline(never)]
+    fn settle_polled(&mut self) {
+        while let Some((user_data, result)) = self.polled.as_mut().and_then(PolledRing::next_completion) {
+            if polled::is_declined(result) {
+                self.issue_unpolled((user_data >> 1) as u32);
+            } else {
+                self.settle(user_data, result);
+            }
+        }
     }
 
     /// Arms the eventfd read, so that a wake-up ends a wait.
@@ -322,10 +355,18 @@ impl UringIo {
 
     /// Waits, possibly busy-polling first. Returns `true` if another thread woke this one.
     fn wait(&mut self, wait: Wait) -> bool {
+        match self.polled.as_ref().and_then(|polled| polled.shorten(stay(wait))) {
+            Some(Stay::No) => {
+                self.ring.enter(Stay::No);
+                return self.bell.rang();
+            }
+            Some(stay) => return self.sleep(stay),
+            None => {}
+        }
         let began = sys::monotonic();
         let writing = self.file_operations > 0;
         let look_until = match wait {
-            Wait::Briefly(until) if until.since(began) <= lookout::UNTIMED => Some(until),
+            Wait::Briefly(until) if until.since(began) <= UNTIMED => Some(until),
             Wait::Until(deadline) => self.lookout(writing).until(began).map(|until| until.min(deadline)),
             _ => self.lookout(writing).until(began),
         };
@@ -343,7 +384,8 @@ impl UringIo {
             stay => self.sleep(stay),
         };
         if look_until.is_none() {
-            self.lookout(writing).slept(sys::monotonic().since(began), woken);
+            let awaited = woken || (spin::is_eager(self.options.spin) && self.ring.has_completions());
+            self.lookout(writing).slept(sys::monotonic().since(began), awaited);
         }
         woken
     }
@@ -365,9 +407,7 @@ impl UringIo {
             if sys::monotonic() >= until {
                 return Seen::Nothing;
             }
-            for _ in 0..SPINS_PER_LOOK {
-                core::hint::spin_loop();
-            }
+            spin::relax();
         }
     }
 
@@ -513,7 +553,8 @@ impl Drop for UringIo {
                 std::mem::forget(self.pool.clone());
                 return;
             }
-            self.ring.enter(Stay::AtMost(left));
+            let stay = Stay::AtMost(left);
+            self.ring.enter(self.polled.as_ref().and_then(|polled| polled.shorten(stay)).unwrap_or(stay));
             self.settle_all();
         }
     }

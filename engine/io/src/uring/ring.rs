@@ -23,6 +23,7 @@ const NEEDED: &[(&str, u8)] = &[
     ("write", opcode::Write::CODE),
     ("writev", opcode::Writev::CODE),
     ("fsync", opcode::Fsync::CODE),
+    ("fallocate", opcode::Fallocate::CODE),
     ("openat", opcode::OpenAt::CODE),
     ("renameat", opcode::RenameAt::CODE),
     ("unlinkat", opcode::UnlinkAt::CODE),
@@ -105,12 +106,23 @@ impl Ring {
                 0
             }
         };
-        let features =
-            RingFeatures { task_work, registered_files: registered_files > 0, registered_bytes: 0 };
+        let features = RingFeatures {
+            task_work,
+            registered_files: registered_files > 0,
+            registered_bytes: 0,
+            polled: false,
+        };
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
             off.push(SwitchedOff { what: "a bound on kernel workers", why: error.to_string() });
         }
         Ok((Ring { ring, registered_files, reaped: Vec::new(), refused: None }, features, off))
+    }
+
+    /// A ring whose completions the caller must poll for with [`Ring::poll_device`]. It takes only direct reads and
+    /// writes.
+    pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
+        let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
+        Ok(Ring { ring, registered_files: 0, reaped: Vec::new(), refused: None })
     }
 
     /// Registers an arena of `bytes` bytes, or a smaller one if the limit on locked memory requires it.
@@ -214,6 +226,17 @@ impl Ring {
                 self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&time))
             }
         };
+        self.entered(result);
+    }
+
+    /// Submits the queued entries of a polled ring, and asks the device once for completions.
+    pub(super) fn poll_device(&mut self) {
+        let result = self.ring.submitter().submit();
+        self.entered(result);
+    }
+
+    #[inline]
+    fn entered(&mut self, result: std::io::Result<usize>) {
         match result.map_err(|error| error.raw_os_error().unwrap_or(libc::EIO)) {
             // After a time-out, an interruption or EBUSY (completions must be reaped first), the caller may wait again.
             Ok(_) | Err(libc::ETIME | libc::EINTR) => self.refused = None,
@@ -249,6 +272,11 @@ impl Ring {
         let mut reaped = std::mem::take(&mut self.reaped);
         reaped.extend(self.ring.completion().map(|entry| (entry.user_data(), entry.result())));
         reaped
+    }
+
+    /// Returns the oldest available completion as (user data, result).
+    pub(super) fn reap_one(&mut self) -> Option<(u64, i32)> {
+        self.ring.completion().next().map(|entry| (entry.user_data(), entry.result()))
     }
 
     /// Keeps the vector for reuse by the next [`Ring::reap`].
@@ -312,6 +340,12 @@ fn refusal(errno: Errno) -> BackEndError {
 }
 
 fn check_operations(ring: &IoUring) -> Result<(), BackEndError> {
+    // A filter may allow the set-up of a ring and forbid its use.
+    if let Err(error) = ring.submitter().submit()
+        && let Some(errno @ (libc::EPERM | libc::EACCES | libc::ENOSYS)) = error.raw_os_error()
+    {
+        return Err(refusal(errno));
+    }
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(|error| BackEndError::System {
         what: "asking io_uring for its operations",

@@ -38,6 +38,10 @@ pub(super) enum Work {
     Sync {
         file: u64,
     },
+    Allocate {
+        file: u64,
+        bytes: u64,
+    },
     Read {
         file: u64,
         offset: u64,
@@ -80,6 +84,17 @@ pub(super) enum Work {
 }
 
 impl Work {
+    /// The open file that it uses.
+    pub(super) fn file(&self) -> Option<u64> {
+        match self {
+            Work::Write { file, .. }
+            | Work::Sync { file }
+            | Work::Allocate { file, .. }
+            | Work::Read { file, .. } => Some(*file),
+            _ => None,
+        }
+    }
+
     /// Whether it counts against the bound on file operations.
     pub(super) fn is_of_files(&self) -> bool {
         !matches!(self, Work::Accept { .. } | Work::Connect { .. } | Work::Send { .. } | Work::Recv { .. })

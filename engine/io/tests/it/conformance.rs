@@ -34,6 +34,17 @@ fn uring_without_registered_memory_and_with_a_short_queue() {
     check(BackEnd::Uring, &options);
 }
 
+/// Without poll queues the kernel either ends these writes by interrupts or declines them. `bench/scripts/nvme-qemu.sh`
+/// runs this test on a device that has such queues.
+#[test]
+fn uring_with_polled_writes_and_long_spins() {
+    let spin = core::time::Duration::from_micros(200);
+    let options = filled!(IoOptions { polled: true, spin, file_operations_max: 8, ..IoOptions::small() });
+    let io = tidelog_io::UringIo::open(&options).expect("a ring");
+    assert!(io.capabilities().ring.is_some_and(|ring| ring.polled), "{:?}", io.capabilities());
+    check(BackEnd::Uring, &options);
+}
+
 #[test]
 fn uring_as_on_older_kernels() {
     use tidelog_io::TaskWork;

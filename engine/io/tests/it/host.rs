@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidelog_io::conformance::{IO_URING_SETUP, forbid};
 use tidelog_io::{
-    BackEnd, BackEndError, BlockingIo, FileId, Foreground, Io, IoClass, IoErrorKind, IoOptions, IoTag,
-    LockError, Op, OpenMode, Output, SyncMode, TaskWork, UringIo, Wait, lock_directory, measure_sync,
-    open_back_end, probe,
+    BackEnd, BackEndError, BlockingIo, FileId, Foreground, Io, IoClass, IoErrorKind, IoOptions, IoPlan,
+    IoTag, LockError, Op, OpenMode, Output, Storage, SyncMode, TaskWork, UringIo, Wait, lock_directory,
+    measure_sync, open_back_end, probe,
 };
 use tidelog_types::filled;
 
@@ -98,6 +98,53 @@ fn a_forbidden_ring_says_so_and_what_to_do() {
         assert!(message.contains(words), "{message}");
         assert!(message.contains("backend = \"blocking\""), "{message}");
     }
+}
+
+#[test]
+fn auto_takes_blocking_calls_only_where_a_ring_cannot_be_used() {
+    let plan = || IoPlan::new(None, IoOptions::small(), &Storage::default());
+    assert_eq!((plan().back_end, BackEnd::best()), (BackEnd::Uring, BackEnd::Uring));
+    assert_eq!(plan().switched_off, []);
+    for (call, errno, words) in [
+        (IO_URING_SETUP, libc::EPERM, "seccomp"),
+        (IO_URING_SETUP, libc::ENOSYS, "lacks it"),
+        (IO_URING_SETUP, libc::ENOMEM, "ulimit -l"),
+        (libc::SYS_io_uring_enter, libc::EPERM, "seccomp"),
+        // Before Linux 5.6, a ring cannot be asked for its operations.
+        (libc::SYS_io_uring_register, libc::EINVAL, "asking io_uring"),
+    ] {
+        std::thread::spawn(move || {
+            forbid(call, errno);
+            let plan = plan();
+            assert_eq!((plan.back_end, BackEnd::best()), (BackEnd::Blocking, BackEnd::Blocking));
+            assert!(plan.switched_off[0].why.contains(words), "{plan:?}");
+            assert!(plan.open().is_ok());
+        })
+        .join()
+        .expect("no panic");
+    }
+    std::thread::spawn(move || {
+        let (auto, demanded) =
+            (plan(), IoPlan::new(Some(BackEnd::Uring), IoOptions::small(), &Storage::default()));
+        forbid(IO_URING_SETUP, libc::ENOMEM);
+        assert!(auto.open().is_ok(), "locked memory may run out after the trial");
+        assert_eq!(demanded.open().err(), Some(BackEndError::Memory));
+    })
+    .join()
+    .expect("no panic");
+}
+
+/// tmpfs cannot be polled, so the polled ring declines each write.
+#[test]
+fn a_write_that_cannot_be_polled_goes_through_the_main_ring() {
+    let path = PathBuf::from(format!("/dev/shm/tidelog-polled-{}", std::process::id()));
+    let mut io = UringIo::open(&filled!(IoOptions { polled: true, ..IoOptions::small() })).expect("it opens");
+    let file = open(&mut io, &path, OpenMode::Create);
+    let data = vec![page(&io), page(&io)];
+    let written = Foreground::new(&mut io).run(Op::WriteDurable { file, offset: 4096, data });
+    let bytes = std::fs::metadata(&path).expect("the file").len();
+    std::fs::remove_file(&path).expect("the file");
+    assert!(matches!(written, Ok(Output::Done)) && bytes == 3 * 4096, "{written:?}, {bytes} bytes");
 }
 
 /// A short lack of kernel memory used to panic. After a longer one the write fails as on a failed device, which fails

@@ -1,0 +1,220 @@
+//! A block device, and the devices that it is built on.
+
+use super::{Storage, read};
+use core::fmt;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+/// The deepest stack of devices that is followed. The file of a loop device may seem to lie on that device.
+const DEPTH_MAX: usize = 8;
+/// Parts of the vendor or model of disks that a hypervisor emulates or a cloud attaches as SCSI or SATA disks.
+const VIRTUAL_SCSI: [&str; 6] = ["QEMU", "VMware", "VBOX", "Msft", "Google", "Virtual"];
+/// Models of the network disks that clouds attach as NVMe devices.
+const VIRTUAL_NVME: [&str; 3] = ["Amazon Elastic Block Store", "nvme_card-pd", "MSFT NVMe Accelerator"];
+
+/// A whole block device. An attribute that the kernel does not report is `None`.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Device {
+    /// The kernel's name, such as `nvme0n1`.
+    pub name: String,
+    /// The name of the partition through which it is used.
+    pub partition: Option<String>,
+    /// Its kind.
+    pub kind: DeviceKind,
+    /// The model that it reports.
+    pub model: Option<String>,
+    /// Whether completed writes may be lost until a flush (`write back`).
+    pub volatile_cache: Option<bool>,
+    /// Whether a single write can bypass the volatile cache (force unit access).
+    pub fua: Option<bool>,
+    /// The smallest unit that it can address.
+    pub logical_block_bytes: Option<u32>,
+    /// The smallest unit that it can write without reading.
+    pub physical_block_bytes: Option<u32>,
+    /// The requests that the kernel keeps in each of its queues.
+    pub queue_depth: Option<u32>,
+    /// The I/O scheduler in use.
+    pub scheduler: Option<String>,
+    /// Whether it has queues without interrupts, for polled I/O.
+    pub poll_queues: Option<bool>,
+    /// The kernel's flag. Virtual disks set it whatever they are, so prefer `kind`.
+    pub rotational: Option<bool>,
+    /// The NUMA node that it is attached to.
+    pub numa_node: Option<u32>,
+    /// The members of a mapped or RAID device, or the device that holds the file of a loop device.
+    pub below: Vec<Device>,
+}
+
+/// The kinds of block devices.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeviceKind {
+    /// A local NVMe device.
+    Nvme,
+    /// Another solid-state disk.
+    Ssd,
+    /// A rotating disk.
+    Hdd,
+    /// A disk of a hypervisor or a cloud, whose hardware is hidden.
+    Virtual,
+    /// A disk that this kernel reaches over a network.
+    Network,
+    /// A disk in memory.
+    Memory,
+    /// A file that is used as a disk.
+    Loop,
+    /// A device of the device mapper, such as a logical volume or an encrypted disk.
+    Mapper,
+    /// A software RAID.
+    Raid,
+    /// Any other.
+    #[default]
+    Unknown,
+}
+
+/// The counters of a device since the machine started.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceCounters {
+    /// Writes completed.
+    pub writes: u64,
+    /// Bytes written.
+    pub bytes_written: u64,
+    /// Flushes of its cache completed.
+    pub flushes: u64,
+}
+
+impl Device {
+    /// Describes the device or partition to whose directory in `sys` the path `link` leads.
+    pub(super) fn at(root: &Path, link: &Path, depth: usize) -> Option<Device> {
+        let name_of = |dir: &Path| Some(dir.file_name()?.to_string_lossy().into_owned());
+        let mut dir = link.canonicalize().ok().filter(|_| depth < DEPTH_MAX)?;
+        let partition = name_of(&dir).filter(|_| dir.join("partition").exists());
+        if partition.is_some() {
+            dir.pop();
+        }
+        let text = |name: &str| read(&dir.join(name));
+        let number = |name: &str| text(name)?.parse::<u32>().ok();
+        let flag = |name: &str| number(name).map(|value| value != 0);
+        // With NVMe multipath, `device` is the subsystem, which links to its controllers.
+        let controller = [dir.join("device")].into_iter().chain(entries(&dir.join("device")));
+        let controller = controller
+            .filter(|path| path.join("transport").is_file())
+            .find_map(|path| path.canonicalize().ok());
+        let mut device = Device {
+            name: name_of(&dir)?,
+            partition,
+            kind: DeviceKind::Unknown,
+            model: text("device/model"),
+            volatile_cache: text("queue/write_cache").map(|mode| mode == "write back"),
+            fua: flag("queue/fua"),
+            logical_block_bytes: number("queue/logical_block_size"),
+            physical_block_bytes: number("queue/physical_block_size"),
+            queue_depth: number("queue/nr_requests"),
+            // `none [mq-deadline] kyber`, or `none` alone.
+            scheduler: text("queue/scheduler").map(|all| all.split(['[', ']']).nth(1).unwrap_or(&all).into()),
+            poll_queues: flag("queue/io_poll"),
+            rotational: flag("queue/rotational"),
+            // The attribute belongs to the controller or its bus, and is -1 without NUMA.
+            numa_node: controller
+                .as_ref()
+                .unwrap_or(&dir)
+                .ancestors()
+                .find_map(|up| read(&up.join("numa_node"))?.parse().ok()),
+            below: below(root, &dir, depth + 1),
+        };
+        device.kind =
+            device.classify(text("device/vendor"), controller.and_then(|at| read(&at.join("transport"))));
+        Some(device)
+    }
+
+    fn classify(&self, vendor: Option<String>, transport: Option<String>) -> DeviceKind {
+        let named = |prefixes: &[&str]| prefixes.iter().any(|prefix| self.name.starts_with(prefix));
+        let made_by = |makers: &[&str]| {
+            vendor.iter().chain(&self.model).any(|text| makers.iter().any(|maker| text.contains(maker)))
+        };
+        match self.rotational {
+            _ if named(&["loop"]) => DeviceKind::Loop,
+            _ if named(&["dm-"]) => DeviceKind::Mapper,
+            _ if named(&["md"]) => DeviceKind::Raid,
+            _ if named(&["ram", "zram"]) => DeviceKind::Memory,
+            _ if named(&["nbd", "rbd", "drbd"]) => DeviceKind::Network,
+            _ if named(&["vd", "xvd"]) => DeviceKind::Virtual,
+            _ if named(&["nvme"]) && made_by(&VIRTUAL_NVME) => DeviceKind::Virtual,
+            _ if named(&["nvme"]) && transport.is_some_and(|way| way != "pcie") => DeviceKind::Network,
+            _ if named(&["nvme"]) => DeviceKind::Nvme,
+            _ if made_by(&VIRTUAL_SCSI) => DeviceKind::Virtual,
+            Some(true) if named(&["sd"]) => DeviceKind::Hdd,
+            Some(false) if named(&["sd", "mmcblk"]) => DeviceKind::Ssd,
+            _ => DeviceKind::Unknown,
+        }
+    }
+
+    /// Returns the devices at the bottom of the stack, or this one if it is not stacked.
+    pub fn leaves(&self) -> Vec<&Device> {
+        if self.below.is_empty() { vec![self] } else { self.below.iter().flat_map(Device::leaves).collect() }
+    }
+
+    /// Reads the counters of this machine's device of that name. Linux counts flushes from version 5.5 on.
+    pub fn counters(&self) -> Option<DeviceCounters> {
+        DeviceCounters::parse(&read(&Path::new("/sys/class/block").join(&self.name).join("stat"))?)
+    }
+}
+
+/// The devices that the one in `dir` is built on, by name.
+fn below(root: &Path, dir: &Path, depth: usize) -> Vec<Device> {
+    if let Some(file) = read(&dir.join("loop/backing_file")) {
+        return Storage::nested(root, Path::new(&file), depth).device.into_iter().collect();
+    }
+    entries(&dir.join("slaves")).iter().filter_map(|link| Device::at(root, link, depth)).collect()
+}
+
+/// The sorted paths in a directory.
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<PathBuf> =
+        dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
+}
+
+impl DeviceCounters {
+    /// Parses a `stat` file, as Linux's `Documentation/block/stat.rst` describes it.
+    pub(super) fn parse(text: &str) -> Option<DeviceCounters> {
+        const SECTOR_BYTES: u64 = 512; // the file's unit, whatever the device's sector size
+        let field = |at: usize| text.split_whitespace().nth(at)?.parse::<u64>().ok();
+        let bytes_written = field(6)?.checked_mul(SECTOR_BYTES)?;
+        Some(DeviceCounters { writes: field(4)?, bytes_written, flushes: field(15)? })
+    }
+}
+
+impl fmt::Display for Device {
+    /// Names the stack, such as `dm-0 (device mapper) on nvme0n1 (NVMe, Some Model)`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.model {
+            Some(model) => write!(f, "{} ({}, {model})", self.name, self.kind)?,
+            None => write!(f, "{} ({})", self.name, self.kind)?,
+        }
+        for (at, member) in self.below.iter().enumerate() {
+            write!(f, " {} {member}", if at == 0 { "on" } else { "and" })?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for DeviceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DeviceKind::Nvme => "NVMe",
+            DeviceKind::Ssd => "SSD",
+            DeviceKind::Hdd => "rotating disk",
+            DeviceKind::Virtual => "virtual disk",
+            DeviceKind::Network => "network disk",
+            DeviceKind::Memory => "memory",
+            DeviceKind::Loop => "loop",
+            DeviceKind::Mapper => "device mapper",
+            DeviceKind::Raid => "software RAID",
+            DeviceKind::Unknown => "unknown kind",
+        })
+    }
+}

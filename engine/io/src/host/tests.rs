@@ -1,0 +1,177 @@
+//! Hosts that are made up of files in a temporary directory.
+
+use super::*;
+use std::path::PathBuf;
+
+/// A root with `proc` and `sys`. Its mount points are below `/fake`, which does not exist.
+struct Root(PathBuf);
+
+impl Root {
+    fn new(mounts: &[&str]) -> Root {
+        let root = Root(std::env::temp_dir().join(format!("tidelog-host-{:016x}", crate::random())));
+        root.files("proc/self", &[("mountinfo", &mounts.join("\n"))]);
+        root
+    }
+
+    fn files(&self, dir: &str, files: &[(&str, &str)]) {
+        for (name, text) in files {
+            let path = self.0.join(dir).join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, format!("{text}\n")).unwrap();
+        }
+    }
+
+    fn link(&self, from: &str, to: &str) {
+        let from = self.0.join(from);
+        std::fs::create_dir_all(from.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(self.0.join(to), from).unwrap();
+    }
+
+    /// Makes a device or partition in the directory `dir` of `sys/devices`.
+    fn device(&self, dir: &str, numbers: &str, files: &[(&str, &str)]) {
+        let dir = format!("sys/devices/{dir}");
+        self.files(&dir, &[("dev", numbers)]);
+        self.files(&dir, files);
+        self.link(&format!("sys/dev/block/{numbers}"), &dir);
+        self.link(&format!("sys/class/block/{}", dir.rsplit('/').next().unwrap()), &dir);
+    }
+
+    fn storage(&self, dir: &str) -> Storage {
+        Storage::under(&self.0, Path::new(dir))
+    }
+}
+
+impl Drop for Root {
+    fn drop(&mut self) {
+        drop(std::fs::remove_dir_all(&self.0));
+    }
+}
+
+#[test]
+fn a_partition_of_an_nvme_disk() {
+    let root = Root::new(&[
+        "1 0 0:9002 / /fake rw - tmpfs none rw",
+        "nonsense",
+        r"2 1 4000:2 / /fake/my\040disk rw,noatime shared:1 - xfs /dev/nvme0n1p2 rw,inode64",
+    ]);
+    root.files("sys/devices/pci", &[("numa_node", "1"), ("nvme0/numa_node", "-1")]);
+    root.files("sys/devices/pci/nvme0", &[("model", "Some Model    "), ("transport", "pcie")]);
+    root.link("sys/devices/pci/nvme0/nvme0n1/device", "sys/devices/pci/nvme0");
+    let attributes = [
+        ("queue/write_cache", "write back"),
+        ("queue/fua", "1"),
+        ("queue/logical_block_size", "512"),
+        ("queue/physical_block_size", "4096"),
+        ("queue/nr_requests", "1023"),
+        ("queue/scheduler", "none [mq-deadline] kyber "),
+        ("queue/io_poll", "1"),
+        ("queue/rotational", "0"),
+    ];
+    root.device("pci/nvme0/nvme0n1", "4000:0", &attributes);
+    root.device("pci/nvme0/nvme0n1/nvme0n1p2", "4000:2", &[("partition", "2")]);
+    let device = Device {
+        name: "nvme0n1".into(),
+        partition: Some("nvme0n1p2".into()),
+        kind: DeviceKind::Nvme,
+        model: Some("Some Model".into()),
+        volatile_cache: Some(true),
+        fua: Some(true),
+        logical_block_bytes: Some(512),
+        physical_block_bytes: Some(4096),
+        queue_depth: Some(1023),
+        scheduler: Some("mq-deadline".into()),
+        poll_queues: Some(true),
+        rotational: Some(false),
+        numa_node: Some(1),
+        below: Vec::new(),
+    };
+    let mount = Mount {
+        file_system: "xfs".into(),
+        source: "/dev/nvme0n1p2".into(),
+        options: "rw,noatime,inode64".into(),
+    };
+    assert_eq!(root.storage("/fake/my disk/data"), Storage { mount: Some(mount), device: Some(device) });
+    let beside = root.storage("/fake/my disks");
+    assert_eq!((beside.mount.unwrap().file_system.as_str(), beside.device), ("tmpfs", None));
+    assert_eq!(root.storage("/elsewhere"), Storage::default());
+}
+
+#[test]
+fn a_loop_device_on_btrfs_on_a_volume_of_two_disks() {
+    let root = Root::new(&[
+        "1 0 0:9033 / /fake rw - btrfs /dev/mapper/data rw",
+        "2 1 4007:0 / /fake/loop rw - ext4 /dev/loop0 rw",
+    ]);
+    root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image (deleted)")]);
+    root.device("virtual/dm-0", "4053:0", &[("queue/scheduler", "none")]);
+    root.files("dev", &[("dm-0", "")]);
+    root.link("dev/mapper/data", "dev/dm-0");
+    for (name, numbers, rotational) in [("sdb", "4008:16", "0"), ("sda", "4008:0", "1")] {
+        root.device(name, numbers, &[("queue/rotational", rotational)]);
+        root.link(&format!("sys/devices/virtual/dm-0/slaves/{name}"), &format!("sys/devices/{name}"));
+    }
+    let device = root.storage("/fake/loop/data").device.unwrap();
+    assert_eq!(
+        device.to_string(),
+        "loop0 (loop) on dm-0 (device mapper) on sda (rotating disk) and sdb (SSD)"
+    );
+    assert_eq!(device.leaves().iter().map(|leaf| leaf.name.as_str()).collect::<Vec<_>>(), ["sda", "sdb"]);
+    assert_eq!(device.below[0].scheduler.as_deref(), Some("none"));
+}
+
+#[test]
+fn a_loop_device_that_hides_its_own_file_is_not_followed_for_ever() {
+    let root = Root::new(&["1 0 4007:0 / /fake rw - ext4 /dev/loop0 rw"]);
+    root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image")]);
+    assert_eq!(root.storage("/fake").device.unwrap().leaves()[0].kind, DeviceKind::Loop);
+}
+
+#[test]
+fn disks_of_hypervisors_and_networks_are_not_taken_for_local_ones() {
+    for (name, attribute, kind) in [
+        ("vda", ("queue/rotational", "1"), DeviceKind::Virtual),
+        ("sda", ("device/vendor", "Google  "), DeviceKind::Virtual),
+        ("nvme1n1", ("device/model", "Amazon Elastic Block Store"), DeviceKind::Virtual),
+        ("nvme1n1", ("device/model", "Amazon EC2 NVMe Instance Storage"), DeviceKind::Nvme),
+        ("nvme1n1", ("device/transport", "tcp"), DeviceKind::Network),
+        ("nvme1n1", ("device/nvme1/transport", "rdma"), DeviceKind::Network),
+        ("bcache0", ("queue/rotational", "0"), DeviceKind::Unknown),
+    ] {
+        let root = Root::new(&["1 0 4001:0 / /fake rw - ext4 /dev/root rw"]);
+        root.device(name, "4001:0", &[attribute]);
+        assert_eq!(root.storage("/fake").device.unwrap().kind, kind, "{name}: {attribute:?}");
+    }
+}
+
+#[test]
+fn a_machine_and_its_gaps() {
+    let root = Root::new(&[]);
+    let empty = Machine::under(&root.0);
+    assert_eq!(empty, Machine { cores: empty.cores, ..Machine::default() });
+    let cpuinfo = "processor\t: 0\nmodel\t\t: 85\nmodel name\t: Some CPU @ 2GHz";
+    root.files(
+        "proc",
+        &[("cpuinfo", cpuinfo), ("meminfo", "MemTotal:    8 kB"), ("sys/kernel/osrelease", "6.1.0")],
+    );
+    root.files("sys/devices/system/cpu/cpu0/cpufreq", &[("scaling_governor", "powersave")]);
+    let Machine { cpu, memory_bytes, kernel, cpu_governor, .. } = Machine::under(&root.0);
+    assert_eq!((cpu.as_str(), memory_bytes, kernel.as_str()), ("Some CPU @ 2GHz", 8192, "6.1.0"));
+    assert_eq!(cpu_governor.as_deref(), Some("powersave"));
+}
+
+#[test]
+fn counters_are_in_sectors_of_512_bytes() {
+    let stat = "  1 2 3 4   2901 14774 1228160 2732 0 7120 39316 4002 59 96920 356 146 7";
+    let counters = DeviceCounters { writes: 2901, bytes_written: 1_228_160 * 512, flushes: 146 };
+    assert_eq!((DeviceCounters::parse(stat), DeviceCounters::parse("1 2")), (Some(counters), None));
+}
+
+#[test]
+fn the_files_of_this_machine_parse() {
+    let machine = Machine::read();
+    assert!(machine.cores > 0 && machine.memory_bytes > 1 << 20 && !machine.kernel.is_empty(), "{machine:?}");
+    assert_eq!(Storage::of(Path::new("/proc/self")).mount.unwrap().file_system, "proc");
+    if let Some(device) = Storage::of(Path::new("not/there/yet")).device {
+        assert!(device.counters().is_some() && device.logical_block_bytes.is_some(), "{device:?}");
+    }
+}
