@@ -32,6 +32,7 @@ pub mod engine {
     pub use crate::api::backend::Connect;
     pub use crate::api::engine::{CommandSender, Handles, commands, connect_shards};
     pub use crate::runtime::MakeTransport;
+    pub use crate::runtime::checks::refusals;
 }
 
 /// Records and messages that a cluster may use.

@@ -32,6 +32,7 @@ mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::front_end::{FrontEnd, TagClass};
+    pub use crate::open::refusals;
     pub use crate::options::{LayerFactory, Limits, NetOptions};
     pub use crate::transport::NetTransport;
 

@@ -5,6 +5,7 @@ use crate::options::{Limits, NetOptions};
 use crate::transport::NetTransport;
 use tidelog::MachineFactory;
 use tidelog::config::Config;
+use tidelog::internal::engine::MakeTransport;
 use tidelog::no_machines;
 use tidelog::{Engine, EngineError, Error};
 use tidelog_client::{Client, ClientOptions};
@@ -55,6 +56,30 @@ pub fn open(config: Config) -> Result<Engine, EngineError> {
 /// ```
 pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, EngineError> {
     descriptors::check(&config, descriptor_limit())?;
+    let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
+    let transport = transport(&config);
+    let engine = Engine::start(config, transport, machines)?;
+    if let Some(own) = engine.ready().address {
+        // The node's own hello names the other nodes.
+        let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
+            Ok(client) => Ok(client.cluster()),
+            Err(error) => {
+                Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
+            }
+        };
+        engine.forward_through(Box::new(connect), began_alone);
+    }
+    Ok(engine)
+}
+
+/// Returns every reason for which [`open`] would refuse this configuration now. Nothing on the disk changes, and the
+/// WAL is not read.
+pub fn refusals(config: &Config) -> Vec<EngineError> {
+    let of_engine = tidelog::internal::engine::refusals(config, &transport(config));
+    descriptors::check(config, descriptor_limit()).err().into_iter().chain(of_engine).collect()
+}
+
+fn transport(config: &Config) -> MakeTransport {
     let defaults = Limits::default();
     let partitions = usize::try_from(tidelog_types::limits::PARTITIONS_MAX).unwrap_or(usize::MAX);
     let limits = Limits {
@@ -70,32 +95,16 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Eng
     };
     let channel_timeout = config.replication.channel_timeout;
     let own = config.clone();
-    let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
-    let engine = Engine::start(
-        config,
-        Box::new(move |options| {
-            let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
-            let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
-            Ok(Box::new(NetTransport::new(NetOptions {
-                listen,
-                seeds: options.seeds.clone(),
-                channel_timeout,
-                election_timeout: options.election_timeout,
-                limits: limits.clone().of_shard(options.shards),
-                ..net
-            })))
-        }),
-        machines,
-    )?;
-    if let Some(own) = engine.ready().address {
-        // The node's own hello names the other nodes.
-        let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
-            Ok(client) => Ok(client.cluster()),
-            Err(error) => {
-                Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
-            }
-        };
-        engine.forward_through(Box::new(connect), began_alone);
-    }
-    Ok(engine)
+    Box::new(move |options| {
+        let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
+        Ok(Box::new(NetTransport::new(NetOptions {
+            listen,
+            seeds: options.seeds.clone(),
+            channel_timeout,
+            election_timeout: options.election_timeout,
+            limits: limits.clone().of_shard(options.shards),
+            ..net
+        })))
+    })
 }

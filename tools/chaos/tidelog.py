@@ -155,11 +155,6 @@ class Commands:
     async def watch(self, prefix, first, errors):
         return await self.spawn('core', 'watch', prefix, **{'from': first}, errors=errors)
 
-    async def bench(self, **values):
-        """The report of one round of `bench append`."""
-        (report,) = await self.json('bench', 'append', '--no-device', rounds=1, **values)
-        return report
-
 
 # The wire format
 

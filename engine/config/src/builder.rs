@@ -66,7 +66,7 @@ impl ConfigBuilder {
         self
     }
 
-    /// Adds a profile. Keys that are set override it.
+    /// Adds a built-in profile, or a profile file relative to the working directory. Keys that are set override it.
     pub fn profile(mut self, name: &str) -> ConfigBuilder {
         self.profiles.push(name.to_owned());
         self
@@ -85,7 +85,8 @@ impl ConfigBuilder {
     /// # Errors
     /// Lists every problem. Positions refer to the generated text, which has one key per line.
     pub fn build(&self) -> Result<Config, ConfigError> {
-        document::read(&self.to_toml(), "the builder's configuration", None, &Environment::of_process())
+        let origin = "the builder's configuration";
+        document::read(&self.to_toml(), origin, Path::new(""), None, &Environment::of_process())
     }
 
     fn to_toml(&self) -> String {

@@ -2,11 +2,11 @@
 //! relations. Every complaint has its position in the text.
 
 use super::error::{At, Complaint, ConfigError};
-use super::profile::{self, Profile, ProfileKind};
 use super::relation::RELATIONS;
-use super::{Config, Environment, Origin, keys, table};
+use super::{Config, Environment, Origin, keys, profile, table};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::Path;
 use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -14,33 +14,18 @@ use toml::de::{DeTable, DeValue};
 /// Maximum characters of a wrong value that a complaint quotes.
 const VALUE_CHARS_MAX: usize = 60;
 
-/// Parses and validates `text`. `listen` overrides `node.listen`.
+/// Parses and validates `text`. The paths of profile files begin at `dir`. `listen` overrides `node.listen`.
 pub(super) fn read(
     text: &str,
     origin: &str,
+    dir: &Path,
     listen: Option<Address>,
     environment: &Environment,
 ) -> Result<Config, ConfigError> {
-    let (root, errors) = DeTable::parse_recoverable(text);
-    let mut reading = Reading { text, origin, complaints: Vec::new(), wrong: BTreeSet::new() };
-    for error in &errors {
-        let at = error.span().map(|span| reading.at(span.start));
-        reading.complaints.push(Complaint {
-            at,
-            key: String::new(),
-            value: String::new(),
-            problem: format!("not TOML: {}", error.message().replace('\n', ", ")),
-        });
-    }
-    if !errors.is_empty() {
-        // After a syntax error the meaning of the text is a guess, so nothing else is checked.
-        return Err(reading.refusal());
-    }
-
+    let mut reading = Reading::new(text, origin, Role::Configuration);
+    let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
     let mut config = Config::defaults();
-    for profile in reading.profiles(root.get_ref()) {
-        config.set_profile(profile);
-    }
+    reading.profiles(&mut config, root.get_ref(), dir);
     for (name, value) in root.get_ref() {
         if name.get_ref() != "profile" {
             reading.section(&mut config, name.get_ref(), name.span(), value);
@@ -54,18 +39,59 @@ pub(super) fn read(
     config.derive_rest();
     config.node.listen = listen.or(config.node.listen);
     reading.relations(&mut config);
+    profile::report_conflicts(&mut config);
     if reading.complaints.is_empty() { Ok(config) } else { Err(reading.refusal()) }
+}
+
+/// Sets the keys of the profile file `text`, which the configuration calls `name`.
+pub(super) fn read_profile(config: &mut Config, text: &str, name: &str) -> Result<(), ConfigError> {
+    let mut reading = Reading::new(text, name, Role::Profile);
+    let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
+    for (section, value) in root.get_ref() {
+        if section.get_ref() == "profile" {
+            reading.complain("profile", section.span(), false, "a profile cannot name profiles".into());
+        } else {
+            reading.section(config, section.get_ref(), section.span(), value);
+        }
+    }
+    if reading.complaints.is_empty() { Ok(()) } else { Err(reading.refusal()) }
+}
+
+/// The kind of a text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Configuration,
+    Profile,
 }
 
 struct Reading<'t> {
     text: &'t str,
     origin: &'t str,
+    role: Role,
     complaints: Vec<Complaint>,
     /// Keys with a complaint. Relations that involve them are not checked.
     wrong: BTreeSet<&'static str>,
 }
 
-impl Reading<'_> {
+impl<'t> Reading<'t> {
+    fn new(text: &'t str, origin: &'t str, role: Role) -> Reading<'t> {
+        Reading { text, origin, role, complaints: Vec::new(), wrong: BTreeSet::new() }
+    }
+
+    /// Parses the text. After a syntax error its meaning is a guess, so the result is `None`.
+    fn syntax(&mut self) -> Option<Spanned<DeTable<'t>>> {
+        let (root, errors) = DeTable::parse_recoverable(self.text);
+        for error in &errors {
+            self.complaints.push(Complaint {
+                at: error.span().map(|span| self.at(span.start)),
+                key: String::new(),
+                value: String::new(),
+                problem: format!("not TOML: {}", error.message().replace('\n', ", ")),
+            });
+        }
+        errors.is_empty().then_some(root)
+    }
+
     fn refusal(mut self) -> ConfigError {
         self.complaints.sort();
         ConfigError::Invalid { origin: self.origin.into(), complaints: self.complaints }
@@ -91,37 +117,24 @@ impl Reading<'_> {
         self.complaints.push(Complaint { at, key: key.into(), value: shown, problem });
     }
 
-    /// Returns the profiles that the text names, the device profile first.
-    fn profiles(&mut self, root: &DeTable<'_>) -> Vec<&'static Profile> {
-        let Some(value) = root.get("profile") else { return Vec::new() };
+    /// Applies the profiles that the text names.
+    fn profiles(&mut self, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
+        let Some(value) = root.get("profile") else { return };
         let names: Vec<(&str, Range<usize>)> = match value.get_ref() {
             DeValue::String(name) => vec![(name, value.span())],
             DeValue::Array(list) if list.iter().all(|v| v.get_ref().is_str()) => {
                 list.iter().map(|v| (v.get_ref().as_str().unwrap_or(""), v.span())).collect()
             }
             _ => {
-                let problem = "must be a list of names such as [\"laptop\", \"balanced\"]".into();
-                self.complain("profile", value.span(), true, problem);
-                return Vec::new();
+                let problem = "must be a list of names such as [\"nvme\", \"tuned.toml\"]".into();
+                return self.complain("profile", value.span(), true, problem);
             }
         };
-        let mut found: Vec<&'static Profile> = Vec::new();
         for (name, span) in names {
-            match profile::named(name) {
-                None => self.complain("profile", span, true, profile::unknown(name)),
-                Some(profile) => match found.iter().find(|p| p.kind == profile.kind) {
-                    Some(other) => {
-                        let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
-                        let problem =
-                            format!("is a second {kind} profile beside {:?}: one of each kind", other.name);
-                        self.complain("profile", span, true, problem);
-                    }
-                    None => found.push(profile),
-                },
+            for problem in profile::apply(config, name, dir).err().unwrap_or_default() {
+                self.complain("profile", span.clone(), true, problem);
             }
         }
-        found.sort_by_key(|p| p.kind == ProfileKind::Goal);
-        found
     }
 
     fn section(
@@ -158,12 +171,20 @@ impl Reading<'_> {
         for (name, value) in table {
             let full = format!("{section}.{}", name.get_ref());
             match table::find(&full) {
+                Some(key) if self.role == Role::Profile && !key.tunes() => {
+                    let problem = "does not tune: only the configuration itself can set it".into();
+                    self.complain(key.name, name.span(), false, problem);
+                }
                 Some(key) => {
                     let mut problems = Vec::new();
                     key.read(config, value, &mut |span, problem| problems.push((span, problem)));
                     if problems.is_empty() {
-                        let at = self.at(value.span().start);
-                        config.origins.insert(key.name, Origin::Text { origin: self.origin.into(), at });
+                        let (origin, at) = (self.origin.into(), self.at(value.span().start));
+                        let origin = match self.role {
+                            Role::Configuration => Origin::Text { origin, at },
+                            Role::Profile => Origin::ProfileFile { file: origin, at },
+                        };
+                        config.origins.insert(key.name, origin);
                     } else {
                         self.wrong.insert(key.name);
                     }
@@ -209,7 +230,7 @@ impl Reading<'_> {
             if relation.keys.iter().any(|key| self.wrong.contains(key)) {
                 continue;
             }
-            let Some(problem) = (relation.check)(config) else { continue };
+            let Some(mut problem) = (relation.check)(config) else { continue };
             let Some(blamed) = relation.keys.first().copied() else { continue };
             // Report the position of the relation's first key that the text sets. The others may come from a profile.
             let at = relation.keys.iter().find_map(|key| match config.origin(key) {
@@ -218,6 +239,11 @@ impl Reading<'_> {
             });
             let value = table::find(blamed).and_then(|key| key.value(config)).unwrap_or_default();
             let value = if value.contains('\n') { String::new() } else { value };
+            for key in relation.keys {
+                if let origin @ (Origin::Profile(_) | Origin::ProfileFile { .. }) = config.origin(key) {
+                    problem = format!("{problem}; {key} comes from {origin}");
+                }
+            }
             let complaint = Complaint { at, key: blamed.into(), value, problem };
             if relation.warning {
                 config.warnings.push(complaint);
@@ -225,6 +251,15 @@ impl Reading<'_> {
                 self.complaints.push(complaint);
             }
         }
+    }
+}
+
+/// The error message for a full name that is no key.
+pub(super) fn unknown_key(name: &str) -> String {
+    let elsewhere = keys().iter().find(|key| key.short() == name).map(|key| key.name);
+    match elsewhere.or_else(|| nearest(name, keys().iter().map(|key| key.name))) {
+        Some(near) => format!("unknown key; is {near} meant?"),
+        None => "unknown key; `tidelog config reference` lists all keys".into(),
     }
 }
 

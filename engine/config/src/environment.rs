@@ -68,8 +68,8 @@ fn unknown(name: &str) -> String {
     format!("this variable of the environment names no key; there are {}", known.join(", "))
 }
 
-/// Sets `key` from a variable. Values have no quotes, but the list of initial members is written as in a file.
-fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
+/// Sets `key` from a variable or a flag. Values have no quotes, but the list of initial members is written as in a file.
+pub(super) fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
     if !matches!(key.kind, Kind::InitialMembers(_)) {
         return key.set_text(config, text);
     }
@@ -90,7 +90,7 @@ mod tests {
     fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let environment =
             Environment::of(variables.iter().map(|(name, value)| ((*name).into(), (*value).into())));
-        document::read(FILE, "node.toml", None, &environment)
+        document::read(FILE, "node.toml", "".as_ref(), None, &environment)
     }
 
     #[test]

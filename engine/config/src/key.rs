@@ -1,7 +1,7 @@
 //! One configuration key: its type and bounds, and how its value is read into a [`Config`] and written back.
 
 use super::unit;
-use super::{BackEnd, Config, InitialMember, PlaceCheck, Switch, SyncMethod};
+use super::{BackEnd, Config, InitialMember, PlaceCheck, Prepare, Switch, SyncMethod};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub enum Scope {
     /// The value shapes the log `default`. It is the same on all initial members at the bootstrap, and is ignored
     /// afterwards.
     Seed,
-    /// The value may differ from node to node and change at a restart. Profiles set only such keys.
+    /// The value may differ from node to node and change at a restart.
     Node,
 }
 
@@ -86,6 +86,7 @@ pub(super) enum Kind {
     Path(Field<PathBuf>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
+    Prepare(Field<Prepare>),
     Place(Field<PlaceCheck>),
     Switch(Field<Switch>),
     Flag(Field<bool>),
@@ -106,7 +107,9 @@ const NO_ZONE: &str = "none";
 /// The highest core number that fits into the system's CPU set.
 const CORE_MAX: u16 = 1023;
 
-const BACK_ENDS: [(&str, BackEnd); 2] = [("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
+const BACK_ENDS: [(&str, BackEnd); 3] =
+    [("auto", BackEnd::Auto), ("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
+const PREPARATIONS: [(&str, Prepare); 2] = [("zeros", Prepare::Zeros), ("allocate", Prepare::Allocate)];
 const PLACES: [(&str, PlaceCheck); 2] =
     [("checked", PlaceCheck::Checked), ("unchecked", PlaceCheck::Unchecked)];
 const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)];
@@ -140,7 +143,9 @@ impl Key {
             Kind::Zone(_) => "a name, or \"none\"",
             Kind::Path(_) => "a path",
             Kind::Flag(_) => "true or false",
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Prepare(_) | Kind::Place(_) | Kind::Switch(_) => {
+                "a word"
+            }
             Kind::InitialMembers(_) => {
                 "a list of { id, address } or { id, addresses = [one for each shard] }"
             }
@@ -167,6 +172,7 @@ impl Key {
             Kind::Path(_) => "not empty".into(),
             Kind::BackEnd(_) => words(&BACK_ENDS),
             Kind::Sync(_) => words(&SYNCS),
+            Kind::Prepare(_) => words(&PREPARATIONS),
             Kind::Place(_) => words(&PLACES),
             Kind::Switch(_) => words(&SWITCHES),
             Kind::Flag(_) => "false, true".into(),
@@ -188,6 +194,17 @@ impl Key {
     /// Whether the configuration must set this key.
     pub fn required(&self) -> bool {
         matches!(self.default, Default::Required)
+    }
+
+    /// Whether the key only tunes speed and the use of resources. Profiles set only such keys.
+    pub fn tunes(&self) -> bool {
+        match self.section() {
+            "io" | "wal" | "snapshot" => true,
+            "node" => matches!(self.short(), "shards" | "cores"),
+            "replication" => !matches!(self.short(), "lease_reads" | "clock_drift" | "time_step"),
+            "limits" => self.short() != "session_expiry",
+            _ => false,
+        }
     }
 
     /// Returns the key's value in `config` as TOML, or `None` if it is unset.
@@ -213,6 +230,7 @@ impl Key {
             Kind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
             Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
             Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
+            Kind::Prepare(field) => quoted(word(&PREPARATIONS, (field.get)(config))),
             Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
             Kind::Flag(field) => (field.get)(config).to_string(),
             Kind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
@@ -335,6 +353,7 @@ impl Key {
             }
             Kind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
             Kind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
+            Kind::Prepare(field) => *(field.set)(config) = chosen(&PREPARATIONS, text)?,
             Kind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
             Kind::Flag(field) => {
                 *(field.set)(config) =

@@ -36,7 +36,7 @@ pub use environment::Environment;
 pub use error::{At, Complaint, ConfigError};
 pub use key::{Key, SHARDS_MAX, Scope};
 pub use page::{Explanation, reference};
-pub use profile::{PROFILES, Profile, ProfileKind};
+pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
 pub use table::keys;
 
 use std::collections::BTreeMap;
@@ -54,8 +54,8 @@ const TEXT_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The profiles of this configuration, in the order in which they were applied.
-    pub profile: Vec<&'static str>,
+    /// The profiles of this configuration, as it names them: the device's, the goal's, and then files.
+    pub profile: Vec<String>,
     /// `[node]`.
     pub node: NodeSection,
     /// `[cluster]`.
@@ -170,6 +170,10 @@ impl InitialMember {
 pub struct IoSection {
     /// The back-end for files and sockets.
     pub backend: BackEnd,
+    /// Longest time for which a shard polls for work before it sleeps.
+    pub spin: Duration,
+    /// Whether the device is polled for completed writes.
+    pub polled: bool,
     /// Bytes of buffers registered with the ring.
     pub registered_memory: usize,
     /// Entries of the submission queue.
@@ -181,6 +185,8 @@ pub struct IoSection {
 /// The enum is exhaustive on purpose: the engine must have a back-end for each value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackEnd {
+    /// io_uring where the host allows it, otherwise blocking calls.
+    Auto,
     /// io_uring.
     Uring,
     /// Plain blocking calls, for hosts where io_uring is forbidden.
@@ -201,16 +207,33 @@ pub enum SyncMethod {
     Dsync,
 }
 
+/// The way in which a new segment gets its disk space.
+///
+/// The enum is exhaustive on purpose: the engine must know how each value prepares a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Prepare {
+    /// The file is filled with zeros.
+    Zeros,
+    /// The space is reserved without being written.
+    Allocate,
+}
+
 /// The WAL of each shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct WalSection {
     /// Bytes of a segment.
     pub segment_size: u64,
+    /// The way in which a new segment gets its disk space.
+    pub prepare: Prepare,
     /// The way in which writes are made durable.
     pub sync: SyncMethod,
     /// Maximum bytes of one batch.
     pub batch_max: usize,
+    /// Longest time for which a batch waits for writers that were just answered.
+    pub batch_delay: Duration,
+    /// Bytes from which a batch does not wait.
+    pub batch_target: usize,
     /// Maximum batches in flight.
     pub in_flight: usize,
     /// Number of segments prepared in advance.
@@ -338,8 +361,17 @@ pub enum Origin {
     Default,
     /// A default that follows from other keys by this rule.
     Derived(&'static str),
-    /// The named profile.
+    /// The named built-in profile.
     Profile(&'static str),
+    /// A profile file.
+    ProfileFile {
+        /// The file, as the configuration names it.
+        file: String,
+        /// The position in the file.
+        at: At,
+    },
+    /// [`Config::set`], which a program or a flag calls.
+    Set,
     /// The named environment variable.
     Environment(String),
     /// The configuration's text.
@@ -357,6 +389,8 @@ impl fmt::Display for Origin {
             Origin::Default => f.write_str("default"),
             Origin::Derived(rule) => write!(f, "default, {rule}"),
             Origin::Profile(name) => write!(f, "profile {name}"),
+            Origin::ProfileFile { file, at } => write!(f, "profile {file}:{}:{}", at.line, at.column),
+            Origin::Set => f.write_str("set by the program"),
             Origin::Environment(variable) => write!(f, "environment {variable}"),
             Origin::Text { origin, at } => write!(f, "{origin}:{}:{}", at.line, at.column),
         }
@@ -364,13 +398,13 @@ impl fmt::Display for Origin {
 }
 
 impl Config {
-    /// Reads and checks a file. Variables `TIDELOG_SECTION_KEY` of the environment override its keys.
+    /// Reads and checks a file. Variables `TIDELOG_SECTION_KEY` of the environment override its keys. The paths of
+    /// profile files begin at the file's directory.
     ///
     /// # Errors
     /// If the file cannot be read or is invalid. The error lists every problem.
     pub fn load(path: impl AsRef<Path>) -> Result<Config, ConfigError> {
-        let path = path.as_ref();
-        document::read(&Config::text(path)?, &path.display().to_string(), None, &Environment::of_process())
+        Config::read_file(path.as_ref(), None)
     }
 
     /// Loads a file and overrides `node.listen` with `listen`.
@@ -378,13 +412,12 @@ impl Config {
     /// # Errors
     /// As [`Config::load`].
     pub fn load_at(path: impl AsRef<Path>, listen: Address) -> Result<Config, ConfigError> {
-        let path = path.as_ref();
-        document::read(
-            &Config::text(path)?,
-            &path.display().to_string(),
-            Some(listen),
-            &Environment::of_process(),
-        )
+        Config::read_file(path.as_ref(), Some(listen))
+    }
+
+    fn read_file(path: &Path, listen: Option<Address>) -> Result<Config, ConfigError> {
+        let (origin, dir) = (path.display().to_string(), path.parent().unwrap_or(path));
+        document::read(&Config::text(path)?, &origin, dir, listen, &Environment::of_process())
     }
 
     fn text(path: &Path) -> Result<String, ConfigError> {
@@ -400,6 +433,7 @@ impl Config {
     }
 
     /// Parses and validates a text, ignoring the environment. `origin` names the text in complaints and origins.
+    /// The paths of profile files begin at the working directory.
     ///
     /// ```
     /// use tidelog_config::Config;
@@ -423,7 +457,7 @@ impl Config {
     /// # Errors
     /// If the text is invalid. The error lists every problem.
     pub fn parse(text: &str, origin: &str) -> Result<Config, ConfigError> {
-        document::read(text, origin, None, &Environment::default())
+        document::read(text, origin, Path::new(""), None, &Environment::default())
     }
 
     /// A cluster of one node with one partition, for development. It listens on a free port of the loopback
@@ -446,20 +480,63 @@ impl Config {
         config
     }
 
-    /// Applies a profile. It overrides keys that were set before.
+    /// Applies a built-in profile, or a profile file relative to the working directory. The profile overrides keys that
+    /// were set before. Among profiles, a file overrides the device's profile, and that overrides the goal's.
     ///
     /// # Errors
-    /// If there is no such profile.
+    /// If there is no such profile, if the file is invalid, or if there is a built-in profile of the same kind already.
     pub fn apply_profile(&mut self, name: &str) -> Result<(), ConfigError> {
-        let Some(profile) = profile::named(name) else {
-            let problem = profile::unknown(name);
-            let complaint =
-                Complaint { at: None, key: "profile".into(), value: format!("{name:?}"), problem };
-            return Err(ConfigError::Invalid { origin: "profile".into(), complaints: vec![complaint] });
-        };
-        self.set_profile(profile);
-        self.derive_rest();
+        let mut changed = self.clone();
+        profile::apply(&mut changed, name, Path::new(""))
+            .map_err(|problems| refusal("profile", name, problems))?;
+        changed.derive_rest();
+        *self = changed;
+        profile::report_conflicts(self);
         Ok(())
+    }
+
+    /// Sets one key from text without quotes, such as `16MiB`. [`Config::checked`] checks the relations between keys.
+    ///
+    /// ```
+    /// let mut config = tidelog_config::Config::single("data");
+    /// config.set("wal.batch_delay", "1000us")?;
+    /// assert_eq!(config.changed(), [("wal.batch_delay", "1ms".to_owned())]);
+    /// # Ok::<(), tidelog_config::ConfigError>(())
+    /// ```
+    ///
+    /// # Errors
+    /// If there is no such key, or the value is malformed or out of bounds.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
+        let refused = |problem| refusal(key, value, vec![problem]);
+        let found = table::find(key).ok_or_else(|| refused(document::unknown_key(key)))?;
+        environment::set(found, self, value).map_err(refused)?;
+        self.origins.insert(found.name, Origin::Set);
+        self.derive_rest();
+        profile::report_conflicts(self);
+        Ok(())
+    }
+
+    /// Returns a key's value in the form that [`Config::set`] takes, or `None` if there is no such key.
+    pub fn get(&self, key: &str) -> Option<String> {
+        let value = table::find(key)?.value(self)?;
+        let text = toml::de::DeValue::parse(&value).ok()?.get_ref().as_str().map(str::to_owned);
+        Some(text.unwrap_or(value))
+    }
+
+    /// Returns the keys that [tune](Key::tunes) and differ from their defaults, with their values. A default that
+    /// follows from other keys is computed from this configuration.
+    pub fn changed(&self) -> Vec<(&'static str, String)> {
+        let differs = |key: &&Key| {
+            let mut default = self.clone();
+            match key.default {
+                key::Default::Given(text) => drop(key.set_text(&mut default, text)),
+                key::Default::Derived { derive, .. } => derive(&mut default),
+                key::Default::Required => {}
+            }
+            key.value(&default) != key.value(self)
+        };
+        let changed = keys().iter().filter(|key| key.tunes()).filter(differs);
+        changed.filter_map(|key| Some((key.name, self.get(key.name)?))).collect()
     }
 
     /// Checks a configuration whose fields a program has set.
@@ -475,7 +552,7 @@ impl Config {
     /// # Errors
     /// As [`Config::checked`].
     pub fn overridden(&self) -> Result<Config, ConfigError> {
-        document::read(&self.to_toml(), "configuration", None, &Environment::of_process())
+        document::read(&self.to_toml(), "configuration", Path::new(""), None, &Environment::of_process())
     }
 
     /// Validates the configuration with `node.shards = "auto"` resolved to `shards`.
@@ -491,7 +568,8 @@ impl Config {
         resolved.checked().map(drop)
     }
 
-    /// Returns the effective configuration with every key, as TOML that parses to the same configuration.
+    /// Returns the effective configuration with every key, as TOML that parses to the same values. The text
+    /// needs no profile file.
     pub fn to_toml(&self) -> String {
         page::effective(self)
     }
@@ -545,11 +623,20 @@ impl Config {
                 place: PlaceCheck::Checked,
             },
             cluster: ClusterSection { name: String::new(), nodes: Vec::new(), partitions: 0, replication: 0 },
-            io: IoSection { backend: BackEnd::Uring, registered_memory: 0, ring_entries: 0 },
+            io: IoSection {
+                backend: BackEnd::Auto,
+                spin: Duration::ZERO,
+                polled: false,
+                registered_memory: 0,
+                ring_entries: 0,
+            },
             wal: WalSection {
                 segment_size: 0,
                 sync: SyncMethod::Auto,
+                prepare: Prepare::Zeros,
                 batch_max: 0,
+                batch_delay: Duration::ZERO,
+                batch_target: 0,
                 in_flight: 0,
                 spare_segments: 0,
                 checkpoint_every: 0,
@@ -607,16 +694,6 @@ impl Config {
         config
     }
 
-    fn set_profile(&mut self, profile: &'static Profile) {
-        for (name, text) in profile.sets {
-            let key = table::find(name).expect("profiles set keys of the table");
-            key.set_text(self, text).expect("profiles keep to the bounds");
-            self.origins.insert(key.name, Origin::Profile(profile.name));
-        }
-        self.profile.retain(|name| profile::named(name).is_none_or(|p| p.kind != profile.kind));
-        self.profile.push(profile.name);
-    }
-
     /// Sets keys whose default follows from other keys, unless they have a value of their own.
     fn derive_rest(&mut self) {
         for key in keys() {
@@ -627,5 +704,14 @@ impl Config {
                 self.origins.insert(key.name, Origin::Derived(rule));
             }
         }
+    }
+}
+
+/// The error for a value that a program has given.
+fn refusal(key: &str, value: &str, problems: Vec<String>) -> ConfigError {
+    let complaint = |problem| Complaint { at: None, key: key.into(), value: format!("{value:?}"), problem };
+    ConfigError::Invalid {
+        origin: "setting".into(),
+        complaints: problems.into_iter().map(complaint).collect(),
     }
 }

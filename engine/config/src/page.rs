@@ -1,7 +1,7 @@
 //! Human-readable output: the effective configuration, the explanation of a key, and the reference page.
 
 use super::key::{Key, Scope};
-use super::profile::{PROFILES, ProfileKind};
+use super::profile::{PROFILES, ProfileKind, named};
 use super::relation::RELATIONS;
 use super::{Config, Origin, keys};
 use std::fmt;
@@ -62,8 +62,10 @@ impl fmt::Display for Explanation<'_> {
 /// All keys with their values, as TOML, each with its origin in a comment.
 pub(super) fn effective(config: &Config) -> String {
     let mut text = String::new();
-    if !config.profile.is_empty() {
-        let names: Vec<String> = config.profile.iter().map(|name| format!("{name:?}")).collect();
+    // The values of profile files stand below, so the text stays valid where those files are not.
+    let built_in = config.profile.iter().filter_map(|name| named(name));
+    let names: Vec<String> = built_in.map(|profile| format!("{:?}", profile.name)).collect();
+    if !names.is_empty() {
         let _ = writeln!(text, "profile = [{}]", names.join(", "));
     }
     let mut section = "";
@@ -80,19 +82,14 @@ pub(super) fn effective(config: &Config) -> String {
 }
 
 /// Replaces control characters, which a file name can contain and a TOML comment cannot.
-fn one_line(text: &str) -> String {
+pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// The reference of all keys and profiles, in Markdown: `docs/configuration.md`.
 pub fn reference() -> String {
     let mut page = String::from(OPENING);
-    page.push_str("\n## Profiles\n");
-    page.push_str(
-        "A configuration names at most one profile for the device and one for the goal. The device's profile is applied first, then the\n\
-         goal's, then the keys of the file. No profile changes the meaning of an acknowledgement: in every profile, the record is on\n\
-         stable storage on a majority of the replicas.\n\n",
-    );
+    page.push_str(PROFILE_RULES);
     page.push_str("| Profile | For | Sets |\n|---|---|---|\n");
     for profile in PROFILES {
         let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
@@ -110,6 +107,9 @@ pub fn reference() -> String {
         let _ = writeln!(page, "- Takes: {}; {}.", key.unit(), key.bounds());
         let _ = writeln!(page, "- Default: {}.", key.default_text());
         let _ = writeln!(page, "- Scope: {}.", key.scope.words());
+        if key.scope == Scope::Node && !key.tunes() {
+            let _ = writeln!(page, "- No profile can set this key.");
+        }
         if let Some(later) = key.later {
             let _ = writeln!(page, "- Not available yet: {later}.");
         }
@@ -153,7 +153,7 @@ partitions = 8
 replication = 3
 
 [io]
-backend = "uring"
+backend = "auto"
 
 [wal]
 segment_size = "16MiB"
@@ -172,6 +172,19 @@ The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segmen
 is no key: it is the default of `--cluster`.
 
 The program writes this page from the table by which it checks configurations. A test compares the two.
+"#;
+
+const PROFILE_RULES: &str = r#"
+## Profiles
+A configuration names at most one built-in profile for the device, one for the goal, and any profile files:
+`profile = ["nvme", "latency", "tuned.toml"]`. `tidelog doctor` recommends the device's profile, and `tidelog tune` writes a file.
+
+- A name that has a `/` or ends with `.toml` is a file. Its path begins at the configuration's directory. It has sections and keys
+  like a configuration, but only keys that tune: no identity, addresses, retention, or assumptions about clocks.
+- The keys of the configuration override all profiles. Files override built-in profiles, and a later file overrides an earlier one.
+- Where the device's and the goal's profile set one key differently, the device's value holds, and a warning names both values.
+- No profile changes the meaning of an acknowledgement: the record is on stable storage on a majority of the replicas.
+
 "#;
 
 #[cfg(test)]

@@ -1,11 +1,18 @@
-//! Profiles: named sets of values for kinds of devices and for goals.
+//! Profiles: sets of values for a kind of device, for a goal, or from a file.
 //!
-//! A configuration names at most one of each kind. The device's profile is applied first, then the goal's,
-//! then the keys of the configuration. No profile changes durability (R12): no key does, and profiles set
-//! only keys that may differ from node to node.
+//! A configuration names at most one built-in profile of each kind, and any files. The order of precedence is: the
+//! configuration's keys, files (the last one first), the device's profile, the goal's. No profile changes durability
+//! (R12): profiles set only keys that [tune](crate::Key::tunes).
+
+use super::page::one_line;
+use super::{Complaint, Config, ConfigError, Origin, document, table};
+use std::path::Path;
+
+/// Maximum profiles of one configuration.
+const PROFILES_MAX: usize = 16;
 
 /// The kind of a profile.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ProfileKind {
     /// For a kind of disk and host.
     Device,
@@ -31,51 +38,28 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "laptop",
         kind: ProfileKind::Device,
-        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Small files and little memory; three nodes fit into the usual 8 MiB of locked memory.",
+        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB of locked memory that Linux gives a user, and each begins with 64 MiB of files instead of 256 MiB.",
         sets: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
     },
     Profile {
         name: "cloud-ssd",
         kind: ProfileKind::Device,
-        summary: "A virtual machine with a network or virtio disk, which has a volatile write cache and stalls now and then. Larger files, patient elections.",
-        sets: &[
-            ("io.registered_memory", "16MiB"),
-            ("wal.segment_size", "64MiB"),
-            ("wal.cache", "128MiB"),
-            ("replication.heartbeat", "100ms"),
-            ("replication.election_timeout", "1s"),
-        ],
+        summary: "A virtual machine with a network or virtio disk. Such hosts stall now and then, so heartbeat and elections are as patient as etcd's defaults.",
+        sets: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
     },
     Profile {
         name: "nvme",
         kind: ProfileKind::Device,
-        summary: "A local NVMe disk with a volatile write cache. Each sync flushes the cache, so large batches matter most.",
-        sets: &[
-            ("io.registered_memory", "64MiB"),
-            ("wal.segment_size", "256MiB"),
-            ("wal.spare_segments", "3"),
-            ("wal.cache", "256MiB"),
-        ],
-    },
-    Profile {
-        name: "nvme-plp",
-        kind: ProfileKind::Device,
-        summary: "A data-centre NVMe disk with power-loss protection. A durable write costs no more than any write, so one write with RWF_DSYNC and no flush is best.",
-        sets: &[
-            ("io.registered_memory", "64MiB"),
-            ("wal.segment_size", "256MiB"),
-            ("wal.sync", "dsync"),
-            ("wal.spare_segments", "4"),
-            ("wal.cache", "256MiB"),
-        ],
+        summary: "A local NVMe disk. At 1 GB/s the default segment and cache last for 67 ms, and these for a quarter of a second. The values follow from that rate, and were not measured on such a disk.",
+        sets: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB")],
     },
     Profile {
         name: "hdd",
         kind: ProfileKind::Device,
-        summary: "A rotating disk. A sync takes ten milliseconds or more, so sync markers are rare and elections very patient.",
+        summary: "A rotating disk, or any disk with slow syncs. At 7,200 revolutions a minute a sync takes 8 ms, in which the disk could write 1 MiB, so batches wait for their writers. The election time-out leaves room for a queue of some hundred seeks.",
         sets: &[
-            ("wal.segment_size", "128MiB"),
-            ("wal.marker_after", "100ms"),
+            ("wal.batch_delay", "2ms"),
+            ("wal.batch_target", "1MiB"),
             ("replication.heartbeat", "200ms"),
             ("replication.election_timeout", "3s"),
         ],
@@ -84,31 +68,18 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "latency",
         kind: ProfileKind::Goal,
-        summary: "Short queues and quick fail-over. The node refuses requests early instead of letting them wait, and needs a quiet network.",
+        summary: "The shortest time for one append, and quick fail-over. Shards and callers poll instead of sleeping, which needs idle cores. The time-outs need a quiet network; the Raft paper recommends 150 to 300 ms.",
         sets: &[
+            ("io.spin", "500us"),
             ("replication.heartbeat", "20ms"),
             ("replication.election_timeout", "200ms"),
-            ("replication.uncommitted_entries", "8192"),
-            ("replication.uncommitted_bytes", "16MiB"),
-            ("limits.requests_in_flight", "1024"),
-            ("limits.inbox", "4096"),
         ],
     },
     Profile {
         name: "throughput",
         kind: ProfileKind::Goal,
-        summary: "Deep queues and much memory, for bulk loads and for many clients with many requests in flight.",
-        sets: &[
-            ("wal.cache", "512MiB"),
-            ("wal.spare_segments", "4"),
-            ("replication.in_flight_messages", "256"),
-            ("replication.in_flight_bytes", "64MiB"),
-            ("replication.uncommitted_entries", "262144"),
-            ("replication.uncommitted_bytes", "256MiB"),
-            ("limits.requests_in_flight", "16384"),
-            ("limits.request_bytes_in_flight", "64MiB"),
-            ("limits.inbox", "65536"),
-        ],
+        summary: "The most records in a second, with thousands in flight. A growing WAL writes each byte once instead of twice. Small batches are slower until segments are reused.",
+        sets: &[("wal.prepare", "allocate")],
     },
     Profile {
         name: "tiny",
@@ -139,14 +110,125 @@ pub(super) fn named(name: &str) -> Option<&'static Profile> {
 }
 
 /// The error message for an unknown profile name.
-pub(super) fn unknown(name: &str) -> String {
+fn unknown(name: &str) -> String {
     let of = |kind: ProfileKind| {
         PROFILES.iter().filter(|p| p.kind == kind).map(|p| p.name).collect::<Vec<_>>().join(", ")
     };
     let shown: String = name.chars().take(40).collect();
     format!(
-        "there is no profile {shown:?}; devices: {}; goals: {}",
+        "there is no profile {shown:?}; devices: {}; goals: {}; the name of a file has a / or ends with .toml",
         of(ProfileKind::Device),
         of(ProfileKind::Goal)
     )
+}
+
+/// Applies the built-in profile or the file `name`, whose path begins at `dir`. Returns all problems.
+pub(super) fn apply(config: &mut Config, name: &str, dir: &Path) -> Result<(), Vec<String>> {
+    if config.profile.len() >= PROFILES_MAX {
+        return Err(vec![format!("a configuration names at most {PROFILES_MAX} profiles")]);
+    }
+    if name.contains('/') || name.ends_with(".toml") {
+        apply_file(config, name, &dir.join(name))?;
+    } else {
+        apply_built_in(config, name).map_err(|problem| vec![problem])?;
+    }
+    config.profile.push(name.to_owned());
+    config.profile.sort_by_key(|name| named(name).map_or((true, None), |it| (false, Some(it.kind))));
+    Ok(())
+}
+
+fn apply_file(config: &mut Config, name: &str, path: &Path) -> Result<(), Vec<String>> {
+    // Opening a pipe or reading a terminal could wait for ever.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(vec![format!("{} is not a regular file", path.display())]);
+    }
+    Config::text(path).and_then(|text| document::read_profile(config, &text, name)).map_err(|error| {
+        match error {
+            ConfigError::Read { why, .. } => vec![format!("cannot read {}: {why}", path.display())],
+            ConfigError::Invalid { complaints, .. } => {
+                complaints.iter().map(|complaint| format!("{}:{complaint}", path.display())).collect()
+            }
+        }
+    })
+}
+
+fn apply_built_in(config: &mut Config, name: &str) -> Result<(), String> {
+    let profile = named(name).ok_or_else(|| unknown(name))?;
+    if let Some(other) = of_kind(config, profile.kind) {
+        let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
+        return Err(format!("is a second {kind} profile beside {:?}: one of each kind", other.name));
+    }
+    for (name, text) in profile.sets {
+        let key = table::find(name).expect("profiles set keys of the table");
+        let is_overridden = match config.origin(name) {
+            Origin::ProfileFile { .. } => true,
+            Origin::Profile(_) => profile.kind == ProfileKind::Goal,
+            _ => false,
+        };
+        if !is_overridden {
+            key.set_text(config, text).expect("profiles keep to the bounds");
+            config.origins.insert(key.name, Origin::Profile(profile.name));
+        }
+    }
+    Ok(())
+}
+
+fn of_kind(config: &Config, kind: ProfileKind) -> Option<&'static Profile> {
+    config.profile.iter().filter_map(|name| named(name)).find(|profile| profile.kind == kind)
+}
+
+/// Replaces the warnings about profiles: one for each key in which the device's profile overrules the goal's.
+pub(super) fn report_conflicts(config: &mut Config) {
+    config.warnings.retain(|warning| warning.key != "profile");
+    let Some(device) = of_kind(config, ProfileKind::Device) else { return };
+    let Some(goal) = of_kind(config, ProfileKind::Goal) else { return };
+    for (key, wanted) in goal.sets {
+        let Some((_, needed)) = device.sets.iter().find(|(name, value)| name == key && value != wanted)
+        else {
+            continue;
+        };
+        if *config.origin(key) == Origin::Profile(device.name) {
+            let problem = format!(
+                "{:?} and {:?} conflict: {key} is {needed}, as the device needs, and not {wanted}. Set the key to choose",
+                device.name, goal.name
+            );
+            config.warnings.push(Complaint {
+                at: None,
+                key: "profile".into(),
+                value: String::new(),
+                problem,
+            });
+        }
+    }
+}
+
+/// Returns the text of a profile file. Each of `values` is a key, its value as [`Config::set`] takes it, and the
+/// evidence for the value. `heading` and the evidence become comments.
+///
+/// ```
+/// let text = tidelog_config::profile_text("Disk 7", &[("wal.sync", "dsync", "12 % more records")])?;
+/// assert_eq!(text, "# Disk 7\n\n[wal]\n# 12 % more records\nsync = \"dsync\"\n");
+/// # Ok::<(), tidelog_config::ConfigError>(())
+/// ```
+///
+/// # Errors
+/// If a key is unknown, is there twice or does not tune, or if a value is invalid.
+pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<String, ConfigError> {
+    let comment = |text: &str| -> String {
+        text.lines().map(|line| format!("# {}", one_line(line)).trim_end().to_owned() + "\n").collect()
+    };
+    let mut config = Config::defaults();
+    values.iter().try_for_each(|(key, value, _)| config.set(key, value))?;
+    let (mut text, mut section) = (comment(heading), "");
+    for key in table::keys() {
+        for (_, _, evidence) in values.iter().filter(|(name, ..)| *name == key.name) {
+            if key.section() != section {
+                section = key.section();
+                text += &format!("\n[{section}]\n");
+            }
+            let value = key.value(&config).unwrap_or_default();
+            text += &format!("{}{} = {value}\n", comment(evidence), key.short());
+        }
+    }
+    document::read_profile(&mut config, &text, "the new profile").map(|()| text)
 }

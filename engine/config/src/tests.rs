@@ -112,7 +112,9 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                 assert!(complaint(key, "\"\"").problem.contains("not empty"));
                 vec![]
             }
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => vec!["\"magic\"".into()],
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Prepare(_) | Kind::Place(_) | Kind::Switch(_) => {
+                vec!["\"magic\"".into()]
+            }
             Kind::Flag(_) => vec!["\"yes\"".into()],
             Kind::InitialMembers(_) => {
                 complaint(key, "[]");
@@ -149,7 +151,7 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "is \"segment_size\" meant?"),
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
-        ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, sync"),
+        ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, prepare, sync"),
         // Nothing implements this section, so accepting it would mislead.
         ("[admin]\nlisten = \"127.0.0.1:9644\"\n", 1, 2, "there are cluster, io"),
         ("[wall]\n", 1, 2, "is [wal] meant?"),
@@ -309,9 +311,10 @@ fn profiles_come_first_and_keys_override_them() {
     )
     .unwrap();
     assert_eq!(config.profile, ["nvme", "tiny"], "the device's first");
-    assert_eq!(config.wal.segment_size, 16 << 20, "the goal's over the device's");
+    assert_eq!(config.wal.segment_size, 256 << 20, "the device's over the goal's");
     assert_eq!(config.wal.spare_segments, 7, "the key over both");
-    assert_eq!(config.origin("wal.segment_size").to_string(), "profile tiny");
+    assert_eq!(config.origin("wal.segment_size").to_string(), "profile nvme");
+    assert_eq!(config.origin("limits.inbox").to_string(), "profile tiny");
     assert_eq!(config.origin("wal.spare_segments").to_string(), "node.toml:14:18");
     assert_eq!(config.origin("wal.marker_after").to_string(), "default");
     assert_eq!(
@@ -331,7 +334,7 @@ fn profiles_that_do_not_go_together() {
     for (profile, column, expected) in [
         ("[\"laptop\", \"hdd\"]", 22, "second device profile beside \"laptop\""),
         ("[\"tiny\", \"latency\"]", 20, "second goal profile"),
-        ("[\"turbo\"]", 12, "devices: laptop, cloud-ssd, nvme, nvme-plp, hdd; goals: balanced"),
+        ("[\"turbo\"]", 12, "devices: laptop, cloud-ssd, nvme, hdd; goals: balanced"),
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {
@@ -342,23 +345,117 @@ fn profiles_that_do_not_go_together() {
     }
 }
 
-/// All pairs of profiles are valid without warnings, and set nothing that nodes must agree on (R12). No key at all
+/// All pairs of profiles are valid, warn only of their conflicts, and set nothing that nodes must agree on (R12). No key at all
 /// changes the meaning of an acknowledgement.
 #[test]
 fn every_profile_is_sound() {
     for profile in PROFILES {
         for (name, _) in profile.sets {
-            assert_eq!(table::find(name).unwrap().scope, Scope::Node, "{}: {name}", profile.name);
+            assert!(table::find(name).unwrap().tunes(), "{}: {name}", profile.name);
         }
     }
+    assert!(keys().iter().filter(|key| key.tunes()).all(|key| key.scope == Scope::Node));
     for device in PROFILES.iter().filter(|p| p.kind == ProfileKind::Device) {
         for goal in PROFILES.iter().filter(|p| p.kind == ProfileKind::Goal) {
             let text = format!("profile = [{:?}, {:?}]\n{}", device.name, goal.name, text(""));
             let config = Config::parse(&text, "node.toml").unwrap();
-            assert!(config.warnings.is_empty(), "{:?}", config.warnings);
+            assert!(config.warnings.iter().all(|it| it.key == "profile"), "{:?}", config.warnings);
+            assert!(device.sets.iter().all(|(key, value)| config.get(key).unwrap() == *value), "{text}");
             assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap());
         }
     }
+}
+
+/// Regression: these profiles gave a rotating disk an election time-out of 200 ms, and no warning.
+#[test]
+fn the_device_overrules_the_goal_with_a_warning() {
+    let parsed = |profile: &str, rest: &str| {
+        Config::parse(&format!("profile = {profile}\n{}", text(rest)), "node.toml").unwrap()
+    };
+    let about_elections = |config: &Config| {
+        config.warnings.iter().map(|it| it.problem.clone()).find(|it| it.contains("election_timeout"))
+    };
+    for profile in [r#"["hdd", "latency"]"#, r#"["latency", "hdd"]"#] {
+        let config = parsed(profile, "");
+        assert_eq!(config.replication.election_timeout, Duration::from_secs(3));
+        let warning = about_elections(&config).unwrap();
+        assert!(["hdd", "latency", "3s", "200ms"].iter().all(|part| warning.contains(part)), "{warning}");
+        assert_eq!(about_elections(&parsed(profile, "[replication]\nelection_timeout = \"1s\"\n")), None);
+    }
+}
+
+#[test]
+fn every_value_of_a_profile_makes_a_difference() {
+    for profile in PROFILES.iter().filter(|profile| profile.name != "tiny") {
+        let config =
+            Config::parse(&format!("profile = {:?}\n{}", profile.name, text("")), "node.toml").unwrap();
+        assert_eq!(config.changed().len(), profile.sets.len(), "{}: {:?}", profile.name, config.changed());
+    }
+}
+
+/// Loads a configuration that names `profile`, from a directory with these other files.
+fn with_files(profile: &str, rest: &str, files: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    let dir = tempfile::tempdir().unwrap();
+    let own = format!("profile = {profile}\n{}", text(rest));
+    for (name, content) in files.iter().chain([&("node.toml", own.as_str())]) {
+        std::fs::write(dir.path().join(name), content).unwrap();
+    }
+    Config::load(dir.path().join("node.toml"))
+}
+
+#[test]
+fn profile_files_override_built_in_profiles_and_earlier_files() {
+    let values =
+        [("wal.cache", "24MiB", "a\nb\u{7}"), ("wal.in_flight", "2", ""), ("io.polled", "true", "c")];
+    let first = profile_text("Measured", &values).unwrap();
+    let files = [("a.toml", first.as_str()), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
+    let config = with_files(r#"["a.toml", "./b", "laptop"]"#, "[wal]\nspare_segments = 6\n", &files).unwrap();
+    assert_eq!(config.profile, ["laptop", "a.toml", "./b"]);
+    let wal = &config.wal;
+    assert_eq!((wal.segment_size, wal.cache, wal.in_flight, wal.spare_segments), (16 << 20, 24 << 20, 3, 6));
+    assert_eq!(config.origin("wal.in_flight").to_string(), "profile ./b:2:13");
+    // The files are gone by now.
+    assert!(config.io.polled && config.checked().unwrap().changed() == config.changed());
+}
+
+#[test]
+fn a_profile_file_only_tunes() {
+    for (content, expected) in [
+        ("[node]\nid = 2\n", "p.toml:2:1: node.id: does not tune"),
+        ("[node]\nplace = \"unchecked\"\n", "does not tune"),
+        ("[retention]\nbytes = \"1GiB\"\n", "does not tune"),
+        ("[replication]\nlease_reads = \"on\"\n", "does not tune"),
+        ("profile = \"p.toml\"\n", "cannot name profiles"),
+        ("[wal]\nin_flight = 9\n", "p.toml:2:13: wal.in_flight = 9: must be within 1 to 4"),
+        ("[wal\n", "not TOML"),
+        ("[replication]\nheartbeat = \"1s\"\n", "replication.heartbeat comes from profile p.toml:2:13"),
+    ] {
+        let said = with_files("\"p.toml\"", "", &[("p.toml", content)]).unwrap_err().to_string();
+        assert!(said.contains(expected), "{said}");
+    }
+    for (name, expected) in
+        [("absent.toml", "cannot read"), ("/dev/zero", "regular file"), ("/", "regular file")]
+    {
+        let said = with_files(&format!("{name:?}"), "", &[]).unwrap_err().to_string();
+        assert!(said.contains(name) && said.contains(expected), "{said}");
+    }
+    assert!(profile_text("", &[("scrub.rate", "0B", "")]).is_err());
+}
+
+#[test]
+fn keys_are_set_and_read_by_name() {
+    let mut config = Config::single("it's \"here\"");
+    let before = config.clone();
+    for key in keys() {
+        config.clone().set(key.name, &config.get(key.name).unwrap()).unwrap();
+    }
+    assert_eq!((config.get("node.data_dir").unwrap().as_str(), config.changed()), ("it's \"here\"", vec![]));
+    assert!(config.set("wal.inflight", "2").unwrap_err().to_string().contains("is wal.in_flight meant?"));
+    assert!(config.set("wal.in_flight", "5").unwrap_err().to_string().contains("1 to 4"));
+    assert_same(&config, &before);
+    config.set("replication.heartbeat", "20ms").unwrap();
+    assert_eq!(config.get("replication.channel_timeout").unwrap(), "200ms");
+    assert_eq!(config.changed(), [("replication.heartbeat", "20ms".to_owned())]);
 }
 
 fn assert_same(a: &Config, b: &Config) {
@@ -386,11 +483,11 @@ fn the_effective_configuration_says_every_key_and_its_origin() {
 fn a_configuration_put_together_by_a_program() {
     let mut config = Config::single("some \"where\\ else");
     assert_same(&config, &config.checked().unwrap());
-    config.apply_profile("nvme").unwrap();
-    config.apply_profile("tiny").unwrap();
-    config.apply_profile("laptop").unwrap();
-    assert_eq!(config.profile, ["tiny", "laptop"], "one of each kind");
-    assert_eq!(config.replication.channel_timeout, Duration::from_millis(500));
+    config.apply_profile("hdd").unwrap();
+    config.apply_profile("latency").unwrap();
+    assert_eq!(config.replication.channel_timeout, Duration::from_secs(2));
+    assert!(config.apply_profile("laptop").unwrap_err().to_string().contains("second device profile"));
+    assert_eq!(config.profile, ["hdd", "latency"]);
     assert!(config.apply_profile("turbo").unwrap_err().to_string().contains("turbo"));
 
     config.wal.segment_size = 1;

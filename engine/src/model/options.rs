@@ -1,6 +1,6 @@
 //! The settings of a shard, derived from the configuration, in the units that the shard works with.
 
-use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
+use crate::config::{Config, PlaceCheck, Prepare, SHARDS_MAX, Switch};
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::router;
@@ -50,8 +50,14 @@ pub struct Options {
     pub retention_bytes: Option<u64>,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
+    /// Whether new segments are only allocated, instead of being filled with zeros.
+    pub allocates: bool,
     /// Largest batch.
     pub batch_bytes_max: usize,
+    /// The longest time for which a batch waits for writers that were just answered.
+    pub batch_delay: Duration,
+    /// The size from which a batch does not wait.
+    pub batch_bytes_target: usize,
     /// Batches in flight per WAL.
     pub batches_in_flight_max: usize,
     /// Prepared segments kept ready.
@@ -216,7 +222,10 @@ impl From<&Config> for Options {
             retention_age: some(retention.age),
             retention_bytes: (retention.bytes > 0).then_some(retention.bytes),
             segment_bytes: wal.segment_size,
+            allocates: wal.prepare == Prepare::Allocate,
             batch_bytes_max: wal.batch_max,
+            batch_delay: wal.batch_delay,
+            batch_bytes_target: wal.batch_target,
             batches_in_flight_max: wal.in_flight,
             spares: wal.spare_segments,
             checkpoint_every: wal.checkpoint_every,

@@ -4,6 +4,7 @@
 //! Opening the directory checks that it belongs to this node and is in its recorded place. A directory that fails a
 //! check is refused and left unchanged.
 
+use super::shard_identity::ShardIdentity;
 use crate::config::Config;
 use crate::model::error::Error;
 use crate::model::feature_level::FIRST;
@@ -53,8 +54,10 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             }
             identity
         }
-        None if options.creates || options.joins => create(&mut fg, options, incarnation)?,
-        None => return missing(&mut fg, options),
+        None => {
+            may_create(options)?;
+            create(&mut fg, options, incarnation)?
+        }
     };
     if identity.bootstrapped.is_none() {
         identity.seed = options.seed();
@@ -70,19 +73,12 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     Ok(identity)
 }
 
-/// Refuses a start that would have to create the data directory and may not. It changes nothing.
-pub(crate) fn expect(io: &mut dyn Io, options: &Options) -> Result<(), Error> {
-    let mut fg = Foreground::new(io);
-    if !options.creates && !options.joins && Identity::load(&mut fg, &options.data_dir)?.is_none() {
-        return missing(&mut fg, options);
+/// Refuses to create the data directory unless the options allow that. If every node created one, they would bootstrap a
+/// second cluster.
+pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
+    if options.creates || options.joins {
+        return Ok(());
     }
-    drop(fg.finish());
-    Ok(())
-}
-
-/// Refuses a directory without an identity. If every node created one, they would bootstrap a second cluster.
-fn missing<T>(fg: &mut Foreground<'_>, options: &Options) -> Result<T, Error> {
-    check_empty(fg, options)?;
     let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with --join";
     refuse(options, why.into())
 }
@@ -154,25 +150,25 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
         return Ok(None);
     };
     check(&found.identity, options)?;
-    stands(&found.identity, place, options)?;
-    for shard in (0..found.identity.shard_count).map(ShardId) {
+    is_in_place(&found.identity, place, options, ShardId(0))?;
+    drop(fg.finish());
+    let shards = found.identity.shard_count;
+    for shard in (0..shards).map(ShardId) {
         let epoch = match shard {
             ShardId(0) => found.identity.wal_epoch,
-            _ => match Identity::load_of(&mut fg, dir, shard)? {
-                Some(Loaded { found: own, place }) => {
-                    is_in_place(&own.identity, place, options, shard)?;
-                    own.identity.wal_epoch
-                }
-                None => 0,
-            },
+            _ => {
+                let own = ShardIdentity::of_sibling(io, &found.identity, &options.of_shard(shard, shards))?;
+                own.identity.wal_epoch
+            }
         };
+        let mut fg = Foreground::new(io);
         let log = wal_dir(dir, shard);
         let is_segment = |name: &String| name.ends_with(".wal") && !name.starts_with("free-");
         if epoch > 0 && !names(&mut fg, &log)?.iter().any(is_segment) {
             return Err(tidelog_wal::OpenError::Gone { dir: log }.into());
         }
+        drop(fg.finish());
     }
-    drop(fg.finish());
     Ok(Some(found.identity))
 }
 

@@ -89,7 +89,7 @@ impl Host for Context<'_> {
     }
 
     fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
-        if matches!(waiter.origin, Origin::Local(_)) {
+        if self.returning.counts(&waiter.origin) {
             self.returning.answered(self.clock.now, self.wal.last_write());
         }
         let reply = match waiter.asked {

@@ -107,7 +107,7 @@ impl PartitionReplica {
     fn await_entry(&mut self, cx: &mut Context<'_>, waiter: Waiter, admitted: &Admitted, payload: &Bytes) {
         match admitted {
             Admitted::New(meta) => {
-                if matches!(waiter.origin, Origin::Local(_)) {
+                if cx.returning.counts(&waiter.origin) {
                     cx.returning.came(cx.clock.now);
                 }
                 self.applier.await_new(meta.position, waiter);

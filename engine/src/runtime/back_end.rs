@@ -2,17 +2,22 @@
 
 use crate::config::{self, Config};
 use crate::model::error::Error;
-use tidelog_io::{BackEnd, Io, IoOptions, SyncMode, open_back_end};
+use tidelog_io::{BackEnd, Io, IoOptions, IoPlan, Storage, SwitchedOff, SyncMode};
 use tidelog_types::filled;
 
-/// Opens the configured back-end.
+/// Returns the I/O back-end and options that a node with this configuration uses on this host: what `io.backend`,
+/// `wal.sync` and `io.polled` become. It writes nothing, and the data directory need not exist.
 ///
-/// # Errors
-/// If the host does not allow the back-end. The error says what to change.
-pub(crate) fn open(config: &Config) -> Result<Box<dyn Io>, Error> {
-    let kind = match config.io.backend {
-        config::BackEnd::Uring => BackEnd::Uring,
-        config::BackEnd::Blocking => BackEnd::Blocking,
+/// # Examples
+/// ```
+/// let plan = tidelog::io_plan(&tidelog::config::Config::single("data"));
+/// println!("{} with {}: {}", plan.back_end, plan.options.sync, plan.sync_reason);
+/// ```
+pub fn io_plan(config: &Config) -> IoPlan {
+    let back_end = match config.io.backend {
+        config::BackEnd::Auto => None,
+        config::BackEnd::Uring => Some(BackEnd::Uring),
+        config::BackEnd::Blocking => Some(BackEnd::Blocking),
     };
     let sync = match config.wal.sync {
         config::SyncMethod::Auto => SyncMode::Auto,
@@ -22,9 +27,37 @@ pub(crate) fn open(config: &Config) -> Result<Box<dyn Io>, Error> {
     let connections = crate::model::transport::connections_max(config);
     let options = filled!(IoOptions {
         sync,
+        spin: config.io.spin,
+        polled: config.io.polled,
         file_operations_max: u16::try_from(config.io.ring_entries).unwrap_or(u16::MAX),
         connections_max: u16::try_from(connections).unwrap_or(u16::MAX),
         registered_bytes: config.io.registered_memory
     });
-    open_back_end(kind, &options).map_err(|e| Error::Host { why: e.to_string() })
+    IoPlan::new(back_end, options, &Storage::of(&config.node.data_dir))
+}
+
+/// Makes the plan for all shards of a node, and logs it.
+pub(super) fn plan(config: &Config) -> IoPlan {
+    let plan = io_plan(config);
+    for SwitchedOff { what, why } in &plan.switched_off {
+        if *what == SwitchedOff::URING {
+            tracing::warn!(
+                "io_uring is not available: {why}. The node uses blocking calls, which are equally durable, but a slow \
+                 disk then delays the network. Allow io_uring, or set `backend = \"blocking\"` under [io]"
+            );
+        } else {
+            tracing::warn!("the node runs without {what}: {why}");
+        }
+    }
+    let IoOptions { sync, polled, .. } = plan.options;
+    tracing::debug!(backend = %plan.back_end, %sync, sync_reason = plan.sync_reason, polled, "I/O");
+    plan
+}
+
+/// Opens the back-end of the calling thread's shard.
+///
+/// # Errors
+/// If the host does not allow the back-end. The error says what to change.
+pub(super) fn open(plan: &IoPlan) -> Result<Box<dyn Io>, Error> {
+    plan.open().map_err(|e| Error::Host { why: e.to_string() })
 }

@@ -5,6 +5,9 @@
 //! panics, ends the node: the other shards stop cleanly.
 
 mod back_end;
+pub(crate) mod checks;
+
+pub use back_end::io_plan;
 
 use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
@@ -22,7 +25,7 @@ use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use tidelog_io::{Io, Wait, Waker};
+use tidelog_io::{Io, IoPlan, Wait, Waker};
 use tidelog_types::ShardId;
 
 /// Makes the transport of each shard, on the shard's thread.
@@ -77,49 +80,22 @@ fn run(
     opened: &Sender<Opened>,
 ) -> Result<(), Error> {
     let open = || -> Result<_, Error> {
-        if config.advertised().is_none() {
-            let node = options.node;
-            let why = format!(
-                "node {node} is not among [cluster] nodes and has no address: set [node] listen, or give --listen"
-            );
-            return Err(Error::Config { why });
-        }
-        options.check_cores()?;
-        take_core(&options)?;
-        let mut io = back_end::open(config)?;
-        let dir = &config.node.data_dir;
-        let mut own_transport = transport(&options)?;
-        tidelog_io::may_lock_directory(dir).map_err(|e| data_dir::unusable(dir, &e))?;
-        data_dir::expect(&mut *io, &options)?;
-        let shards = data_dir::shards(&mut *io, &options)?;
-        config.check_shards(shards).map_err(|error| Error::Config { why: error.to_string() })?;
-        let mut check_addresses = |io: &mut dyn Io| {
-            own_transport.check_address(io)?;
-            let others = (1..shards).map(|shard| options.of_shard(ShardId(shard), shards));
-            others.into_iter().try_for_each(|options| transport(&options)?.check_address(io))
-        };
-        // Create no directory for a node that cannot listen. If the directory may be in use, check its lock first,
-        // because a node that is started twice also finds its address taken.
-        let there = dir.join("LOCK").exists();
-        if !there {
-            check_addresses(&mut *io)?;
-        }
+        let (plan, dir) = (back_end::plan(config), &config.node.data_dir);
+        let checks::Checked { mut io, shards } = checks::run(config, &options, &plan, &transport, &mut Err)?;
         data_dir::make(&mut *io, dir).map_err(|e| data_dir::unusable(dir, &e))?;
         let lock = tidelog_io::lock_directory(dir).map_err(|e| data_dir::not_held(dir, e))?;
-        if there {
-            check_addresses(&mut *io)?;
-        }
         let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), Arc::clone(&life_cycle));
         commands.has_threads = true;
         if shards == 1 {
+            let own_transport = transport(&options)?;
             let node = Node::open(&mut *io, options, own_transport, commands, machines)?;
             return Ok((io, lock, Threads::default(), node, inbox));
         }
         // Shard 0 gets only its share of the connections and of their memory.
         let options = options.of_shard(ShardId(0), shards);
-        own_transport = transport(&options)?;
+        let own_transport = transport(&options)?;
         let machines = Arc::new(Mutex::new(machines));
-        let spawn = Spawn { config, options: &options, life_cycle: &life_cycle, node: io.waker() };
+        let spawn = Spawn { plan: &plan, options: &options, life_cycle: &life_cycle, node: io.waker() };
         let (threads, shared_view) = spawn.all(&inbox, Arc::new(transport), &machines)?;
         commands.shared_view = Some(shared_view);
         let node = Node::open(&mut *io, options, own_transport, commands, shared(&machines))?;
@@ -218,7 +194,7 @@ impl Drop for Threads {
 
 /// The inputs for starting the threads of the other shards.
 struct Spawn<'a> {
-    config: &'a Config,
+    plan: &'a IoPlan,
     options: &'a Options,
     life_cycle: &'a Arc<LifeCycle>,
     /// Wakes shard 0.
@@ -233,7 +209,7 @@ impl Spawn<'_> {
         transport: Arc<MakeTransport>,
         machines: &Arc<Mutex<MachineFactory>>,
     ) -> Result<(Threads, Arc<SharedView>), Error> {
-        let Spawn { config, options, life_cycle, node } = self;
+        let Spawn { plan, options, life_cycle, node } = self;
         let shared_view = Arc::<SharedView>::default();
         let mut threads = Threads::default();
         threads.life_cycle = Some(Arc::clone(life_cycle));
@@ -243,7 +219,7 @@ impl Spawn<'_> {
             let (started_tx, started_rx) = bounded(1);
             let (open, opening) = bounded(1);
             let of = ShardThread {
-                config: config.clone(),
+                plan: plan.clone(),
                 options: options.of_shard(shard, options.shards),
                 life_cycle: Arc::clone(life_cycle),
                 shared_view: Arc::clone(&shared_view),
@@ -284,7 +260,7 @@ impl Spawn<'_> {
 
 /// The initial state of one shard's thread.
 struct ShardThread {
-    config: Config,
+    plan: IoPlan,
     options: Options,
     life_cycle: Arc<LifeCycle>,
     shared_view: Arc<SharedView>,
@@ -299,9 +275,9 @@ impl ShardThread {
         started_tx: &Sender<Inbox>,
         open: &Sender<String>,
     ) -> Result<(), Error> {
-        let ShardThread { config, options, life_cycle, shared_view, machines, node } = self;
+        let ShardThread { plan, options, life_cycle, shared_view, machines, node } = self;
         take_core(&options)?;
-        let mut io: Box<dyn Io> = back_end::open(&config)?;
+        let mut io: Box<dyn Io> = back_end::open(&plan)?;
         life_cycle.enlist(io.waker());
         let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), life_cycle);
         (commands.has_threads, commands.shared_view) = (true, Some(shared_view));

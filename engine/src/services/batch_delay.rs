@@ -1,5 +1,4 @@
-//! Delaying a batch for a moment, for writers of this process that were just answered and are about to return
-//! with their next record.
+//! Delaying a batch for a moment, for writers that were just answered and are about to return with their next record.
 //!
 //! Writers that wait for each record return one after the other: each is woken, runs, and submits. If a batch
 //! left with the first of them, the others would wait for that write and then for their own. So while nothing
@@ -8,24 +7,27 @@
 //! No batch waits longer than a write takes, and none waits if writers do not return at once, as with an open
 //! loop. The module counts writers and does not know them.
 
+use crate::mailbox::origin::Origin;
 use std::task::Waker;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The longest delay of a batch on any device. The delay is also limited to the duration of the last write, because it
-/// saves at most one write.
-const LONGEST: Duration = Duration::from_micros(100);
-/// A batch of this size is not delayed. A larger write takes longer, and it is then better to encode one half of the
-/// records while the other half is being written.
-const ENOUGH_BYTES: usize = 64 << 10;
+/// Clients on the network are awaited only if a batch may wait longer than this. Their round trip is hardly shorter, and
+/// their lateness would end the waiting for writers of this process.
+const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
 /// The confidence at which batches wait. It rises by one when all writers return in time and falls by two when they do
 /// not, so that useless delays stay rare.
 const CONFIDENT: u8 = 4;
 const CONFIDENCE_MAX: u8 = 8;
 
 /// Counts the writers that were just answered and are expected to return.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct BatchDelay {
+    /// The longest delay. A delay is also limited to the duration of the last write, because it saves at most one write.
+    longest: Duration,
+    /// A batch of this size is not delayed. A larger write takes longer, and it is then better to encode one half of the
+    /// records while the other half is being written.
+    enough_bytes: usize,
     /// The number of writers that were answered and have not returned yet.
     away: usize,
     /// The time at which the last writer was answered.
@@ -39,6 +41,29 @@ pub(crate) struct BatchDelay {
 }
 
 impl BatchDelay {
+    /// Lets batches below `enough_bytes` wait for at most `longest`.
+    pub(crate) fn new(longest: Duration, enough_bytes: usize) -> BatchDelay {
+        BatchDelay {
+            longest,
+            enough_bytes,
+            away: 0,
+            since: Monotonic::default(),
+            bound: Duration::ZERO,
+            confidence: 0,
+            until: None,
+            wakers: Vec::new(),
+        }
+    }
+
+    /// Whether batches wait for writers of this origin.
+    pub(crate) fn counts(&self, origin: &Origin) -> bool {
+        match origin {
+            Origin::Local(_) => true,
+            Origin::Client(_) => self.longest > ROUND_TRIP_MIN,
+            Origin::Node => false,
+        }
+    }
+
     /// Records that a writer was answered. `write` is the duration of the write that made its record durable.
     pub(crate) fn answered(&mut self, now: Monotonic, write: Duration) {
         if now > self.since {
@@ -46,7 +71,7 @@ impl BatchDelay {
                 self.gave_up();
             }
             self.since = now;
-            self.bound = write.min(LONGEST);
+            self.bound = write.min(self.longest);
         }
         self.away += 1;
     }
@@ -80,7 +105,7 @@ impl BatchDelay {
     /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
     fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
         let until = self.since.after(self.bound);
-        (bytes < ENOUGH_BYTES && self.away > 0 && self.confidence >= CONFIDENT && now < until)
+        (bytes < self.enough_bytes && self.away > 0 && self.confidence >= CONFIDENT && now < until)
             .then_some(until)
     }
 
@@ -110,6 +135,8 @@ impl Drop for BatchDelay {
 mod tests {
     use super::*;
 
+    const LONGEST: Duration = Duration::from_micros(100);
+    const ENOUGH_BYTES: usize = 64 << 10;
     const WRITE: Duration = Duration::from_micros(60);
 
     fn at(micros: u64) -> Monotonic {
@@ -128,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_writers_that_come_back_at_once() {
-        let mut returning = BatchDelay::default();
+        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
         let next = rounds(&mut returning, 0, u64::from(CONFIDENT) - 1, 20);
         returning.answered(at(next), WRITE);
         assert_eq!(returning.wait(at(next), 1000), None, "not before they have shown it");
@@ -146,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_batch_does_not_wait_for_writers_that_stay_away() {
-        let mut returning = BatchDelay::default();
+        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
         let next = rounds(&mut returning, 0, 100, 5);
         // Each writer returns, but late.
         let next = rounds(&mut returning, next, 3, 61);
@@ -159,8 +186,16 @@ mod tests {
     }
 
     #[test]
+    fn clients_on_the_network_are_awaited_only_with_a_long_delay() {
+        let client = Origin::Client(crate::model::transport::ClientRef { connection: 1, request: 0 });
+        assert!(!BatchDelay::new(LONGEST, ENOUGH_BYTES).counts(&client));
+        let patient = BatchDelay::new(2 * LONGEST, ENOUGH_BYTES);
+        assert!(patient.counts(&client) && !patient.counts(&Origin::Node));
+    }
+
+    #[test]
     fn the_bound_is_a_part_of_a_write_and_never_long() {
-        let mut returning = BatchDelay::default();
+        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
         let next = rounds(&mut returning, 0, 10, 5);
         returning.answered(at(next), Duration::from_millis(20));
         assert_eq!(returning.wait(at(next), 1000), Some(at(next).after(LONGEST)));

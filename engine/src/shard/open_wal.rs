@@ -75,7 +75,10 @@ impl OpenWal {
             is_excluded: false,
             wal,
             reads: ReadScheduler::new(options.catch_up_rate),
-            returning: BatchDelay::default(),
+            returning: BatchDelay::new(
+                options.batch_delay,
+                options.batch_bytes_target.min(BATCH_BYTES_ENOUGH),
+            ),
             liveness: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
             load: WalLoad::default(),
             applying: Applying::default(),

@@ -1,5 +1,6 @@
 //! Turns of a shard on the simulated disk.
 
+mod batches;
 mod logs;
 
 use crate::model::options::Options;

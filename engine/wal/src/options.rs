@@ -31,12 +31,14 @@ pub struct Options {
     pub cluster_tag: u32,
     /// Length of a new segment. Multiple of the page, at least two of the largest batches.
     pub segment_bytes: u64,
+    /// Whether a new segment's space is only reserved, instead of being filled with zeros. It reads as zeros either way.
+    pub allocates: bool,
     /// Maximum bytes of a batch, and so of what one sync makes durable.
     pub batch_bytes_max: usize,
     /// Maximum batches in flight at once, 1 to [`IN_FLIGHT_LIMIT`]. With more than one, more of the tail is undecidable
     /// after a crash.
     pub in_flight_max: usize,
-    /// The number of zero-filled files kept ready beyond the next segment, at least 1.
+    /// The number of prepared files kept ready beyond the next segment, at least 1.
     pub spares: usize,
     /// Idle time after which a sync marker is written to prove the last batch durable.
     pub marker_after: Duration,
@@ -75,6 +77,7 @@ impl Options {
             store,
             cluster_tag: 0,
             segment_bytes: 64 << 20,
+            allocates: false,
             batch_bytes_max: BATCH_BYTES_MAX,
             in_flight_max: 1,
             spares: 2,

@@ -54,6 +54,19 @@ struct Retention {
     bytes: Option<u64>,
 }
 
+/// The values of the keys that `tidelog tune` varies.
+#[derive(Clone, Copy, Debug)]
+struct Tuning {
+    allocates: bool,
+    batch_delay: Duration,
+    batch_bytes_target: usize,
+}
+
+impl Tuning {
+    const DEFAULT: Tuning =
+        Tuning { allocates: false, batch_delay: Duration::from_micros(100), batch_bytes_target: 64 << 10 };
+}
+
 /// The configuration of a seed's cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
@@ -70,6 +83,7 @@ pub(crate) struct Profile {
     /// The minimum payload length. It is 0 unless a script needs to fill disks.
     pub(crate) payload_min: usize,
     batches_in_flight: usize,
+    tuning: Tuning,
     large: bool,
     cache_bytes: usize,
     spares: usize,
@@ -147,6 +161,7 @@ impl Profile {
             payload_max: if large { 1 << 20 } else { 80 << 10 },
             payload_min: 0,
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
+            tuning: Tuning::DEFAULT,
             large,
             cache_bytes: usize::try_from(random.between((64 << 10, 2 << 20))).unwrap_or(1 << 20),
             spares: usize::try_from(random.between((1, 2))).unwrap_or(1),
@@ -215,6 +230,17 @@ impl Profile {
         profile.wild_clocks = wild.then(|| random.between((10_000, 100_000)));
         profile.fences_kept = [0, 1, 1024][random.below(3) as usize];
         profile
+    }
+
+    /// One cluster in four is tuned.
+    pub(crate) fn draw_tuning(&mut self, random: &mut Random) {
+        if random.below(4) == 0 {
+            self.tuning = Tuning {
+                allocates: random.coin(),
+                batch_delay: Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]),
+                batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
+            };
+        }
     }
 
     /// In some clusters the consistent core of one node fails now and then.
@@ -526,7 +552,10 @@ impl Profile {
             retention_age: self.retention.age,
             retention_bytes: self.retention.bytes,
             segment_bytes: self.segment_bytes(),
+            allocates: self.tuning.allocates,
             batch_bytes_max: self.batch_bytes_max(),
+            batch_delay: self.tuning.batch_delay,
+            batch_bytes_target: self.tuning.batch_bytes_target,
             batches_in_flight_max: self.batches_in_flight,
             checkpoint_every: CHECKPOINT_EVERY,
             log_bytes_target: self.log_bytes_target,

@@ -96,14 +96,7 @@ impl Opening<'_, '_> {
         }
         let (pool, clock) = (disk.buffers(), disk.clock());
         let dir = self.options.dir.clone();
-        let mut segments = SegmentAllocator::new(
-            dir.clone(),
-            pool.clone(),
-            upcoming,
-            self.options.spares,
-            free,
-            spare_number,
-        );
+        let mut segments = SegmentAllocator::new(self.options, pool.clone(), upcoming, free, spare_number);
         if let Some(error) = self.make_all(disk, &mut segments, true)? {
             return Err(OpenError::NoSpace { dir, segment_bytes: self.options.segment_bytes, error });
         }

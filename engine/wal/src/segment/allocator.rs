@@ -1,7 +1,8 @@
 //! The preparation and recycling of segments: the next segment and the spares.
 //!
 //! One job with one operation runs at a time, alongside the batches, so that a roll finds the next segment ready. A new
-//! spare is a file of zeros, written in bounded pieces and synced under a temporary name. To become a segment, a spare
+//! spare is a file of zeros, written in bounded pieces or only allocated, and synced under a temporary name. Both ways
+//! take the space from the file system and read as zeros, so nothing else tells them apart. To become a segment, a spare
 //! is renamed to a temporary name (so that a late write of an earlier process can never reach a file in use), given its
 //! header, synced and renamed to its base, and the directory is synced. So a file with a segment's name always has a
 //! valid header. Files with temporary names are removed when the WAL is opened.
@@ -16,6 +17,7 @@
 
 use crate::error::WalError;
 use crate::format::SegmentHeader;
+use crate::options::Options;
 use crate::segment::name;
 use bytes::Bytes;
 use core::time::Duration;
@@ -82,6 +84,10 @@ pub(crate) struct Returned {
 enum Job {
     Create {
         number: u64,
+    },
+    Allocate {
+        number: u64,
+        file: FileId,
     },
     Fill {
         number: u64,
@@ -174,6 +180,8 @@ pub(crate) struct SegmentAllocator {
     /// Everything of the epoch before this position is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
     spares: usize,
+    /// Whether new spares are allocated instead of written. It ends if the file system cannot allocate.
+    allocates: bool,
     pub(crate) next: Option<Segment>,
     pub(crate) free: VecDeque<Spare>,
     spare_number: u64,
@@ -203,19 +211,19 @@ pub(crate) struct SegmentAllocator {
 
 impl SegmentAllocator {
     pub(crate) fn new(
-        dir: PathBuf,
+        options: &Options,
         pool: BufferPool,
         upcoming: SegmentHeader,
-        spares: usize,
         free: VecDeque<Spare>,
         spare_number: u64,
     ) -> SegmentAllocator {
         SegmentAllocator {
-            dir,
+            dir: options.dir.clone(),
             pool,
             upcoming,
             durable: Lsn(0),
-            spares: spares.max(RESERVED_SEGMENTS),
+            spares: options.spares.max(RESERVED_SEGMENTS),
+            allocates: options.allocates,
             next: None,
             free,
             spare_number,
@@ -369,6 +377,15 @@ impl SegmentAllocator {
         }
     }
 
+    /// The job that gives the empty `file` its length.
+    fn prepare(&mut self, number: u64, file: FileId) -> Job {
+        if self.allocates {
+            return Job::Allocate { number, file };
+        }
+        self.zeros = Some(self.zeros());
+        Job::Fill { number, file, written: 0 }
+    }
+
     fn zeros(&self) -> Bytes {
         self.zeros
             .clone()
@@ -379,6 +396,7 @@ impl SegmentAllocator {
         let at = |name: String| self.dir.join(name);
         match job {
             Job::Create { number } => Op::Open { path: at(name::filling(*number)), mode: OpenMode::Create },
+            Job::Allocate { file, .. } => Op::Allocate { file: *file, bytes: self.upcoming.bytes },
             Job::Fill { file, written, .. } => {
                 let bytes = FILL_BYTES.min(self.upcoming.bytes - written) as usize;
                 Op::Write { file: *file, offset: *written, data: vec![self.zeros().slice(..bytes)] }
@@ -427,7 +445,8 @@ impl SegmentAllocator {
     fn remains(&self, job: &Job) -> (PathBuf, Option<FileId>) {
         match job {
             Job::Create { number } => (self.dir.join(name::filling(*number)), None),
-            Job::Fill { number, file, .. }
+            Job::Allocate { number, file }
+            | Job::Fill { number, file, .. }
             | Job::Probe { number, file, .. }
             | Job::SyncFilled { number, file }
             | Job::NameFilled { number, file } => (self.dir.join(name::filling(*number)), Some(*file)),
@@ -465,16 +484,22 @@ impl SegmentAllocator {
                 }
                 job => return self.failed(&job, short, now),
             },
-            Err(error) => return self.failed(&job, error, now),
+            Err(error) => match job {
+                Job::Allocate { number, file } if error.kind == IoErrorKind::Unsupported => {
+                    tracing::warn!(dir = %self.dir.display(), "the file system cannot allocate: writing zeros");
+                    self.allocates = false;
+                    self.job = Some(self.prepare(number, file));
+                    return JobOutcome::On;
+                }
+                job => return self.failed(&job, error, now),
+            },
         };
         self.job = match job {
             Job::Create { number } => match output {
-                Output::Opened { file, .. } => {
-                    self.zeros = Some(self.zeros());
-                    Some(Job::Fill { number, file, written: 0 })
-                }
+                Output::Opened { file, .. } => Some(self.prepare(number, file)),
                 _ => None,
             },
+            Job::Allocate { number, file } => Some(Job::SyncFilled { number, file }),
             Job::Fill { number, file, written } => {
                 self.fill_at = now.after((now.since(self.began) * self.rests()).min(REST_MAX));
                 let written = written + FILL_BYTES.min(self.upcoming.bytes - written);
@@ -552,6 +577,7 @@ impl SegmentAllocator {
         }
         let what = match job {
             Job::Fill { .. } | Job::Probe { .. } | Job::SyncFilled { .. } => "filling a spare segment",
+            Job::Allocate { .. } => "allocating a spare segment",
             Job::Head { .. } => "writing a segment header",
             Job::SyncSpareName { .. } | Job::SyncSegmentName { .. } => "syncing the directory",
             Job::CloseReturned { .. } | Job::NameReturned { .. } | Job::OpenReturned { .. } => {
@@ -568,7 +594,43 @@ impl SegmentAllocator {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidelog_io::Io;
     use tidelog_types::{Incarnation, NodeId, ShardId};
+
+    #[test]
+    fn zeros_are_written_where_the_file_system_cannot_allocate() {
+        let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
+        let options = Options { allocates: true, ..Options::new("wal", node, shard, store) };
+        let header = SegmentHeader {
+            shard,
+            store,
+            node,
+            segment_seq: 1,
+            base: Lsn(0),
+            bytes: FILL_BYTES,
+            epoch: 1,
+            prev_epoch_end: Lsn(0),
+            recycled: false,
+            durable: Lsn(0),
+        };
+        let pool = tidelog_sim::World::new(1).node(1).buffers();
+        let mut allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
+        let (now, mut allocations, mut writes) = (Monotonic::default(), 0, 0);
+        while let Some(op) = allocator.operation(now) {
+            writes += usize::from(matches!(op, Op::Write { .. }));
+            let result = match op {
+                Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 0 }),
+                Op::Allocate { .. } => {
+                    allocations += 1;
+                    let (subject, message) = (String::new(), String::new());
+                    Err(IoError { kind: IoErrorKind::Unsupported, operation: "allocate", subject, message })
+                }
+                _ => Ok(Output::Done),
+            };
+            assert!(matches!(allocator.done(result, now), JobOutcome::On));
+        }
+        assert_eq!((allocations, writes, allocator.ready()), (1, 3, 3));
+    }
 
     /// Seed 5153: the retry stayed due, so the shard never slept.
     #[test]
@@ -586,7 +648,8 @@ mod tests {
             durable: Lsn(0),
         };
         let free = (1..=4).map(|n| Spare { file: FileId(n), path: PathBuf::new(), recycled: true }).collect();
-        let mut segments = SegmentAllocator::new(PathBuf::new(), BufferPool::new(0), header, 2, free, 5);
+        let options = Options::new("wal", header.node, header.shard, header.store);
+        let mut segments = SegmentAllocator::new(&options, BufferPool::new(0), header, free, 5);
         segments.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });
         segments.retry = Some(Monotonic(10));
         assert!(segments.operation(Monotonic(10)).is_none());

@@ -199,6 +199,11 @@ fn every_crash_point_of_rolling() {
 }
 
 #[test]
+fn every_crash_point_of_rolling_into_allocated_segments() {
+    exhaust(&common::allocating(), rolling_script, 1, false);
+}
+
+#[test]
 fn every_crash_point_with_four_batches_in_flight() {
     let script = |rig: &mut Rig| {
         for i in 0..12u8 {
@@ -351,6 +356,19 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
 fn random_lives() {
     for seed in seeds(150) {
         lives(seed, tiny(), 4, 3000, None);
+    }
+}
+
+#[test]
+fn random_lives_in_allocated_segments() {
+    for seed in seeds(30) {
+        lives(
+            seed,
+            Options { in_flight_max: 1 + (seed as usize % 4), ..common::allocating() },
+            4,
+            3000,
+            None,
+        );
     }
 }
 

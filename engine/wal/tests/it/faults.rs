@@ -1,7 +1,7 @@
 //! Disks that fail and disks that are full: nothing is acknowledged that is not there, and
 //! control records get through.
 
-use crate::common::{DIR, NODE, Rig, tiny, whole};
+use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{DiskFault, Random};
@@ -27,8 +27,13 @@ fn script(rig: &mut Rig) {
 /// power loss, it has everything that was acknowledged.
 #[test]
 fn a_fault_at_every_operation() {
+    fail_each_operation(&tiny());
+    fail_each_operation(&allocating());
+}
+
+fn fail_each_operation(options: &Options) {
     let operations = {
-        let mut rig = Rig::new(1, tiny());
+        let mut rig = Rig::new(1, options.clone());
         rig.open().unwrap();
         script(&mut rig);
         assert!(rig.wal().stats().segments >= 2, "a segment is among the operations");
@@ -43,7 +48,7 @@ fn a_fault_at_every_operation() {
             DiskFault::NoSpace,
             DiskFault::NameError,
         ] {
-            let mut rig = Rig::new(number, tiny());
+            let mut rig = Rig::new(number, options.clone());
             rig.world.fail_at(NODE, number, fault);
             match rig.open() {
                 Ok(_) => script(&mut rig),
@@ -103,7 +108,12 @@ fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
 
 #[test]
 fn a_full_disk_refuses_entries_and_takes_promises() {
-    let mut rig = Rig::new(3, tiny());
+    fill_and_promise(&tiny());
+    fill_and_promise(&allocating());
+}
+
+fn fill_and_promise(options: &Options) {
+    let mut rig = Rig::new(3, options.clone());
     rig.open().unwrap();
     rig.entry(0, &[1; 100]).unwrap();
     rig.hard_state(1, 1, 0).unwrap();
@@ -196,7 +206,12 @@ fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
 /// Any number of restarts on a disk that stays full: each can vote, and none needs more space than the one before.
 #[test]
 fn a_full_disk_is_opened_again_and_again() {
-    let mut rig = Rig::new(13, tiny());
+    reopen_when_full(&tiny());
+    reopen_when_full(&allocating());
+}
+
+fn reopen_when_full(options: &Options) {
+    let mut rig = Rig::new(13, options.clone());
     rig.open().unwrap();
     for partition in 0..3 {
         rig.entry(partition, &[1; 100]).unwrap();
@@ -492,4 +507,16 @@ fn a_read_that_fails_once_is_no_damage() {
     rig.world.fail_next(NODE, DiskFault::ReadError);
     assert!(rig.check_all());
     assert_eq!(rig.world.fault_counts()["read error"], 1);
+}
+
+#[test]
+fn allocated_segments_take_their_space_without_being_written() {
+    let opened = |options| {
+        let mut rig = Rig::new(4, options);
+        rig.open().unwrap();
+        (rig.world.disk_used(NODE), rig.world.disk_written(NODE))
+    };
+    let ((used, written), (reserved, little)) = (opened(tiny()), opened(allocating()));
+    assert_eq!(reserved, used);
+    assert!(written >= used && little < used / 10, "{written} and {little} bytes written for {used}");
 }

@@ -54,11 +54,12 @@ fn options(dir: &Path) -> Options {
     }
 }
 
-fn write_and_read_back(kind: BackEnd) {
+fn write_and_read_back(kind: BackEnd, allocates: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut io = open_back_end(kind, &IoOptions::small()).unwrap();
     let io = io.as_mut();
-    let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut Entries::default()).unwrap();
+    let first = Options { allocates, ..options(dir.path()) };
+    let (mut wal, report, _) = Wal::open(io, first, &mut Entries::default()).unwrap();
     assert!(report.fresh);
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
@@ -109,10 +110,12 @@ fn write_and_read_back(kind: BackEnd) {
 
 #[test]
 fn over_io_uring() {
-    write_and_read_back(BackEnd::Uring);
+    write_and_read_back(BackEnd::Uring, false);
+    write_and_read_back(BackEnd::Uring, true);
 }
 
 #[test]
 fn over_blocking_calls() {
-    write_and_read_back(BackEnd::Blocking);
+    write_and_read_back(BackEnd::Blocking, false);
+    write_and_read_back(BackEnd::Blocking, true);
 }

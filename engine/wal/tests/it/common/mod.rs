@@ -46,6 +46,11 @@ pub fn tiny() -> Options {
     }
 }
 
+/// Like `tiny`, but new segments are only allocated.
+pub fn allocating() -> Options {
+    Options { allocates: true, ..tiny() }
+}
+
 /// Like `tiny`, but without checkpoints, so that an opening reads everything.
 pub fn whole() -> Options {
     Options { checkpoint_every: 1 << 50, ..tiny() }
