@@ -1,10 +1,13 @@
 //! The disk space that a configuration needs, compared with the file system, before the node runs.
 
+use nix::sys::resource::{Resource, getrlimit};
 use serde::Serialize;
+use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
+use tidelog::config::unit::size_text;
 use tidelog::internal::Options;
-use tidelog::internal::space::Need;
+use tidelog::internal::space::{Need, about};
 use tidelog_io::{IoError, Space};
 
 /// The findings, as they are shown and reported.
@@ -34,7 +37,7 @@ impl DiskSpace {
         let directory = nearest(dir);
         let space: Space = tidelog_io::space(directory)?;
         let need = Need::of_node(&Options::from(config));
-        let taken = taken(dir);
+        let taken = bytes_of(wal_files(dir));
         Ok(DiskSpace {
             directory: directory.to_owned(),
             disk_free_bytes: space.free_bytes,
@@ -44,6 +47,29 @@ impl DiskSpace {
             disk_least_bytes: need.least_bytes,
             trouble: need.lacks(space, taken),
             text: need.beside(space),
+        })
+    }
+
+    /// Returns the reason why the WALs of `config` could not begin their first segments, if there is one.
+    pub(crate) fn refusal(&self, config: &Config) -> Option<String> {
+        let (segment, size) = (config.wal.segment_size, size_text(config.wal.segment_size));
+        if let Ok((most, _)) = getrlimit(Resource::RLIMIT_FSIZE)
+            && most < segment
+        {
+            return Some(format!(
+                "a segment has {size}, and files of this process may have {}: raise the limit (`ulimit -f`, LimitFSIZE=)",
+                about(most)
+            ));
+        }
+        // An opening takes a spare segment. It removes spares of another size, which frees their space.
+        let is_spare = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("free-");
+        let spare_bytes = bytes_of(wal_files(&config.node.data_dir).filter(is_spare));
+        let shards = u64::from(Options::from(config).shards_of_new());
+        (self.disk_free_bytes.saturating_add(spare_bytes) < segment * shards).then(|| {
+            format!(
+                "no space for a segment of {size} for each shard: {} are free. Make room on that disk, or use a smaller wal.segment_size",
+                about(self.disk_free_bytes)
+            )
         })
     }
 
@@ -60,10 +86,13 @@ pub(crate) fn nearest(dir: &Path) -> &Path {
     named.find(|path| path.exists()).unwrap_or(here)
 }
 
-/// Returns the total size of the WAL files in a data directory.
-fn taken(dir: &Path) -> u64 {
-    let names = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let logs = names(dir).filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));
-    let files = logs.flat_map(|log| names(&log.path()).collect::<Vec<_>>());
+/// Returns the entries of the WAL directories in a data directory.
+fn wal_files(dir: &Path) -> impl Iterator<Item = DirEntry> {
+    let names = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let logs = names(dir.into()).filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));
+    logs.flat_map(move |log| names(log.path()))
+}
+
+fn bytes_of(files: impl Iterator<Item = DirEntry>) -> u64 {
     files.filter_map(|file| file.metadata().ok()).filter(|file| file.is_file()).map(|file| file.len()).sum()
 }

@@ -1,13 +1,18 @@
-//! A report on the host: kernel, io_uring, direct I/O, limits, and the latency of durable writes.
+//! A report on the host: machine, device, io_uring, direct I/O, limits, and the latency of durable writes.
 
+use crate::advice::Advice;
 use crate::disk_space::DiskSpace;
+use crate::output::count;
 use serde::Serialize;
+use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::config::unit::size_text;
+use tidelog::internal::space::about;
 use tidelog_io::{
-    BackEndError, Capabilities, IoError, IoOptions, Latency, Limit, SyncMode, TaskWork, measure_sync, probe,
+    BackEndError, Capabilities, Device, IoError, IoPlan, Latency, Limit, Machine, Storage, SyncMode,
+    TaskWork, measure_sync, probe,
 };
 
 /// The size of a measured write, which is that of the smallest batch.
@@ -18,13 +23,26 @@ const WRITES: usize = 200;
 /// The findings, as they are shown and reported.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Preflight {
-    kernel: String,
+    machine: Machine,
+    storage: Storage,
+    io: Chosen,
     io_uring: Ring,
     file_system: FileSystem,
     locked_memory: Bound,
     descriptors: Bound,
     space: Option<DiskSpace>,
     sync: Sync,
+    #[serde(flatten)]
+    pub(crate) advice: Advice,
+}
+
+/// The values that the node's `auto` settings take on this host.
+#[derive(Clone, Debug, Serialize)]
+struct Chosen {
+    backend: String,
+    sync: String,
+    sync_reason: &'static str,
+    polled: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -73,10 +91,22 @@ impl Preflight {
     /// # Errors
     /// If `dir` is not there or cannot be written to.
     pub(crate) fn measure(dir: &Path, config: &Config) -> Result<Preflight, IoError> {
-        let found = probe(dir, &IoOptions::default())?;
+        let plan = tidelog::io_plan(config);
+        let found = probe(dir, &plan.options)?;
         let sync = measure_sync(dir, WRITE_BYTES, WRITES)?;
+        let (machine, storage, space) = (Machine::read(), Storage::of(dir), DiskSpace::of(config).ok());
+        let used = if plan.options.sync == SyncMode::Fdatasync { sync.fdatasync } else { sync.dsync };
+        let mut advice = Advice::of(&machine, &storage, used.p50);
+        let trouble = space.as_ref().and_then(|space| space.trouble.as_ref());
+        advice.warnings.extend(trouble.map(|text| format!("the disk is {text}")));
+        let missing = plan.switched_off.iter();
+        advice.warnings.extend(missing.map(|off| format!("the node runs without {}: {}", off.what, off.why)));
+        advice.warnings.extend(config.warnings.iter().map(|warning| format!("configuration:{warning}")));
         Ok(Preflight {
-            kernel: found.kernel,
+            machine,
+            storage,
+            io: Chosen::from(&plan),
+            advice,
             io_uring: Ring::from(&found.io_uring),
             file_system: FileSystem {
                 suits: found.file_system.suits(),
@@ -86,7 +116,7 @@ impl Preflight {
             },
             locked_memory: found.locked_bytes.into(),
             descriptors: found.descriptors.into(),
-            space: DiskSpace::of(config).ok(),
+            space,
             sync: Sync {
                 bytes: WRITE_BYTES,
                 dsync: sync.dsync.into(),
@@ -96,10 +126,33 @@ impl Preflight {
         })
     }
 
+    /// Returns the latency of one small durable write, with the faster way to sync.
+    pub(crate) fn lone_write(&self) -> tidelog_bench::device::LoneWrite {
+        let took = if self.sync.faster == "fdatasync" { self.sync.fdatasync } else { self.sync.dsync };
+        let (p50_us, p99_us) = (took.p50_us as f64, took.p99_us as f64);
+        tidelog_bench::device::LoneWrite {
+            back_end: "blocking".into(),
+            sync: self.sync.faster.into(),
+            p50_us,
+            p99_us,
+        }
+    }
+
     /// Returns the human-readable lines.
     pub(crate) fn lines(&self) -> Vec<String> {
-        let row = |name: &str, text: String| format!("{name:<15} {text}");
-        let mut lines = vec![row("kernel", self.kernel.clone())];
+        let Machine { cpu, cores, memory_bytes, kernel, cpu_governor } = &self.machine;
+        let governor = cpu_governor.as_ref().map_or(String::new(), |name| format!(", governor {name}"));
+        let mut lines = vec![
+            row(
+                "machine",
+                format!(
+                    "{cpu}, {}{governor}, {} of memory",
+                    count(*cores as u64, "core"),
+                    about(*memory_bytes)
+                ),
+            ),
+            row("kernel", kernel),
+        ];
         let ring = if !self.io_uring.usable {
             "no".into()
         } else if self.io_uring.registered_bytes == 0 {
@@ -109,7 +162,7 @@ impl Preflight {
             format!("yes ({}, {registered} registered)", self.io_uring.features.join(", "))
         };
         lines.push(row("io_uring", ring));
-        lines.extend(self.io_uring.without.iter().map(|text| row("", text.clone())));
+        lines.extend(self.io_uring.without.iter().map(|text| row("", text)));
         let system = &self.file_system;
         let direct = match (system.direct, system.alignment_bytes) {
             (false, _) => "no: writes go through the page cache and are synced".into(),
@@ -118,23 +171,57 @@ impl Preflight {
             (true, None) => "yes".into(),
         };
         lines.push(row("file system", format!("{}; direct I/O: {direct}", system.name)));
-        if let Some(space) = &self.space {
-            lines.push(row("disk space", space.line()));
-            lines.extend(space.trouble.iter().map(|text| row("", format!("the disk is {text}"))));
-        }
+        lines.extend(
+            self.storage.mount.iter().map(|it| row("", format!("{} with {}", it.source, it.options))),
+        );
+        lines
+            .push(row("device", self.storage.device.as_ref().map_or("none found".into(), Device::to_string)));
+        lines.extend(self.storage.device.iter().flat_map(Device::leaves).map(|leaf| row("", facts(leaf))));
+        lines.extend(self.space.iter().map(|space| row("disk space", space.line())));
         lines.push(row("locked memory", self.locked_memory.text(size_text)));
         lines.push(row("descriptors", self.descriptors.text(|n| n.to_string())));
         let took = |p: &Percentiles| format!("p50 {} us, p99 {} us, max {} us", p.p50_us, p.p99_us, p.max_us);
         let bytes = size_text(self.sync.bytes as u64);
         lines.push(row("durable write", format!("{bytes}, RWF_DSYNC: {}", took(&self.sync.dsync))));
         lines.push(row("", format!("{bytes}, write + fdatasync: {}", took(&self.sync.fdatasync))));
-        if self.sync.faster == "fdatasync" {
-            lines.push(row(
-                "",
-                "fdatasync is clearly faster here: consider `sync = \"fdatasync\"` under [wal]".into(),
-            ));
-        }
+        let Chosen { backend, sync, sync_reason, polled } = &self.io;
+        let polled = if *polled { ", polled" } else { "" };
+        lines.push(row("the node uses", format!("{backend}{polled}, and {sync}: {sync_reason}")));
+        lines.extend(self.advice.warnings.iter().map(|warning| row("warning", warning)));
         lines
+    }
+}
+
+/// Returns a line with a name and a text, in two columns.
+pub(crate) fn row(name: &str, text: impl Display) -> String {
+    format!("{name:<15} {text}")
+}
+
+/// Lists the attributes that the kernel reports of a device.
+fn facts(device: &Device) -> String {
+    let either =
+        |flag: Option<bool>, yes: &str, no: &str| flag.map(|is| if is { yes } else { no }.to_owned());
+    let facts = [
+        either(device.volatile_cache, "volatile write cache", "no volatile write cache"),
+        either(device.fua, "FUA", "no FUA"),
+        device.logical_block_bytes.map(|bytes| format!("logical blocks of {bytes} bytes")),
+        device.physical_block_bytes.map(|bytes| format!("physical blocks of {bytes} bytes")),
+        device.queue_depth.map(|depth| format!("queue depth {depth}")),
+        device.scheduler.as_ref().map(|name| format!("scheduler {name}")),
+        either(device.poll_queues, "poll queues", "no poll queues"),
+        device.numa_node.map(|node| format!("NUMA node {node}")),
+    ];
+    format!("{}: {}", device.name, facts.into_iter().flatten().collect::<Vec<_>>().join(", "))
+}
+
+impl From<&IoPlan> for Chosen {
+    fn from(plan: &IoPlan) -> Chosen {
+        Chosen {
+            backend: plan.back_end.to_string(),
+            sync: plan.options.sync.to_string(),
+            sync_reason: plan.sync_reason,
+            polled: plan.options.polled,
+        }
     }
 }
 
@@ -209,7 +296,23 @@ mod tests {
     #[test]
     fn what_is_missing_is_said() {
         let preflight = Preflight {
-            kernel: "6.18.0".into(),
+            machine: Machine::default(),
+            storage: Storage {
+                mount: None,
+                device: Some(Device {
+                    name: "sdq".into(),
+                    fua: Some(false),
+                    numa_node: Some(1),
+                    ..Device::default()
+                }),
+            },
+            io: Chosen {
+                backend: "blocking".into(),
+                sync: "dsync".into(),
+                sync_reason: "why",
+                polled: false,
+            },
+            advice: Advice { warnings: vec!["doubt".into()], recommended_profile: None },
             io_uring: Ring::from(&Err(BackEndError::Forbidden { reason: "seccomp" })),
             file_system: FileSystem {
                 name: "tmpfs".into(),
@@ -231,7 +334,9 @@ mod tests {
             "8MiB (may be raised to no limit)",
             "descriptors     1024\n",
             "4KiB, RWF_DSYNC: p50 200 us",
-            "sync = \"fdatasync\"",
+            "sdq: no FUA, NUMA node 1\n",
+            "blocking, and dsync: why\n",
+            "warning         doubt",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }

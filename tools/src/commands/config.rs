@@ -230,7 +230,7 @@ impl From<&Explanation<'_>> for Explained {
 
 #[derive(Serialize)]
 struct Shown {
-    profile: Vec<&'static str>,
+    profile: Vec<String>,
     keys: Vec<ShownKey>,
 }
 

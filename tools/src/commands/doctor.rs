@@ -1,28 +1,41 @@
-//! `tidelog doctor`: checks a host before a node runs on it.
+//! `tidelog doctor`: describes a host, and says whether a node would start on it.
 
-use crate::disk_space::nearest;
+use crate::disk_space::{DiskSpace, nearest};
 use crate::failure::{Exit, Failure};
 use crate::interrupted;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::preflight::Preflight;
-use std::path::PathBuf;
+use crate::preflight::{Preflight, row};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog doctor --dir /mnt/disk
-  tidelog doctor --config node.toml";
+  tidelog doctor --config node.toml
+
+The command runs the checks with which `tidelog serve` begins, and exits with 1 if the node would not start now. Warnings do
+not change the exit code. It does not read the WAL: `tidelog wal verify` does.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory on the disk for the WAL. A small file is written there and removed again
+    /// Directory on the disk for the WAL: check a new node with default settings there. A small file is written and
+    /// removed again
     #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "config")]
     dir: PathBuf,
-    /// Configuration file: check its data directory, and the limits that this node needs. Default: the needs
-    /// of a node with default settings
+    /// Configuration file: check this node, with its data directory, addresses and limits
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Diagnosis {
+    /// Missing if the directory cannot be written to.
+    #[serde(flatten)]
+    preflight: Option<Preflight>,
+    refusals: Vec<String>,
+    verdict: &'static str,
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
@@ -31,21 +44,63 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             let config = Config::load(file)?;
             (nearest(&config.node.data_dir).to_owned(), config)
         }
-        None => (args.dir.clone(), Config::single(args.dir)),
+        None => (args.dir.clone(), new_node_in(&args.dir)?),
     };
     interrupted::leave_nothing_in(dir.clone())?;
-    let preflight = Preflight::measure(&dir, &config).map_err(|error| {
-        Failure::failed(error).advise("use --dir with a directory that exists and can be written to")
-    })?;
+    let mut refusals: Vec<String> =
+        tidelog_net::internal::refusals(&config).iter().map(ToString::to_string).collect();
+    refusals.extend(DiskSpace::of(&config).ok().and_then(|space| space.refusal(&config)));
+    let preflight = match Preflight::measure(&dir, &config) {
+        Ok(preflight) => Some(preflight),
+        Err(error) if refusals.is_empty() => return Err(Failure::failed(error).advise(USE_DIR)),
+        Err(_) => None,
+    };
+    let starts = refusals.is_empty();
+    let diagnosis = Diagnosis { preflight, refusals, verdict: if starts { "ok" } else { "refused" } };
     let mut printer = Printer::new();
     match args.output.output {
-        Output::Json => printer.object(&preflight)?,
-        Output::Text => {
-            for line in preflight.lines() {
-                printer.line(line)?;
-            }
-        }
+        Output::Json => printer.object(&diagnosis)?,
+        Output::Text => diagnosis.lines(&config).into_iter().try_for_each(|line| printer.line(line))?,
     }
     printer.flush()?;
-    Ok(Exit::Done)
+    Ok(if starts { Exit::Done } else { Exit::Failed })
+}
+
+const USE_DIR: &str = "use a directory that exists, can be written to, and has 4 MiB of free space";
+
+/// The configuration of `serve --dev` with a new data directory in `dir`, which may hold anything.
+fn new_node_in(dir: &Path) -> Result<Config, Failure> {
+    std::fs::read_dir(dir)
+        .map_err(|error| Failure::failed(format!("cannot use {}: {error}", dir.display())).advise(USE_DIR))?;
+    let data_dir = dir.join(format!("new-node-{}", std::process::id()));
+    let mut config = Config::single(&data_dir).overridden()?;
+    config.node.data_dir = data_dir;
+    Ok(config)
+}
+
+impl Diagnosis {
+    fn lines(&self, config: &Config) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut warnings = 0;
+        if let Some(preflight) = &self.preflight {
+            lines = preflight.lines();
+            warnings = preflight.advice.warnings.len();
+            let profile = match preflight.advice.recommended_profile {
+                Some(name) if config.profile.iter().any(|set| set == name) => format!("{name}, which is set"),
+                Some(name) => format!("{name} is recommended: profile = [\"{name}\"]"),
+                None => "none is recommended".into(),
+            };
+            lines.push(row("profile", format!("{profile}. `tidelog tune` measures values for this disk")));
+        }
+        lines.extend(self.refusals.iter().map(|refusal| row("refusal", refusal)));
+        lines.push(row(
+            "verdict",
+            match (self.refusals.len(), warnings) {
+                (0, 0) => "the node can start",
+                (0, _) => "the node can start, but read the warnings",
+                _ => "the node would not start",
+            },
+        ));
+        lines
+    }
 }

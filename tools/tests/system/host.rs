@@ -1,8 +1,8 @@
 //! Hosts that allow less: io_uring is forbidden, or the user may not write.
 
 use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, run};
-use crate::node::Process;
+use crate::command::{PROGRAM, run, tidelog};
+use crate::node::{Process, free_address};
 use nix::sys::signal::Signal;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -14,35 +14,71 @@ const EPERM: i32 = 1;
 /// The id of the user `nobody`, who owns no files.
 const NOBODY: u32 = 65534;
 
-/// Where io_uring is forbidden, as in container runtimes, the node says so and names the setting to change. With that
-/// setting it works.
+/// Runs `work` where io_uring is forbidden, as in container runtimes.
+fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let filtered = scope.spawn(|| {
+            // The filter applies to this thread and its children, and ends with the thread.
+            forbid(IO_URING_SETUP, EPERM);
+            work()
+        });
+        filtered.join().expect("no panic")
+    })
+}
+
+/// A node of two shards says once that it uses blocking calls. A node that demands io_uring names the setting to change.
 #[test]
 fn io_uring_forbidden() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
+    cluster.place(1).edit("[node]\n", "[node]\nshards = 2\n");
+    let (first, second) = (cluster.address(1), free_address());
+    cluster
+        .place(1)
+        .edit(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{second}\"]"));
     let config = cluster.place(1).config_name().to_owned();
-    let said = std::thread::spawn(move || {
-        // The filter applies to this thread and its children, and ends with the thread.
-        forbid(IO_URING_SETUP, EPERM);
-        run(Command::new(PROGRAM).args(["serve", "--config", &config]), Vec::new())
-    });
-    let said = said.join().expect("no panic");
+    let serve = || {
+        let mut command = Command::new(PROGRAM);
+        command.args(["serve", "--config", &config]);
+        command
+    };
+    let said = without_io_uring(|| run(serve().env("TIDELOG_IO_BACKEND", "uring"), Vec::new()));
     said.refused(1, &["io_uring is forbidden here", "seccomp", "backend = \"blocking\"", "[io]"]);
     assert!(!cluster.place(1).data.join("shard-0000").exists());
 
-    cluster.place(1).edit("[cluster]", "[io]\nbackend = \"blocking\"\n[cluster]");
-    std::thread::scope(|scope| {
-        let start = || {
-            forbid(IO_URING_SETUP, EPERM);
-            cluster.start_node(1)
-        };
-        scope.spawn(start).join().expect("no panic");
-    });
+    let mut node = without_io_uring(|| Process::of(serve(), Stdio::piped()));
+    node.wait_ready();
     let index = cluster.append_all("by blocking calls\n", &[])[0];
-    cluster.take(1).kill();
+    node.signal(Signal::SIGKILL);
+    let (_, log) = node.wait_end();
+    assert_eq!(log.matches("io_uring is not available: a seccomp filter").count(), 1, "{log}");
     cluster.start_node(1);
     assert!(cluster.append_all("and again\n", &[])[0] > index);
     assert_eq!(crate::history::read_local(&cluster, 1).len(), 2);
     cluster.stop();
+}
+
+/// The demo runs nodes as processes, and the benchmark embeds one.
+#[test]
+fn the_demo_and_a_benchmark_run_where_io_uring_is_forbidden() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let dir = scratch.path().to_str().expect("a name");
+    let demo = ["demo", "--seconds", "4", "--rate", "200", "--dir", "data", "--report", "."];
+    let demo = || {
+        let mut command = Command::new(PROGRAM);
+        run(command.current_dir(dir).args(demo).args(["--profile", "laptop,polled.toml"]), Vec::new())
+    };
+    demo().refused(2, &["polled.toml"]);
+    std::fs::write(scratch.path().join("polled.toml"), "[io]\npolled = true\n").expect("a file");
+    let demo = without_io_uring(demo);
+    assert!(demo.code == 0 && demo.stdout.contains("seccomp"), "{demo:?}");
+    let log = std::fs::read_to_string(scratch.path().join("data/n1.log")).expect("a log");
+    assert!(log.contains("runs without polled I/O: it needs io_uring"), "{log}");
+    let bench = ["bench", "append", "--dir", dir, "--closed", "4", "--seconds", "0.2", "--warmup", "0"];
+    let bench = without_io_uring(|| tidelog(&[&bench[..], &["--rounds", "2", "--output", "json"]].concat()));
+    assert_eq!(bench.code, 0, "{bench:?}");
+    let report = &bench.json()[0];
+    assert!(report["records"].as_u64() > Some(0), "{report}");
+    assert!(report["settings"].to_string().contains("blocking"), "{report}");
 }
 
 /// Files are limited to 4 MiB, and segments have 16. A new WAL waits and says why. An existing one serves its records
