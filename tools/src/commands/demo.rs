@@ -66,9 +66,12 @@ pub(crate) struct Args {
     /// temporary directory, which is removed after a success
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Directory for the report. Default: a temporary directory
+    /// Directory for report.html and the other files of the report. Default: a temporary directory
     #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
+    /// Profiles of the nodes: names, or files such as the one that `tidelog tune` writes
+    #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "laptop,balanced")]
+    pub(crate) profile: Vec<String>,
     /// Do not kill the leader half-way
     #[arg(long)]
     pub(crate) no_kill: bool,
@@ -106,18 +109,21 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let base = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(|| base.join("data"));
     let report_dir = args.report.clone().unwrap_or_else(|| base.join("report"));
+    let mut profiled = Config::single(&dir);
+    let profiles = apply_profiles(&mut profiled, &args.profile)?;
+    if std::fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(Failure::usage(format!("{} is not empty", dir.display()))
+            .advise("name another --dir, or empty it"));
+    }
+    report::check_replaceable(&report_dir)?;
     let nodes = Nodes::default();
     leave_nothing_when_interrupted(&nodes, base.clone())?;
     for path in [&dir, &report_dir] {
         std::fs::create_dir_all(path)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", path.display())))?;
     }
-    if std::fs::read_dir(&dir).map_err(Failure::failed)?.next().is_some() {
-        return Err(Failure::usage(format!("{} is not empty", dir.display()))
-            .advise("name another --dir, or empty it"));
-    }
     talk.say("the host");
-    let preflight = Preflight::measure(&dir, &Config::single(&dir)).map_err(Failure::failed)?;
+    let preflight = Preflight::measure(&dir, &profiled).map_err(Failure::failed)?;
     preflight.lines().iter().for_each(|line| talk.say(format!("  {line}")));
 
     let program =
@@ -127,7 +133,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         nodes: args.nodes,
         shards: args.shards,
         partitions: 1,
-        profiles: vec!["laptop".into(), "balanced".into()],
+        profiles,
         extra: String::new(),
     };
     let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
@@ -142,28 +148,59 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         count(partitions.into(), "partition")
     ));
     let mut cluster = LocalCluster::start(&program, &dir, &shape, nodes).map_err(Failure::failed)?;
-    let config = std::fs::read_to_string(cluster.config_path(1)).map_err(Failure::failed)?;
+    let config = Config::load(cluster.config_path(1))?;
     let options = ClientOptions::new(cluster.addresses().to_vec()).timeout(writers::TIMEOUT);
     let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
     let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
     let log = client.cluster().create_log(LOG, options).wait();
     let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG}: {error}")))?;
     let subject = check::Subject { client, log };
+    let rate = args.rate.unwrap_or(if args.tour { RATE / 4 } else { RATE });
     let outcome = match &source {
-        _ if args.tour => tour::run(&args, args.rate.unwrap_or(RATE / 4), &subject, &mut cluster, &talk),
+        _ if args.tour => tour::run(&args, rate, &subject, &mut cluster, &talk),
         Some(source) => lines::run(&args, source, &subject, &mut cluster, &talk),
-        None => drive::run(&args, args.rate.unwrap_or(RATE), &subject, &mut cluster, &talk),
+        None => drive::run(&args, rate, &subject, &mut cluster, &talk),
     }?;
-    let written = report::write(&report_dir, &outcome, &preflight, &config)?;
-    report::show(&outcome, &written, args.output.output, &talk)?;
+    let json = report::write(&report_dir, &outcome, load_of(&args, rate, partitions), &preflight, &config)?;
+    report::show(&outcome, (&report_dir, &json), args.output.output, &talk)?;
     if outcome.is_good() && args.dir.is_none() {
         drop(cluster);
         std::fs::remove_dir_all(&dir)
             .map_err(|e| Failure::failed(format!("cannot remove {}: {e}", dir.display())))?;
+        // With --report, the temporary directory is empty now. Otherwise it has the report, and this call fails.
+        let _ = std::fs::remove_dir(&base);
     } else {
         talk.say(format!("data     {}", dir.display()));
     }
     Ok(if outcome.is_good() { Exit::Done } else { Exit::Failed })
+}
+
+/// Applies the profiles. Returns their names for the nodes' configurations, which lie in another directory.
+fn apply_profiles(config: &mut Config, profiles: &[String]) -> Result<Vec<String>, Failure> {
+    let apply = |name: &String| {
+        config.apply_profile(name).map_err(|error| Failure::usage(error.to_string()))?;
+        if tidelog::config::PROFILES.iter().any(|profile| profile.name == name) {
+            return Ok(name.clone());
+        }
+        Ok(std::path::absolute(name).map_err(Failure::failed)?.display().to_string())
+    };
+    profiles.iter().map(apply).collect()
+}
+
+/// Describes the load for the report. The lines of a file have no fixed size and no schedule.
+fn load_of(args: &Args, rate: u64, partitions: u32) -> tidelog_bench::Shape {
+    let mut load = tidelog_bench::Shape {
+        partitions: partitions.into(),
+        nodes: Some(args.nodes as u32),
+        ..Default::default()
+    };
+    if args.input.is_some() {
+        (load.mode, load.writers) = ("closed".into(), Some(lines::IN_FLIGHT as u32));
+    } else {
+        (load.mode, load.offered_per_s) = ("open".into(), Some(rate as f64));
+        load.payload_bytes = (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN);
+    }
+    load
 }
 
 /// Installs an interruption handler that kills the nodes and removes the temporary directory. A directory named by

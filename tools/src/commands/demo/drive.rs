@@ -9,8 +9,9 @@ use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog_bench::Mark;
 use tidelog_bench::clock::{self, Moment};
-use tidelog_bench::latency::Latencies;
+use tidelog_bench::load::Measured;
 
 /// The most records in flight. Records beyond that are not sent, and count as refused.
 const IN_FLIGHT_MAX: usize = 1 << 16;
@@ -24,11 +25,12 @@ pub(super) struct Load {
     writers: Writers,
     payload_bytes: usize,
     /// Records offered so far.
-    pub(super) next: u64,
+    next: u64,
     /// When each record in flight was due.
     due: BTreeMap<u64, Duration>,
     pub(super) ledger: Ledger,
-    pub(super) latencies: Latencies,
+    pub(super) measured: Measured,
+    pub(super) marks: Vec<Mark>,
     second: Second,
 }
 
@@ -76,6 +78,7 @@ pub(super) fn run(
         let restarted = clock::now();
         let ready = cluster.begin_restart(node).map_err(Failure::failed)?;
         load.second.note = Some(format!("node {node} started again"));
+        load.mark(format!("node {node} started again"));
         let mut restart_ms = None;
         while clock::now().since(begun) < run || restart_ms.is_none() {
             if restart_ms.is_none() && cluster.is_ready(node, &ready).map_err(Failure::failed)? {
@@ -124,23 +127,13 @@ pub(super) fn run(
         }
         copies.push(Copy { node, source: "files", findings, sha256: None });
     }
-    let acked_all = ledger.acked();
     Ok(Outcome {
-        nodes: args.nodes,
-        partitions,
-        seconds: run.as_secs_f64(),
-        payload_bytes: Some(args.payload),
-        offered: load.next,
-        acked: acked_all,
-        unknown: ledger.count(|o| *o == Ending::Unknown),
-        refused: ledger.count(|o| *o == Ending::Refused),
-        records_per_s: acked_all as f64 / run.as_secs_f64(),
         acked_outside_fail_over_percent: 100.0 * acked as f64 / sent.max(1) as f64,
-        latency_us: load.latencies.summary(),
         kill,
         copies,
         input_sha256: None,
-        latencies: load.latencies,
+        measured: load.measured,
+        marks: load.marks,
     })
 }
 
@@ -174,8 +167,8 @@ impl Load {
     /// Starts a load of `rate` records a second. `run` is its expected duration.
     pub(super) fn begin(rate: u64, writers: Writers, payload_bytes: usize, run: Duration) -> Load {
         let begun = clock::now();
-        let mut latencies = Latencies::new(run);
-        latencies.begin(begun, clock::wall());
+        let mut measured = Measured::new(run);
+        measured.latencies.begin(begun, clock::wall());
         Load {
             begun,
             interval: Duration::from_secs(1) / u32::try_from(rate).unwrap_or(u32::MAX),
@@ -184,7 +177,8 @@ impl Load {
             next: 0,
             due: BTreeMap::new(),
             ledger: Ledger::default(),
-            latencies,
+            measured,
+            marks: Vec::new(),
             second: Second::default(),
         }
     }
@@ -199,12 +193,23 @@ impl Load {
         clock::now().since(self.begun)
     }
 
-    /// Waits for the records in flight.
+    /// Marks this moment on the timeline.
+    pub(super) fn mark(&mut self, label: String) {
+        self.marks.push(Mark { at_s: self.time().as_secs_f64(), label });
+    }
+
+    /// Waits for the records in flight, and completes the measurements.
     pub(super) fn end(&mut self, talk: &ProgressPrinter) {
         while self.writers.in_flight() > 0 {
             self.take(Duration::from_millis(100));
             self.tell(talk);
         }
+        let (now, measured) = (clock::now(), &mut self.measured);
+        measured.latencies.end(now);
+        measured.usage.elapsed = now.since(self.begun);
+        (measured.due, measured.acked) = (self.next, self.ledger.acked());
+        measured.errors.unknown = self.ledger.count(|ending| *ending == Ending::Unknown);
+        measured.errors.refused = self.ledger.count(|ending| *ending == Ending::Refused);
     }
 
     /// Offers due records and takes results, until the load's time reaches `end`.
@@ -253,7 +258,11 @@ impl Load {
                     self.second.acked += 1;
                     let took = at.saturating_sub(due);
                     self.second.micros.push(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-                    self.latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
+                    self.measured.latencies.record(
+                        now,
+                        u64::try_from(took.as_nanos()).unwrap_or(u64::MAX),
+                        1,
+                    );
                     Ending::Acked { offset: offset.get(), at }
                 }
                 Err(error) if error.outcome() == tidelog::Outcome::Unknown => {

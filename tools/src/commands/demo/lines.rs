@@ -17,9 +17,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidelog::{Batch, Error};
 use tidelog_bench::clock;
-use tidelog_bench::latency::Latencies;
+use tidelog_bench::load::Measured;
 
-const IN_FLIGHT: usize = 1024;
+/// The most lines in flight.
+pub(super) const IN_FLIGHT: usize = 1024;
+/// A low guess of the lines per second. It sets the intervals of the timeline.
+const LINES_PER_S: u64 = 20_000;
 
 /// The hashes of a file that is reassembled from records: one over its bytes, one over its records' hashes.
 struct Assembly {
@@ -111,8 +114,8 @@ pub(super) fn run(
     let mut writers = Writers::open(&subject.log)?;
 
     let begun = clock::now();
-    let mut latencies = Latencies::new(Duration::from_secs(60));
-    latencies.begin(begun, clock::wall());
+    let mut measured = Measured::new(Duration::from_secs(lines / LINES_PER_S));
+    measured.latencies.begin(begun, clock::wall());
     let mut input = open(path).map_err(|e| unreadable(&e))?;
     let mut sent_at = BTreeMap::new();
     let (mut next, mut acked, mut unknown, mut refused) = (1u64, 0u64, 0u64, 0u64);
@@ -134,7 +137,7 @@ pub(super) fn run(
             match outcome {
                 Ok(_) => {
                     acked += 1;
-                    latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
+                    measured.latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
                     // The fail-over ends when a line that was sent after the kill is acknowledged.
                     if let Some(kill) = &mut kill {
                         let at = now.since(begun).saturating_sub(Duration::from_millis(kill.at_ms));
@@ -164,7 +167,10 @@ pub(super) fn run(
             ));
         }
     }
-    let seconds = clock::now().since(begun).as_secs_f64();
+    let ended = clock::now();
+    measured.latencies.end(ended);
+    measured.usage.elapsed = ended.since(begun);
+    (measured.acked, measured.errors.unknown, measured.errors.refused) = (acked, unknown, refused);
     if let Some(kill) = &mut kill {
         let restarted = clock::now();
         cluster.restart(kill.node).map_err(Failure::failed)?;
@@ -202,21 +208,12 @@ pub(super) fn run(
         });
     }
     Ok(Outcome {
-        nodes: args.nodes,
-        partitions: 1,
-        seconds,
-        payload_bytes: None,
-        offered: next - 1,
-        acked,
-        unknown,
-        refused,
-        records_per_s: acked as f64 / seconds.max(1e-9),
         acked_outside_fail_over_percent: 100.0 * acked as f64 / lines.max(1) as f64,
-        latency_us: latencies.summary(),
         kill,
         copies,
         input_sha256: Some(file_hash.clone()),
-        latencies,
+        measured,
+        marks: Vec::new(),
     })
 }
 

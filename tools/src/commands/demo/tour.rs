@@ -95,7 +95,8 @@ pub(super) fn run(
 ) -> Result<Outcome, Failure> {
     let (partitions, leaders) = (subject.partitions(), subject.leaders(cluster)?);
     let contact: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
-    let load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, REST_MAX);
+    let run = Duration::from_secs(args.seconds) + REST_MAX;
+    let load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, run);
     let pause = Duration::from_secs(args.seconds) / PAUSES;
     let mut tour = Tour { load, talk, client: subject.client.clone(), contact: contact.join(","), pause };
     let ends: Vec<_> = (0..partitions).map(|partition| (partition, AtomicU64::new(GOES_ON))).collect();
@@ -115,7 +116,6 @@ pub(super) fn run(
         views.map(|views| (tailed, views))
     })?;
     let Tour { load, .. } = tour;
-    let seconds = load.time().as_secs_f64();
 
     talk.say("\nreading every replica back");
     let mut copies = vec![Copy { node: 0, source: "tail", findings: tailed, sha256: None }];
@@ -125,23 +125,14 @@ pub(super) fn run(
         copies.push(read_back(subject, cluster, node, &held, &load.ledger)?);
     }
     cluster.stop().map_err(Failure::failed)?;
-    let (ledger, acked) = (&load.ledger, load.ledger.acked());
+    let Load { measured, marks, .. } = load;
     Ok(Outcome {
-        nodes: cluster.nodes().count() as u64,
-        partitions,
-        seconds,
-        payload_bytes: Some(args.payload),
-        offered: load.next,
-        acked,
-        unknown: ledger.count(|ending| *ending == super::ledger::Outcome::Unknown),
-        refused: ledger.count(|ending| *ending == super::ledger::Outcome::Refused),
-        records_per_s: acked as f64 / seconds,
-        acked_outside_fail_over_percent: 100.0 * acked as f64 / load.next.max(1) as f64,
-        latency_us: load.latencies.summary(),
+        acked_outside_fail_over_percent: 100.0 * measured.acked as f64 / measured.due.max(1) as f64,
         kill: None,
         copies,
         input_sha256: None,
-        latencies: load.latencies,
+        measured,
+        marks,
     })
 }
 
@@ -155,13 +146,16 @@ fn steps(
     go_on(tour);
 
     tour.say(&format!("1. Node {leader}, the leader of partition 0, is killed. The others go on."));
+    tour.load.mark(format!("leader (node {leader}) killed"));
     tour.meanwhile(|| cluster.kill(leader)).map_err(Failure::failed)?;
     go_on(tour);
     tour.meanwhile(|| cluster.restart(leader)).map_err(Failure::failed)?;
     tour.say(&format!("   Node {leader} is back, and catches up."));
+    tour.load.mark(format!("node {leader} is back"));
 
     tour.say("2. A fourth node joins. Partitions move to it.");
     let node = cluster.add_node().map_err(Failure::failed)?;
+    tour.load.mark(format!("node {node} joins"));
     let address = cluster.addresses().last().map_or(String::new(), ToString::to_string);
     tour.command(&["member", "add", &node.to_string(), "--address", &address])?;
     let holds = |node: u64, views: &[PartitionView]| views.iter().any(|view| view.members.has(NodeId(node)));
@@ -171,6 +165,7 @@ fn steps(
 
     let lost = leader % 3 + 1;
     tour.say(&format!("3. Node {lost} loses its disk. A new directory takes the place of the lost one."));
+    tour.load.mark(format!("node {lost} loses its disk"));
     tour.meanwhile(|| cluster.kill(lost)).map_err(Failure::failed)?;
     cluster.restart_empty(lost).map_err(Failure::failed)?;
     tour.command(&["member", "replace", &lost.to_string()])?;
@@ -178,6 +173,7 @@ fn steps(
 
     let drained = leader.to_string();
     tour.say(&format!("4. Node {leader} is drained: everything moves to the others."));
+    tour.load.mark(format!("node {leader} is drained"));
     tour.command(&["node", "drain", &drained])?;
     tour.rest(|views| !holds(leader, views))?;
     tour.command(&["partition", "list"])?;

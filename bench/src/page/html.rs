@@ -1,0 +1,109 @@
+//! [`Html`]: a piece of a page. It is the only place that writes tags, and it escapes all text that it is given.
+
+/// Escapes text for the content of an element or for a quoted attribute.
+pub(crate) fn escape(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&#39;")];
+    entities.iter().fold(text.to_owned(), |text, (from, to)| text.replace(*from, to))
+}
+
+/// A cell of a table.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cell {
+    pub(super) text: String,
+    /// Small print below the text.
+    pub(super) detail: String,
+    /// Whether the value needs the reader's attention.
+    pub(super) odd: bool,
+}
+
+impl Cell {
+    pub(super) fn new(text: impl Into<String>) -> Cell {
+        Cell { text: text.into(), ..Cell::default() }
+    }
+}
+
+/// A sequence of whole elements.
+#[derive(Debug, Default)]
+pub(super) struct Html(String);
+
+impl Html {
+    /// Joins pieces to a document.
+    pub(super) fn document(title: &str, pieces: &[&Html]) -> String {
+        let (title, style) = (escape(title), include_str!("style.css"));
+        let body: String = pieces.iter().map(|piece| piece.0.as_str()).collect();
+        format!(
+            "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+             <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\">\n\
+             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+             <title>{title}</title>\n<style>\n{style}</style>\n<h1>{title}</h1>\n{body}</html>\n"
+        )
+    }
+
+    /// Adds an element with text, unless the text is empty.
+    pub(super) fn element(&mut self, tag: &'static str, class: &'static str, text: &str) {
+        if !text.is_empty() {
+            let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
+            self.0 += &format!("<{tag}{class}>{}</{tag}>\n", escape(text));
+        }
+    }
+
+    /// Adds the heading of the section with this number.
+    pub(super) fn section(&mut self, number: usize, title: &str) {
+        self.0 += &format!("<h2 id=\"s{number}\">{}</h2>\n", escape(title));
+    }
+
+    /// Adds a link to each section, with its headline.
+    pub(super) fn contents<'a>(&mut self, sections: impl Iterator<Item = (&'a str, String)>) {
+        self.0 += "<nav>\n";
+        for (number, (title, headline)) in sections.enumerate() {
+            self.0 +=
+                &format!("<a href=\"#s{number}\">{}</a><span>{}</span>\n", escape(title), escape(&headline));
+        }
+        self.0 += "</nav>\n";
+    }
+
+    /// Adds a list of names, each with a text.
+    pub(super) fn definitions(&mut self, items: &[(&str, String)]) {
+        let items =
+            items.iter().map(|(name, text)| format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(text)));
+        self.0 += &format!("<dl>\n{}</dl>\n", items.collect::<String>());
+    }
+
+    /// Adds SVG documents of [`crate::plot`], side by side where they fit.
+    pub(super) fn plots(&mut self, documents: &[&str]) {
+        self.0 += &format!("<div class=\"plots\">\n{}</div>\n", documents.concat());
+    }
+
+    /// Adds a table whose first row is the header. A row of one cell is a heading. A column without any value is left out.
+    pub(super) fn table(&mut self, class: &'static str, rows: impl IntoIterator<Item = Vec<Cell>>) {
+        let rows: Vec<Vec<Cell>> = rows.into_iter().collect();
+        let is_used =
+            |at: usize| rows.iter().skip(1).any(|row| row.get(at).is_some_and(|cell| !cell.text.is_empty()));
+        let columns: Vec<usize> =
+            (0..rows.iter().map(Vec::len).max().unwrap_or(0)).filter(|at| is_used(*at)).collect();
+        if columns.is_empty() {
+            return;
+        }
+        self.0 += &format!("<div class=\"table\"><table class=\"{class}\">\n");
+        for (number, row) in rows.iter().enumerate() {
+            if let [heading] = &row[..] {
+                self.0 +=
+                    &format!("<tr><th colspan=\"{}\">{}</th></tr>\n", columns.len(), escape(&heading.text));
+                continue;
+            }
+            let tag = if number == 0 { "th" } else { "td" };
+            self.0 += "<tr>";
+            for Cell { text, detail, odd } in columns.iter().filter_map(|at| row.get(*at)) {
+                let detail = if detail.is_empty() {
+                    String::new()
+                } else {
+                    format!("<small>{}</small>", escape(detail))
+                };
+                let class = if *odd { " class=\"odd\"" } else { "" };
+                self.0 += &format!("<{tag}{class}>{}{detail}</{tag}>", escape(text));
+            }
+            self.0 += "</tr>\n";
+        }
+        self.0 += "</table></div>\n";
+    }
+}
