@@ -1,4 +1,4 @@
-//! The consistent core under load, the counterpart of `bench/rivals/etcd-core`:
+//! The consistent core under load, the counterpart of `bench/rivals/src/etcd.rs`:
 //!
 //! ```text
 //! cargo run --release -p tidelog-bench --example core -- ADDRESS,ADDRESS put|grant|keep|watch|hold WORKERS SECONDS

@@ -5,9 +5,12 @@
 //! ```
 //! - `create` creates a log and appends one record to it: N times one after the other, and then N times at once.
 //! - `churn` creates, writes and deletes N logs, 1,000 at a time, so that the nodes can be observed.
-//! - `writer` sends records of 128 bytes through a `Writer` for N seconds.
+//! - `writer` sends records of 128 bytes through one `Writer` for N seconds. Unlike `tidelog bench append --writer`, it
+//!   awaits no single outcome and measures no latency.
 
 use serde_json::json;
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 use tidelog::{Cluster, Error, LogOptions, Pending};
 use tidelog_bench::clock::now;
@@ -16,9 +19,17 @@ use tidelog_bench::clock::now;
 const AT_ONCE: u64 = 1000;
 static RECORD: [u8; 128] = [7; 128];
 
-/// Sends all requests, and then waits for their answers.
-fn all<T>(requests: impl Iterator<Item = Pending<T>>) -> Result<Vec<T>, Error> {
-    requests.collect::<Vec<_>>().into_iter().map(Pending::wait).collect()
+/// Runs all calls at once. A deletion takes several requests, and sends the later ones only while it is polled.
+fn all<T>(calls: impl Iterator<Item = Pending<T>>) -> Result<Vec<T>, Error> {
+    let mut calls: Vec<_> = calls.map(|call| (call, Poll::Pending)).collect();
+    tidelog_io::wait_on_this_thread(None, |cx| {
+        for (call, result) in calls.iter_mut().filter(|(_, result)| result.is_pending()) {
+            *result = Pin::new(call).poll(cx);
+        }
+        if calls.iter().all(|(_, result)| result.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
+    });
+    let ready = |(_, result)| if let Poll::Ready(result) = result { Some(result) } else { None };
+    calls.into_iter().filter_map(ready).collect()
 }
 
 /// Creates logs, appends to each, and deletes them. Returns the ms until all appends were acknowledged.

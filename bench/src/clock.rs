@@ -41,6 +41,14 @@ pub fn now() -> Moment {
     Moment(read(ClockId::CLOCK_MONOTONIC))
 }
 
+/// Blocks this thread for `time`, also if it is unparked meanwhile.
+pub(crate) fn pause(time: Duration) {
+    let end = now().after(time);
+    while now() < end {
+        std::thread::park_timeout(end.since(now()));
+    }
+}
+
 /// Time since 1970 on the wall clock.
 pub fn wall() -> Duration {
     Duration::from_nanos(read(ClockId::CLOCK_REALTIME))

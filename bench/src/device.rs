@@ -8,12 +8,13 @@
 use crate::clock;
 use crate::error::BenchError;
 use crate::payload::{Payloads, Stamp};
+use crate::report::{DeviceSample, Spread};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use core::fmt::{self, Display, Formatter};
 use core::time::Duration;
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 use tidelog_io::{
     AlignedBuf, BackEnd, BackEndError, Completion, FileId, Io, IoClass, IoOptions, IoTag, Op, Output,
@@ -25,7 +26,8 @@ use tidelog_types::filled;
 pub const APPEND_BYTES: [usize; 4] = [4 << 10, 16 << 10, 64 << 10, 1 << 20];
 const READ_BYTES: usize = 1 << 20;
 const READ_DEPTHS: [usize; 2] = [1, 4];
-const FILE_BYTES: u64 = 64 << 20;
+/// The disk space that a measurement takes.
+pub const FILE_BYTES: u64 = 64 << 20;
 /// The minimum number of operations in a cell, however slow they are.
 const OPERATIONS_MIN: u64 = 5;
 
@@ -55,13 +57,7 @@ impl Cell {
     }
 
     fn median(&self) -> f64 {
-        let mut sorted = self.per_s.clone();
-        sorted.sort_by(f64::total_cmp);
-        match sorted.len() {
-            0 => 0.0,
-            n if n % 2 == 1 => sorted[n / 2],
-            n => (sorted[n / 2 - 1] + sorted[n / 2]) / 2.0,
-        }
+        Spread::of(&self.per_s).map_or(0.0, |spread| spread.median)
     }
 }
 
@@ -78,14 +74,15 @@ pub struct Device {
 }
 
 /// The figures of durable appends of one size, with one back-end and sync mode.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AppendFigures {
     /// The size of each write.
     pub bytes: usize,
     /// The name of the back-end.
-    pub back_end: &'static str,
+    pub back_end: String,
     /// The name of the sync mode.
-    pub sync: &'static str,
+    pub sync: String,
     /// Durable writes per second, one at a time: the median of the rounds.
     pub per_s: f64,
     /// Durable bytes per second: the median of the rounds.
@@ -97,7 +94,8 @@ pub struct AppendFigures {
 }
 
 /// Direct sequential reads.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ReadFigures {
     /// The size of each read.
     pub bytes: usize,
@@ -109,12 +107,13 @@ pub struct ReadFigures {
 
 /// The latency of a single writer's durable one-page writes, with the back-end and sync mode that have the best median.
 /// It is the reference for one writer's latency.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LoneWrite {
     /// The name of the back-end.
-    pub back_end: &'static str,
+    pub back_end: String,
     /// The name of the sync mode.
-    pub sync: &'static str,
+    pub sync: String,
     /// Median latency.
     pub p50_us: f64,
     /// The 99th percentile of the latency.
@@ -122,7 +121,8 @@ pub struct LoneWrite {
 }
 
 /// The device's figures.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DeviceReport {
     /// The number of rounds behind the medians.
     pub rounds: u32,
@@ -187,11 +187,11 @@ impl Device {
         })
     }
 
-    /// Measures every cell once, for about `each`.
+    /// Measures every cell once, for about `each`, and returns the best figures of this round.
     ///
     /// # Errors
     /// If an operation fails.
-    pub fn round(&mut self, each: Duration) -> Result<(), BenchError> {
+    pub fn round(&mut self, each: Duration) -> Result<DeviceSample, BenchError> {
         let mut cells = self.appends.iter_mut();
         for bytes in APPEND_BYTES {
             let data = self.data.slice(..bytes);
@@ -215,7 +215,14 @@ impl Device {
             }
         }
         self.rounds += 1;
-        Ok(())
+        let best =
+            |cells: &[Cell]| cells.iter().filter_map(|cell| cell.per_s.last().copied()).fold(0.0, f64::max);
+        let (ways, largest) = (self.ways.len(), APPEND_BYTES.len() - 1);
+        Ok(DeviceSample {
+            syncs_per_s: best(&self.appends[..ways]).round(),
+            write_bytes_per_s: (best(&self.appends[largest * ways..]) * APPEND_BYTES[largest] as f64).round(),
+            read_bytes_per_s: (best(&self.reads) * READ_BYTES as f64).round(),
+        })
     }
 
     /// The figures so far.
@@ -225,8 +232,8 @@ impl Device {
             .zip(&self.appends)
             .map(|((bytes, way), cell)| AppendFigures {
                 bytes,
-                back_end: back_end_name(way.back_end),
-                sync: sync_name(way.sync),
+                back_end: back_end_name(way.back_end).to_owned(),
+                sync: sync_name(way.sync).to_owned(),
                 per_s: cell.median().round(),
                 bytes_per_s: (cell.median() * bytes as f64).round(),
                 p50_us: cell.micros(0.5),
@@ -243,8 +250,8 @@ impl Device {
         DeviceReport {
             rounds: self.rounds,
             lone_write: lone.map(|f| LoneWrite {
-                back_end: f.back_end,
-                sync: f.sync,
+                back_end: f.back_end.clone(),
+                sync: f.sync.clone(),
                 p50_us: f.p50_us,
                 p99_us: f.p99_us,
             }),
@@ -378,21 +385,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians_of_odd_and_even_numbers_of_rounds() {
-        let mut cell = Cell::new();
-        assert_eq!(cell.median(), 0.0);
-        cell.per_s = vec![5.0, 1.0, 3.0];
-        assert_eq!(cell.median(), 3.0);
-        cell.per_s.push(4.0);
-        assert_eq!(cell.median(), 3.5);
-    }
-
-    #[test]
     fn every_cell_is_measured_and_the_file_goes_away() {
         let dir = tempfile::tempdir().unwrap();
         let mut device = Device::open(dir.path()).unwrap();
         device.round(Duration::from_millis(1)).unwrap();
-        device.round(Duration::from_millis(1)).unwrap();
+        let sample = device.round(Duration::from_millis(1)).unwrap();
+        assert!(sample.syncs_per_s > 0.0 && sample.write_bytes_per_s > 0.0 && sample.read_bytes_per_s > 0.0);
         let report = device.report();
         assert_eq!(report.sync_append.len(), device.ways.len() * APPEND_BYTES.len());
         assert!(

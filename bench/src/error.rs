@@ -22,6 +22,35 @@ pub enum BenchError {
         /// The error of the operating system.
         source: std::io::Error,
     },
+    /// A file is not a result file that this program can read.
+    #[error("{} is not a usable result file: {why}", .path.display())]
+    Results {
+        /// The file.
+        path: PathBuf,
+        /// The defect.
+        why: String,
+    },
+    /// The directory has too little space for the run.
+    #[error("{} has {} MiB free, and the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
+    Space {
+        /// The directory.
+        dir: PathBuf,
+        /// The free bytes of its file system.
+        free_bytes: u64,
+        /// The bytes that the run needs.
+        needed_bytes: u64,
+    },
+    /// The file system filled up during the run.
+    #[error("the file system of {} became full during the run", .0.display())]
+    Full(PathBuf),
+    /// A request that prepares or checks a run failed.
+    #[error("cannot {what}: {source}")]
+    Request {
+        /// The purpose of the request.
+        what: &'static str,
+        /// The error of the request.
+        source: Box<tidelog::Error>,
+    },
     /// The back-end cannot be opened.
     #[error(transparent)]
     BackEnd(#[from] BackEndError),
@@ -51,4 +80,9 @@ pub enum BenchError {
     /// The latency log could not be written.
     #[error("cannot write the latency log: {0}")]
     LatencyLog(String),
+}
+
+/// Returns the conversion for the error of a request with this purpose.
+pub(crate) fn cannot(what: &'static str) -> impl Fn(tidelog::Error) -> BenchError {
+    move |error| BenchError::Request { what, source: Box::new(error) }
 }

@@ -6,11 +6,13 @@
 
 use crate::clock::Moment;
 use crate::error::BenchError;
+use crate::report::rounded;
+use crate::usage::ratio;
 use core::time::Duration;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::IntervalLogWriterBuilder;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::time::UNIX_EPOCH;
 
@@ -19,6 +21,9 @@ const NANOS_MAX: u64 = 600_000_000_000;
 const DIGITS: u8 = 3;
 /// Most intervals kept; the interval of a long run is longer instead.
 const INTERVALS_MAX: u32 = 120;
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The points of the curve for each factor of ten in the share of slower records.
+const POINTS_PER_DECADE: u32 = 8;
 
 /// The latencies of a run.
 #[derive(Clone, Debug)]
@@ -39,7 +44,8 @@ struct Interval {
 }
 
 /// Percentiles in microseconds.
-#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LatencySummary {
     /// Median.
     pub p50: f64,
@@ -53,6 +59,35 @@ pub struct LatencySummary {
     pub max: f64,
 }
 
+/// A point of the curve of latencies.
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
+pub struct Percentile {
+    /// The share of the records, from 0 to 100.
+    pub percentile: f64,
+    /// The latency that this share did not exceed, in microseconds.
+    pub us: f64,
+}
+
+/// The records that ended in one interval. If there were none, rate and latencies are 0.
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Point {
+    /// The measured time before the interval.
+    pub at_s: f64,
+    /// The length of the interval.
+    pub seconds: f64,
+    /// Records per second.
+    pub records_per_s: f64,
+    /// Median latency.
+    pub p50_us: f64,
+    /// The 99th percentile of the latency.
+    pub p99_us: f64,
+}
+
+fn micros(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+    rounded(histogram.value_at_quantile(quantile) as f64 / 1e3, 1)
+}
+
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, NANOS_MAX, DIGITS).expect("the bounds are constant and valid")
 }
@@ -64,7 +99,7 @@ impl Latencies {
             total: histogram(),
             done: Vec::new(),
             current: None,
-            interval: (run / INTERVALS_MAX).max(Duration::from_secs(1)),
+            interval: (run / INTERVALS_MAX).max(INTERVAL_MIN),
         }
     }
 
@@ -76,25 +111,87 @@ impl Latencies {
 
     /// Ends the interval. Latencies recorded after this count only in the total.
     pub fn end(&mut self, now: Moment) {
-        if let Some(mut interval) = self.current.take() {
-            interval.ended = now;
-            if self.done.len() < 2 * INTERVALS_MAX as usize {
-                self.done.push(interval);
-            }
+        self.advance(now);
+        self.done.extend(self.current.take().map(|interval| Interval { ended: now, ..interval }));
+    }
+
+    /// Closes the intervals that have passed, also empty ones. At the bound of their number, the last one goes on.
+    fn advance(&mut self, now: Moment) {
+        while let Some(current) = &mut self.current
+            && now.since(current.began) > self.interval
+            && self.done.len() < 2 * INTERVALS_MAX as usize
+        {
+            let (began, began_wall) =
+                (current.began.after(self.interval), current.began_wall + self.interval);
+            let next = Interval { began, began_wall, ended: began, histogram: histogram() };
+            self.done.push(Interval { ended: began, ..core::mem::replace(current, next) });
         }
     }
 
     /// Records `count` records that took `nanos` each and ended now.
     pub fn record(&mut self, now: Moment, nanos: u64, count: u64) {
         self.total.saturating_record_n(nanos.max(1), count);
+        self.advance(now);
         if let Some(interval) = &mut self.current {
             interval.histogram.saturating_record_n(nanos.max(1), count);
-            let age = now.since(interval.began);
-            if age >= self.interval {
-                let wall = interval.began_wall + age;
-                self.begin(now, wall);
-            }
+            interval.ended = now;
         }
+    }
+
+    /// Adds the latencies and the intervals of a later span.
+    pub fn append(&mut self, later: Latencies) {
+        self.absorb(&later);
+        self.done.extend(later.done);
+    }
+
+    fn intervals(&self) -> impl Iterator<Item = &Interval> {
+        self.done.iter().chain(&self.current)
+    }
+
+    /// Returns the start of the first interval on the wall clock, since 1970.
+    pub fn started(&self) -> Duration {
+        self.intervals().next().map_or(Duration::ZERO, |first| first.began_wall)
+    }
+
+    /// Returns the place of a moment on the timeline: the measured seconds before it.
+    pub fn seconds_before(&self, moment: Moment) -> f64 {
+        let before = self.intervals().map(|interval| interval.ended.min(moment).since(interval.began));
+        rounded(before.sum::<Duration>().as_secs_f64(), 3)
+    }
+
+    /// Returns rate and latency by interval. It is empty if no interval has a record.
+    pub fn timeline(&self) -> Vec<Point> {
+        if self.intervals().all(|interval| interval.histogram.is_empty()) {
+            return Vec::new();
+        }
+        let (mut points, mut at) = (Vec::new(), Duration::ZERO);
+        for Interval { began, ended, histogram, .. } in self.intervals() {
+            let lasted = ended.since(*began);
+            // The short rest of a span has too few records for a rate.
+            if lasted >= self.interval / 4 {
+                points.push(Point {
+                    at_s: rounded(at.as_secs_f64(), 3),
+                    seconds: rounded(lasted.as_secs_f64(), 3),
+                    records_per_s: ratio(histogram.len() as f64, lasted.as_secs_f64()).round(),
+                    p50_us: micros(histogram, 0.5),
+                    p99_us: micros(histogram, 0.99),
+                });
+            }
+            at += lasted;
+        }
+        points
+    }
+
+    /// Returns the curve of latencies, up to the percentile above which there is one record.
+    pub fn percentiles(&self) -> Vec<Percentile> {
+        let slower = (0..).map(|step| 10f64.powf(-f64::from(step) / f64::from(POINTS_PER_DECADE)));
+        slower
+            .take_while(|slower| slower * self.count() as f64 >= 1.0 - 1e-9)
+            .map(|slower| Percentile {
+                percentile: rounded(100.0 * (1.0 - slower), 9),
+                us: micros(&self.total, 1.0 - slower),
+            })
+            .collect()
     }
 
     /// Adds the latencies of `other` to the total, but to no interval.
@@ -109,15 +206,8 @@ impl Latencies {
 
     /// The whole run's percentiles.
     pub fn summary(&self) -> LatencySummary {
-        let micros = |nanos: u64| (nanos as f64 / 100.0).round() / 10.0;
-        let at = |quantile| micros(self.total.value_at_quantile(quantile));
-        LatencySummary {
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
-            p999: at(0.999),
-            max: micros(self.total.max()),
-        }
+        let at = |quantile| micros(&self.total, quantile);
+        LatencySummary { p50: at(0.5), p90: at(0.9), p99: at(0.99), p999: at(0.999), max: at(1.0) }
     }
 
     /// Writes the intervals as an HdrHistogram log. Its values are nanoseconds, its maxima milliseconds.
@@ -126,8 +216,7 @@ impl Latencies {
     /// If it cannot be written.
     pub fn write_log(&self, out: &mut impl Write, title: &str) -> Result<(), BenchError> {
         let failed = |why: String| BenchError::LatencyLog(why);
-        let intervals: Vec<&Interval> = self.done.iter().chain(&self.current).collect();
-        let start = UNIX_EPOCH + intervals.first().map_or(Duration::ZERO, |first| first.began_wall);
+        let start = UNIX_EPOCH + self.started();
         let mut serializer = V2DeflateSerializer::new();
         let mut builder = IntervalLogWriterBuilder::new();
         for line in title.lines() {
@@ -138,7 +227,7 @@ impl Latencies {
             .with_max_value_divisor(1e6)
             .begin_log_with(out, &mut serializer)
             .map_err(|e| failed(e.to_string()))?;
-        for interval in intervals {
+        for interval in self.intervals() {
             let lasted = interval.ended.since(interval.began);
             log.write_histogram(&interval.histogram, interval.began_wall, lasted, None)
                 .map_err(|e| failed(format!("{e:?}")))?;
@@ -172,8 +261,30 @@ mod tests {
     }
 
     #[test]
+    fn the_timeline_shows_a_gap_and_leaves_out_the_pause_between_spans() {
+        let span = |start: u64| {
+            let mut latencies = Latencies::new(Duration::from_secs(1));
+            latencies.begin(at(start), Duration::from_millis(start));
+            latencies.record(at(start + 50), 1_000_000, 10);
+            latencies.record(at(start + 350), 2_000_000, 40);
+            latencies.end(at(start + 401));
+            latencies
+        };
+        let mut all = span(1000);
+        all.append(span(9000));
+        let points = all.timeline();
+        let rates: Vec<f64> = points.iter().map(|point| point.records_per_s).collect();
+        assert_eq!(rates, [100.0, 0.0, 0.0, 400.0].repeat(2));
+        assert_eq!((points[4].at_s, points[5].p99_us), (0.401, 0.0));
+        assert_eq!((all.seconds_before(at(9150)), all.started()), (0.551, Duration::from_secs(1)));
+        let curve = all.percentiles();
+        assert_eq!((curve[0].percentile, curve.last().unwrap().percentile), (0.0, 99.0));
+        assert!(curve.is_sorted_by(|a, b| a.us <= b.us) && curve[0].us < 1001.0 && curve[1].us > 1999.0);
+    }
+
+    #[test]
     fn the_log_is_read_by_the_format_s_own_reader() {
-        let mut latencies = Latencies::new(Duration::from_secs(3));
+        let mut latencies = Latencies::new(Duration::from_secs(120));
         latencies.begin(at(0), Duration::from_secs(1_700_000_000));
         for second in 0..3u64 {
             for record in 0..10u64 {

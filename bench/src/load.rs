@@ -19,8 +19,10 @@ use core::time::Duration;
 
 /// Most records in flight.
 pub const IN_FLIGHT_LIMIT: u32 = 1 << 20;
+/// Most payload bytes in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
 /// Highest rate of an open loop.
-const RATE_MAX: f64 = 1e7;
+pub const RATE_MAX: f64 = 1e7;
 /// A closed loop's pause after a refusal, so that it does not flood the target with retries.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
 /// The longest wait for the records in flight at the end of a span.
@@ -68,7 +70,9 @@ pub trait Target {
     ///
     /// # Errors
     /// If the target does not close cleanly.
-    fn close(self: Box<Self>) -> Result<(), BenchError>;
+    fn close(self: Box<Self>) -> Result<(), BenchError> {
+        Ok(())
+    }
 }
 
 /// The rule for when records are sent.
@@ -91,6 +95,11 @@ pub enum Pace {
 }
 
 impl Pace {
+    /// An open loop with random arrivals.
+    pub const fn open(per_second: f64) -> Pace {
+        Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 << 16 }
+    }
+
     /// Most records in flight.
     pub fn in_flight_max(&self) -> u32 {
         match self {
@@ -133,6 +142,17 @@ impl Measured {
             batches: None,
         }
     }
+
+    /// Adds the measurements of a later span.
+    pub fn append(&mut self, later: Measured) {
+        self.acked += later.acked;
+        self.due += later.due;
+        self.late += later.late;
+        self.errors.add(&later.errors);
+        self.latencies.append(later.latencies);
+        self.usage.add(&later.usage);
+        self.batches = later.batches.map(|batches| batches + self.batches.unwrap_or(0));
+    }
 }
 
 /// A record in flight, or room for one.
@@ -154,6 +174,15 @@ pub struct Driver {
     round: u32,
     done: Vec<Done>,
     drain_max: Duration,
+}
+
+/// Returns the error for a payload whose length is out of bounds.
+pub(crate) fn wrong_payload(bytes: usize) -> BenchError {
+    BenchError::Options(format!(
+        "a payload of {bytes} bytes: {} (the stamp that a reader checks) to {} are possible",
+        crate::payload::STAMP_BYTES,
+        tidelog_types::limits::PAYLOAD_BYTES_MAX
+    ))
 }
 
 /// The phase of a span.
@@ -180,13 +209,14 @@ impl Driver {
         {
             return wrong(format!("a rate of {per_second} records/s: 0.001 to {RATE_MAX} are possible"));
         }
-        let Some(payloads) = Payloads::new(payload_bytes) else {
+        let payloads = Payloads::new(payload_bytes).ok_or_else(|| wrong_payload(payload_bytes))?;
+        let fit = (IN_FLIGHT_BYTES_MAX / payload_bytes) as u32;
+        if in_flight > fit && matches!(pace, Pace::Closed { .. }) {
             return wrong(format!(
-                "a payload of {payload_bytes} bytes: {} (the stamp that a reader checks) to {} are possible",
-                crate::payload::STAMP_BYTES,
-                tidelog_types::limits::PAYLOAD_BYTES_MAX
+                "{in_flight} records of {payload_bytes} bytes in flight: at most {fit} are possible"
             ));
-        };
+        }
+        let in_flight = in_flight.min(fit);
         Ok(Driver {
             pace,
             payloads,
@@ -230,7 +260,7 @@ impl Driver {
             phase = match phase {
                 Phase::Warm if now >= warm_end => {
                     before = meter.read();
-                    batches_before = target.batches();
+                    batches_before = target.batches().or_else(|| meter.batches());
                     now = clock::now();
                     measured.latencies.begin(now, clock::wall());
                     Phase::Measure { start: now, end: now.after(measure) }
@@ -238,7 +268,8 @@ impl Driver {
                 Phase::Measure { start, end } if now >= end => {
                     measured.usage.add(&meter.read().since(&before));
                     measured.latencies.end(now);
-                    if let (Some(before), Some(after)) = (batches_before, target.batches()) {
+                    let batches = target.batches().or_else(|| meter.batches());
+                    if let (Some(before), Some(after)) = (batches_before, batches) {
                         *measured.batches.get_or_insert(0) += after.saturating_sub(before);
                     }
                     Phase::Drain { start, end, until: now.after(self.drain_max) }
@@ -346,10 +377,11 @@ impl Driver {
             Phase::Warm => return done.outcome != Outcome::Acked,
             Phase::Measure { start, end } | Phase::Drain { start, end, .. } => (start, end),
         };
-        // A closed loop counts the records that end in the span; an open loop counts those that were due in it.
+        // An open loop counts the records that were due in the span. A closed loop counts those that end in it, and
+        // also later failures: a time-out can be longer than the span.
         let ended_within = now < end;
         let counts = match self.pace {
-            Pace::Closed { .. } => ended_within,
+            Pace::Closed { .. } => ended_within || done.outcome != Outcome::Acked,
             Pace::Open { .. } => {
                 let counts = due >= start && due < end;
                 measured.due += u64::from(counts);
@@ -392,11 +424,13 @@ impl Driver {
     }
 
     fn give_up_unanswered(&mut self, start: Moment, end: Moment, now: Moment, measured: &mut Measured) {
+        let open = matches!(self.pace, Pace::Open { .. });
         for (writer, slot) in (0u32..).zip(&mut self.slots) {
             if core::mem::take(&mut slot.in_flight) {
                 self.free.push(writer);
-                if slot.due >= start && slot.due < end {
-                    measured.due += u64::from(matches!(self.pace, Pace::Open { .. }));
+                // A writer of a closed loop that hangs since the warm-up has no later record that would show it.
+                if !open || (start..end).contains(&slot.due) {
+                    measured.due += u64::from(open);
                     measured.errors.unanswered += 1;
                     measured.latencies.record(now, now.nanos_since(slot.due), 1);
                 }
@@ -440,7 +474,7 @@ mod tests {
             }
             let ready = clock::now().after(self.slow);
             while clock::now() < ready {
-                std::thread::yield_now();
+                std::hint::spin_loop();
             }
             for tag in self.queue.drain(..self.answers_per_poll.clamp(1, self.queue.len())) {
                 let outcome = match self.every {
@@ -449,9 +483,6 @@ mod tests {
                 };
                 done.push(Done { tag, outcome });
             }
-            Ok(())
-        }
-        fn close(self: Box<Self>) -> Result<(), BenchError> {
             Ok(())
         }
     }
@@ -535,11 +566,28 @@ mod tests {
         assert_eq!(measured.latencies.count(), measured.errors.total());
     }
 
+    /// Regression: a closed loop reported no error for records that failed after the measured time.
+    #[test]
+    fn a_closed_loop_counts_late_failures_and_writers_that_hang_since_the_warm_up() {
+        let mut driver = Driver::new(Pace::Closed { writers: 3 }, 64).unwrap();
+        let mut measured = Measured::new(Duration::from_secs(1));
+        let at = |millis| Moment::default().after(Duration::from_millis(millis));
+        driver.feed(&mut Fake::default(), None, at(0), at(0));
+        let (start, end, until) = (at(1), at(2), at(9));
+        for (tag, outcome) in [(0, Outcome::Acked), (1, Outcome::Unknown)] {
+            driver.finish(Phase::Drain { start, end, until }, Done { tag, outcome }, at(3), &mut measured);
+        }
+        driver.give_up_unanswered(start, end, until, &mut measured);
+        assert_eq!(measured.errors, Errors { unknown: 1, unanswered: 1, ..Errors::default() });
+        assert_eq!((measured.acked, measured.due), (0, 0));
+    }
+
     #[test]
     fn bounds_are_checked() {
         let closed = |writers| Pace::Closed { writers };
         assert!(Driver::new(closed(0), 64).is_err() && Driver::new(closed(IN_FLIGHT_LIMIT + 1), 64).is_err());
         assert!(Driver::new(closed(1), 15).is_err() && Driver::new(closed(1), 3 << 20).is_err());
+        assert!(Driver::new(closed(1000), 2 << 20).is_err());
         for per_second in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             let pace = Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 };
             assert!(Driver::new(pace, 64).is_err());

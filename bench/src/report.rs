@@ -1,37 +1,36 @@
-//! The report of a run: as a JSON object, as one line for comparisons, or as a page for people.
+//! The report of a run, in one form for all workloads.
 //!
-//! Each figure comes with the data needed to judge it: the host, the raw device's figures from the same run, the cost,
-//! and the load from other processes meanwhile (B7).
+//! Each figure comes with the data needed to judge it: its value in every round, the host, the build, the settings, the
+//! raw device's figures from the same run, the cost, and the load from other processes meanwhile (B7).
+//!
+//! Only `workload`, `name` and `rounds` are required in JSON, so the driver of another engine can write a report.
+//! [`Report::complete`] derives the totals that it leaves out.
+
+mod build;
+mod round;
+mod shape;
+mod text;
+
+pub use build::Build;
+pub use round::{DeviceSample, Round, Spread, higher_is_better};
+pub use shape::{Shape, Workload};
+pub(crate) use text::number;
 
 use crate::device::DeviceReport;
 use crate::host::Host;
-use crate::latency::{Latencies, LatencySummary};
+use crate::latency::{LatencySummary, Percentile, Point};
 use crate::load::Measured;
 use crate::unacknowledged::Errors;
 use crate::usage::ratio;
-use core::fmt::{self, Display, Formatter};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
-/// The parameters of the load.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Shape {
-    /// `closed`: each writer has one record in flight. `open`: records are due by a schedule.
-    pub mode: &'static str,
-    /// The number of logical writers, in a closed loop.
-    pub writers: Option<u32>,
-    /// The records due per second, in an open loop.
-    pub offered_per_s: Option<f64>,
-    /// The number of connections, for a load over the network.
-    pub connections: Option<u32>,
-    /// Length of each payload.
-    pub payload_bytes: usize,
-    /// Partitions written to.
-    pub partitions: u64,
-}
-
-/// The result of a run.
-#[derive(Clone, Debug, Serialize)]
+/// The result of a run. A record is what the workload counts: one that is appended, read, delivered or recovered.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Report {
+    /// The kind of measurement.
+    pub workload: Workload,
     /// The name of the subject: `tidelog`, a baseline's name, or a name that the caller gave.
     pub name: String,
     /// The load.
@@ -79,72 +78,59 @@ pub struct Report {
     pub device: Option<DeviceReport>,
     /// The configuration profiles of the subject.
     pub profile: String,
+    /// The node's keys that differ from their defaults, and the value that each `auto` became. It is empty for a
+    /// cluster that the run did not start.
+    pub settings: BTreeMap<String, String>,
     /// The machine.
     pub host: Host,
+    /// The program that measured.
+    pub build: Build,
+    /// The rounds, in the order in which they ran.
+    pub rounds: Vec<Round>,
+    /// The latency by percentile, of all rounds together.
+    pub percentiles: Vec<Percentile>,
+    /// Rate and latency over the measured time. The pauses between rounds are left out.
+    pub timeline: Vec<Point>,
+    /// Events on the timeline.
+    pub marks: Vec<Mark>,
     /// Caveats for reading the figures.
     pub notes: Vec<String>,
-    /// The latencies themselves.
-    #[serde(skip)]
-    pub latencies: Latencies,
-    /// The resources used.
-    #[serde(skip)]
-    pub usage: crate::usage::Usage,
 }
 
-/// The line that the scripts compare engines by.
-#[derive(Serialize)]
-struct PeersLine<'a> {
-    peer: &'a str,
-    payload: usize,
-    writers: u32,
-    secs: f64,
-    recs: u64,
-    rps: f64,
-    mbps: f64,
-    p50_us: f64,
-    p99_us: f64,
-    p999_us: f64,
-    max_us: f64,
-    cpu_s_per_m: f64,
-    cpu_client_s: f64,
-    cpu_server_s: f64,
-    cpu_busy: f64,
-    disk_amp: f64,
-    disk_writes_per_rec: f64,
-    flushes: u64,
-    other_cpu: f64,
-    recs_per_batch: Option<f64>,
-    errors: u64,
+/// An event on the timeline, such as the kill of a leader.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Mark {
+    /// The time of the event, on the axis of [`Point::at_s`].
+    pub at_s: f64,
+    /// A few words.
+    pub label: String,
 }
 
-fn round(value: f64, digits: i32) -> f64 {
+/// Rounds `value` to `digits` decimals.
+pub(crate) fn rounded(value: f64, digits: i32) -> f64 {
     let scale = 10f64.powi(digits);
     (value * scale).round() / scale
 }
 
 impl Report {
-    /// Builds the report of a measurement.
-    pub fn new(
-        name: String,
-        shape: Shape,
-        measured: Measured,
-        device: Option<DeviceReport>,
-        host: Host,
-    ) -> Report {
-        let Measured { acked, due, late, errors, latencies, usage, batches } = measured;
+    /// Builds the report of the measurements of all rounds. The caller adds the rounds, the host and the settings.
+    pub fn new(workload: Workload, name: String, shape: Shape, measured: &Measured) -> Report {
+        let Measured { acked, due, late, errors, ref latencies, usage, batches } = *measured;
         let open = shape.offered_per_s.is_some();
         let seconds = usage.elapsed.as_secs_f64();
         let records = acked as f64;
         let payload_bytes = records * shape.payload_bytes as f64;
-        let per_record = |time: core::time::Duration| round(ratio(time.as_secs_f64() * 1e6, records), 3);
+        let per_record = |time: core::time::Duration| rounded(ratio(time.as_secs_f64() * 1e6, records), 3);
         Report {
+            workload,
             name,
-            seconds: round(seconds, 3),
+            shape,
+            seconds: rounded(seconds, 3),
             records: acked,
             due: open.then_some(due),
             late: open.then_some(late),
-            records_per_s: round(ratio(records, seconds), 1),
-            bytes_per_s: round(ratio(payload_bytes, seconds), 0),
+            records_per_s: rounded(ratio(records, seconds), 1),
+            bytes_per_s: rounded(ratio(payload_bytes, seconds), 0),
             latency_us: latencies.summary(),
             errors: errors.total(),
             error_kinds: errors,
@@ -153,137 +139,97 @@ impl Report {
             cpu_servers_us_per_record: per_record(usage.servers_cpu),
             disk_bytes_per_payload_byte: usage
                 .disk
-                .map(|d| round(ratio(d.bytes_written as f64, payload_bytes), 3)),
-            disk_writes_per_record: usage.disk.map(|d| round(ratio(d.writes as f64, records), 4)),
+                .map(|d| rounded(ratio(d.bytes_written as f64, payload_bytes), 3)),
+            disk_writes_per_record: usage.disk.map(|d| rounded(ratio(d.writes as f64, records), 4)),
             flushes: usage.disk.map(|d| d.flushes),
             batches,
-            records_per_batch: batches.map(|b| round(ratio(records, b as f64), 1)),
-            other_cores: round(usage.other_cores(), 2),
-            device,
-            profile: String::new(),
-            host,
-            notes: Vec::new(),
-            latencies,
-            usage,
-            shape,
+            records_per_batch: batches.map(|b| rounded(ratio(records, b as f64), 1)),
+            other_cores: rounded(usage.other_cores(), 2),
+            build: Build::this(),
+            percentiles: latencies.percentiles(),
+            timeline: latencies.timeline(),
+            ..Report::default()
         }
+    }
+
+    /// Fills the totals that are zero from the rounds: sums for counts, and medians for all others.
+    pub fn complete(&mut self) {
+        let median = |name: &str| self.spread(name).map_or(0.0, |spread| spread.median);
+        let (rate, cpu) = (median("records_per_s"), median("cpu_us_per_record"));
+        let latency = LatencySummary {
+            p50: median("p50_us"),
+            p90: median("p90_us"),
+            p99: median("p99_us"),
+            p999: median("p999_us"),
+            max: self.spread("max_us").map_or(0.0, |spread| spread.max),
+        };
+        let fill = |total: &mut f64, value: f64| *total = if *total == 0.0 { value } else { *total };
+        fill(&mut self.seconds, self.rounds.iter().map(|round| round.seconds).sum());
+        fill(&mut self.records_per_s, rate);
+        fill(&mut self.bytes_per_s, self.records_per_s * self.shape.payload_bytes as f64);
+        fill(&mut self.cpu_us_per_record, cpu);
+        let sum = |of: fn(&Round) -> u64| self.rounds.iter().map(of).fold(0, u64::saturating_add);
+        self.records = self.records.max(sum(|round| round.records));
+        self.errors = self.errors.max(sum(|round| round.errors));
+        if self.latency_us == LatencySummary::default() {
+            self.latency_us = latency;
+        }
+    }
+
+    /// Returns the names of the figures by which this run is judged. The most important one is first.
+    pub fn figures(&self) -> Vec<String> {
+        let own = self.rounds.first().into_iter().flat_map(|round| round.figures.keys().map(String::as_str));
+        let names: Vec<&str> = match self.workload {
+            Workload::Failover | Workload::Recovery => own.collect(),
+            // The rate of an open loop is an input.
+            _ if self.shape.offered_per_s.is_some() => {
+                ["p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(own).collect()
+            }
+            _ => ["records_per_s", "p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(own).collect(),
+        };
+        let measured = |name: &&str| self.series(name).iter().any(|value| *value != 0.0);
+        names.into_iter().filter(measured).map(str::to_owned).collect()
+    }
+
+    /// Returns a figure's value in each round that has it. See [`Round::figure`] for the names. A round without records
+    /// has a rate, but no latency.
+    pub fn series(&self, figure: &str) -> Vec<f64> {
+        let values = self.rounds.iter().filter_map(|round| round.figure(figure));
+        values.filter(|value| *value != 0.0 || higher_is_better(figure)).collect()
+    }
+
+    /// Returns the spread of a figure over the rounds, or `None` if no round has it.
+    pub fn spread(&self, figure: &str) -> Option<Spread> {
+        Spread::of(&self.series(figure))
     }
 
     /// One JSON object on one line.
     pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("a report has string keys and finite numbers")
+        serde_json::to_string(self).expect("a report has string keys")
     }
 
-    /// The line that the comparison scripts read.
-    pub fn to_peers_json(&self) -> String {
-        let usage = &self.usage;
-        let line = PeersLine {
-            peer: &self.name,
-            payload: self.shape.payload_bytes,
-            writers: self.shape.writers.unwrap_or(0),
-            secs: self.seconds,
-            recs: self.records,
-            rps: self.records_per_s,
-            mbps: round(self.bytes_per_s / 1e6, 2),
-            p50_us: self.latency_us.p50,
-            p99_us: self.latency_us.p99,
-            p999_us: self.latency_us.p999,
-            max_us: self.latency_us.max,
-            cpu_s_per_m: self.cpu_us_per_record,
-            cpu_client_s: round(usage.process_cpu.as_secs_f64(), 3),
-            cpu_server_s: round(usage.servers_cpu.as_secs_f64(), 3),
-            cpu_busy: round(
-                ratio((usage.process_cpu + usage.servers_cpu).as_secs_f64(), usage.elapsed.as_secs_f64()),
-                2,
-            ),
-            disk_amp: self.disk_bytes_per_payload_byte.unwrap_or(0.0),
-            disk_writes_per_rec: self.disk_writes_per_record.unwrap_or(0.0),
-            flushes: self.flushes.unwrap_or(0),
-            other_cpu: self.other_cores,
-            recs_per_batch: self.records_per_batch,
-            errors: self.errors,
-        };
-        serde_json::to_string(&line).expect("a line has string keys and finite numbers")
-    }
-}
-
-impl Report {
-    /// Returns a message if an open loop missed its rate. That is the case if more than 1% of the due records were late
-    /// or not acknowledged, and more than a fast system may have in flight at the end.
-    pub fn shortfall(&self) -> Option<String> {
+    /// Returns the share of an open loop's due records that the subject did not acknowledge in the measured time. The
+    /// few that a fast system has in flight at the end count as nothing, but every error counts.
+    pub fn missed(&self) -> f64 {
         const IN_FLIGHT_AT_THE_END: u64 = 64;
-        let (due, missed) = (self.due?, self.late? + self.errors);
-        (missed > (due / 100).max(IN_FLIGHT_AT_THE_END)).then(|| {
+        let due = self.due.or_else(|| Some((self.shape.offered_per_s? * self.seconds) as u64)).unwrap_or(0);
+        // `records` includes those of the warm-up that ended in the measured time, so a steady latency misses nothing.
+        let lacking = due.saturating_sub(self.records);
+        let missed = if lacking > IN_FLIGHT_AT_THE_END { lacking.max(self.errors) } else { self.errors };
+        ratio(missed as f64, due as f64)
+    }
+
+    /// Returns a message if an open loop [missed](Report::missed) more than 1 % of its records. The rate of a
+    /// workload that kills nodes is not judged.
+    pub fn shortfall(&self) -> Option<String> {
+        let (due, late) = (self.due?, self.late?);
+        let judged = !matches!(self.workload, Workload::Failover | Workload::Recovery);
+        (judged && self.missed() > 0.01).then(|| {
             format!(
-                "the rate was not reached: of {due} records that were due, {} were late and {} not acknowledged",
-                missed - self.errors,
+                "the rate was not reached: of {due} records that were due, {late} were late and {} not acknowledged",
                 self.errors
             )
         })
-    }
-}
-
-impl Display for Report {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let shape = &self.shape;
-        let load = match (shape.writers, shape.offered_per_s) {
-            (Some(writers), _) => format!("{writers} writers, one record in flight each"),
-            (None, offered) => {
-                format!("{} records/s offered, latencies from the intended start", offered.unwrap_or(0.0))
-            }
-        };
-        writeln!(f, "{}: {load}, {} bytes, {} s", self.name, shape.payload_bytes, self.seconds)?;
-        writeln!(f, "  host       {} × {}, Linux {}", self.host.cores, self.host.cpu, self.host.kernel)?;
-        writeln!(
-            f,
-            "  disk       {} ({}), {}",
-            self.host.device.as_deref().unwrap_or("unknown"),
-            self.host.write_cache.as_deref().unwrap_or("cache unknown"),
-            self.host.filesystem.as_deref().unwrap_or("filesystem unknown"),
-        )?;
-        if !self.profile.is_empty() {
-            writeln!(f, "  profile    {}", self.profile)?;
-        }
-        writeln!(f, "  throughput {:.0} records/s, {:.1} MB/s", self.records_per_s, self.bytes_per_s / 1e6)?;
-        let l = &self.latency_us;
-        writeln!(
-            f,
-            "  latency µs p50 {:.0}  p90 {:.0}  p99 {:.0}  p99.9 {:.0}  max {:.0}",
-            l.p50, l.p90, l.p99, l.p999, l.max
-        )?;
-        writeln!(
-            f,
-            "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
-            self.cpu_us_per_record,
-            self.cpu_load_us_per_record,
-            self.cpu_servers_us_per_record,
-            self.other_cores
-        )?;
-        if let (Some(amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
-            write!(f, "  device     {amplification:.2} bytes written per payload byte, {flushes} flushes")?;
-            match self.records_per_batch {
-                Some(records) => writeln!(f, ", {records:.1} records a batch")?,
-                None => writeln!(f)?,
-            }
-        }
-        if let (Some(due), Some(late)) = (self.due, self.late) {
-            writeln!(
-                f,
-                "  due        {due}, of which {late} were acknowledged only after the measured time"
-            )?;
-        }
-        if self.errors > 0 {
-            let e = &self.error_kinds;
-            writeln!(
-                f,
-                "  not acked  {} (busy {}, refused {}, unknown {}, unanswered {}, unsent {})",
-                self.errors, e.busy, e.refused, e.unknown, e.unanswered, e.unsent
-            )?;
-        }
-        if let Some(device) = &self.device {
-            write!(f, "{device}")?;
-        }
-        self.notes.iter().try_for_each(|note| writeln!(f, "  note       {note}"))
     }
 }
 
@@ -291,26 +237,27 @@ impl Display for Report {
 mod tests {
     use super::*;
     use crate::clock::Moment;
-    use crate::host::DiskCounters;
     use crate::usage::Usage;
     use core::time::Duration;
+    use tidelog_io::DeviceCounters;
 
     fn report(acked: u64) -> Report {
-        let mut latencies = Latencies::new(Duration::from_secs(2));
-        latencies.begin(Moment::default(), Duration::ZERO);
-        latencies.record(Moment::default(), 200_000, acked);
-        let usage = Usage {
+        let mut measured = Measured { acked, batches: Some(50), ..Measured::new(Duration::from_secs(2)) };
+        measured.latencies.begin(Moment::default(), Duration::ZERO);
+        measured.latencies.record(Moment::default(), 200_000, acked);
+        measured.usage = Usage {
             elapsed: Duration::from_secs(2),
             process_cpu: Duration::from_millis(300),
             thread_cpu: Duration::from_millis(100),
-            disk: Some(DiskCounters { writes: 50, bytes_written: 110_000, flushes: 50 }),
+            disk: Some(DeviceCounters { writes: 50, bytes_written: 110_000, flushes: 50 }),
             ..Usage::default()
         };
-        let errors = Errors { busy: 1, unsent: 2, ..Errors::default() };
-        let shape =
-            Shape { mode: "closed", writers: Some(4), payload_bytes: 100, partitions: 1, ..Shape::default() };
-        let measured = Measured { acked, due: 0, late: 0, errors, latencies, usage, batches: Some(50) };
-        Report::new("x".into(), shape, measured, None, Host::default())
+        measured.errors = Errors { busy: 1, unsent: 2, ..Errors::default() };
+        let shape = Shape { writers: Some(4), payload_bytes: 100, partitions: 1, ..Shape::default() };
+        Report {
+            rounds: vec![Round::of(&measured)],
+            ..Report::new(Workload::Append, "x".into(), shape, &measured)
+        }
     }
 
     #[test]
@@ -325,18 +272,9 @@ mod tests {
         assert_eq!(json["cpu_us_per_record"], 300.0);
         assert_eq!(json["disk_bytes_per_payload_byte"], 1.1);
         assert_eq!(json["records_per_batch"], 20.0);
-        for field in ["device", "profile", "host"] {
+        assert_eq!(json["rounds"][0]["records_per_s"], 500.0);
+        for field in ["device", "profile", "host", "build", "settings", "percentiles", "timeline", "marks"] {
             assert!(json.get(field).is_some(), "{field}");
-        }
-    }
-
-    #[test]
-    fn the_comparison_line_has_the_scripts_fields() {
-        let json: serde_json::Value = serde_json::from_str(&report(1000).to_peers_json()).unwrap();
-        let fields = "peer payload writers secs recs rps mbps p50_us p99_us p999_us max_us cpu_s_per_m cpu_client_s \
-                      cpu_server_s cpu_busy disk_amp disk_writes_per_rec flushes other_cpu";
-        for field in fields.split_whitespace() {
-            assert!(json.get(field).is_some_and(|v| !v.is_null()), "{field}");
         }
     }
 
@@ -344,8 +282,26 @@ mod tests {
     fn nothing_acknowledged_is_still_a_report() {
         let report = report(0);
         assert_eq!((report.records_per_s, report.cpu_us_per_record), (0.0, 0.0));
+        assert!(report.to_string().contains("not acked  3"));
+        assert_eq!((report.series("records_per_s"), report.series("p50_us")), (vec![0.0], vec![]));
+        assert_eq!(serde_json::from_str::<Report>(&report.to_json()).unwrap().errors, 3);
+    }
+
+    #[test]
+    fn a_steady_latency_is_no_shortfall_but_a_backlog_is() {
+        let open = |records, errors| Report {
+            due: Some(10_000),
+            late: Some(500),
+            records,
+            errors,
+            ..Report::default()
+        };
+        assert_eq!(open(9_990, 0).shortfall(), None);
+        assert!(open(9_500, 0).shortfall().is_some() && open(10_000, 500).shortfall().is_some());
         assert!(
-            report.to_string().contains("not acked  3") && !report.to_json().contains("null,\"records_per_s")
+            Report { due: Some(100), ..open(50, 50) }.shortfall().is_some(),
+            "half of a short run failed"
         );
+        assert_eq!(report(1000).shortfall(), None);
     }
 }

@@ -1,9 +1,10 @@
 //! Records of a load that were not acknowledged.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Counts of unacknowledged records, by outcome.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Errors {
     /// Records refused temporarily. Nothing was appended.
     pub busy: u64,
@@ -19,6 +20,15 @@ pub struct Errors {
 }
 
 impl Errors {
+    /// Adds other counts.
+    pub fn add(&mut self, other: &Errors) {
+        self.busy += other.busy;
+        self.refused += other.refused;
+        self.unknown += other.unknown;
+        self.unanswered += other.unanswered;
+        self.unsent += other.unsent;
+    }
+
     /// Returns the sum of all counts.
     pub fn total(&self) -> u64 {
         self.busy + self.refused + self.unknown + self.unanswered + self.unsent

@@ -5,27 +5,30 @@
 //! others were meanwhile.
 
 use crate::clock::{self, Moment};
-use crate::host::{Disk, DiskCounters};
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
+use tidelog::Engine;
+use tidelog_io::{Device, DeviceCounters, Storage};
 
 /// Reads the counters.
 #[derive(Debug)]
 pub struct Meter {
-    disk: Option<Disk>,
+    disk: Option<Device>,
     servers: Vec<u32>,
+    engine: Option<Engine>,
 }
 
 /// The counters at one moment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Reading {
     at: Moment,
     process_cpu: Duration,
     thread_cpu: Duration,
-    servers_cpu: Duration,
+    /// By server, so that one that is killed does not hide the time of the others.
+    servers_cpu: Vec<Duration>,
     machine_cpu: Duration,
-    disk: Option<DiskCounters>,
+    disk: Option<DeviceCounters>,
 }
 
 /// The resources used between two readings, or during several such spans.
@@ -42,14 +45,25 @@ pub struct Usage {
     /// Processor time of all other processes on the machine.
     pub other_cpu: Duration,
     /// The device's counters, or `None` if the device is not known.
-    pub disk: Option<DiskCounters>,
+    pub disk: Option<DeviceCounters>,
 }
 
 impl Meter {
     /// Creates a meter for the device that holds `dir` and for the server processes `servers`. `dir` is `None` if the
     /// data is elsewhere, and `servers` is empty if this process serves it.
     pub fn new(dir: Option<&Path>, servers: Vec<u32>) -> Meter {
-        Meter { disk: dir.and_then(Disk::of), servers }
+        Meter { disk: dir.and_then(|dir| Storage::of(dir).device), servers, engine: None }
+    }
+
+    /// Adds the node in this process whose batches are counted.
+    #[must_use]
+    pub fn counting(self, engine: Option<Engine>) -> Meter {
+        Meter { engine, ..self }
+    }
+
+    /// Returns the durable batches so far of the node in this process.
+    pub fn batches(&self) -> Option<u64> {
+        self.engine.as_ref().map(|engine| engine.metrics().batches)
     }
 
     /// Reads the counters. Call it on the load generator's thread.
@@ -58,9 +72,9 @@ impl Meter {
             at: clock::now(),
             process_cpu: clock::process_cpu(),
             thread_cpu: clock::thread_cpu(),
-            servers_cpu: self.servers.iter().map(|pid| process_cpu_of(*pid)).sum(),
+            servers_cpu: self.servers.iter().map(|pid| process_cpu_of(*pid)).collect(),
             machine_cpu: fs::read_to_string("/proc/stat").map_or(Duration::ZERO, |t| machine_cpu(&t)),
-            disk: self.disk.as_ref().and_then(Disk::counters),
+            disk: self.disk.as_ref().and_then(Device::counters),
         }
     }
 }
@@ -69,7 +83,8 @@ impl Reading {
     /// Returns the resources used since `before`.
     pub fn since(&self, before: &Reading) -> Usage {
         let process_cpu = self.process_cpu.saturating_sub(before.process_cpu);
-        let servers_cpu = self.servers_cpu.saturating_sub(before.servers_cpu);
+        let servers = self.servers_cpu.iter().zip(&before.servers_cpu);
+        let servers_cpu = servers.map(|(now, then)| now.saturating_sub(*then)).sum();
         let machine_cpu = self.machine_cpu.saturating_sub(before.machine_cpu);
         Usage {
             elapsed: self.at.since(before.at),
@@ -78,7 +93,7 @@ impl Reading {
             thread_cpu: self.thread_cpu.saturating_sub(before.thread_cpu).min(process_cpu),
             servers_cpu,
             other_cpu: machine_cpu.saturating_sub(process_cpu + servers_cpu),
-            disk: self.disk.zip(before.disk).map(|(now, then)| DiskCounters {
+            disk: self.disk.zip(before.disk).map(|(now, then)| DeviceCounters {
                 writes: now.writes.saturating_sub(then.writes),
                 bytes_written: now.bytes_written.saturating_sub(then.bytes_written),
                 flushes: now.flushes.saturating_sub(then.flushes),
@@ -98,7 +113,7 @@ impl Usage {
         self.other_cpu += other.other_cpu;
         self.disk = match (self.disk, other.disk) {
             (None, disk) if first => disk,
-            (Some(a), Some(b)) => Some(DiskCounters {
+            (Some(a), Some(b)) => Some(DeviceCounters {
                 writes: a.writes + b.writes,
                 bytes_written: a.bytes_written + b.bytes_written,
                 flushes: a.flushes + b.flushes,
@@ -149,7 +164,7 @@ mod tests {
 
     #[test]
     fn spans_add_up_and_an_unknown_device_stays_unknown() {
-        let disk = |n| Some(DiskCounters { writes: n, bytes_written: 10 * n, flushes: n });
+        let disk = |n| Some(DeviceCounters { writes: n, bytes_written: 10 * n, flushes: n });
         let span = |n, disk| Usage {
             elapsed: Duration::from_secs(1),
             process_cpu: Duration::from_secs(n),

@@ -2,7 +2,7 @@
 
 use crate::commands::{
     append, bench, cluster, config, cursor, demo, doctor, init, keys, leader, leases, log, member, node,
-    read, serve, sim, snapshot, status, tail, wal,
+    read, serve, sim, snapshot, status, tail, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{Parser, Subcommand};
@@ -93,6 +93,9 @@ pub(crate) enum Command {
     /// Measure throughput and latency
     #[command(subcommand, after_help = bench::EXAMPLES)]
     Bench(bench::Command),
+    /// Measure which values of the configuration suit a disk, and write them to a profile
+    #[command(after_help = tune::EXAMPLES)]
+    Tune(tune::Args),
     /// Check whether this host is fit for a node: kernel, io_uring, direct I/O, limits,
     /// latency of durable writes
     #[command(after_help = doctor::EXAMPLES)]
@@ -137,6 +140,7 @@ impl Command {
             Command::Wal(command) => wal::run(command),
             Command::Config(command) => config::run(command),
             Command::Bench(command) => bench::run(command),
+            Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),
             Command::Sim(args) => sim::run(args),
             Command::Snapshot(command) => snapshot::run(command),
@@ -152,6 +156,19 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    /// These pages' commands take minutes, so no test runs them.
+    #[test]
+    fn the_commands_of_the_pages_about_measuring_are_valid() {
+        let pages = [include_str!("../../docs/tuning.md"), include_str!("../../docs/benchmarks.md")].concat();
+        let commands: Vec<&str> =
+            pages.lines().map(str::trim).filter(|line| line.starts_with("tidelog ")).collect();
+        assert!(commands.len() > 10, "{commands:?}");
+        for command in commands {
+            let parsed = Cli::try_parse_from(command.split_whitespace().take_while(|word| *word != "#"));
+            assert!(parsed.is_ok(), "{command}: {:?}", parsed.err());
+        }
     }
 
     /// Every command and subcommand has an example in its help.

@@ -4,7 +4,8 @@ use crate::failure::{Exit, Failure};
 use crate::logging;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use std::io::{Error, ErrorKind};
+use std::collections::BTreeMap;
+use std::io::{Error, ErrorKind, IsTerminal};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -72,10 +73,64 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     removed
 }
 
+/// The actions of an interruption.
+struct Actions {
+    by_age: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
+    /// The number of actions so far. The first one installs the signal handler.
+    count: u64,
+}
+
+static ACTIONS: Mutex<Actions> = Mutex::new(Actions { by_age: BTreeMap::new(), count: 0 });
+
+fn actions() -> MutexGuard<'static, Actions> {
+    ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps an action of [`undo`] registered.
+#[must_use = "dropping it withdraws the action"]
+pub(crate) struct Undo(u64);
+
+impl Drop for Undo {
+    fn drop(&mut self) {
+        actions().by_age.remove(&self.0);
+    }
+}
+
+/// On an interruption while the guard lives, calls `action` and exits with code 1. The newest action runs first.
+pub(crate) fn undo(action: impl FnOnce() + Send + 'static) -> Result<Undo, Failure> {
+    let mut registered = actions();
+    if registered.count == 0 {
+        on_interruption(|| {
+            // On a terminal, the cursor may be behind a progress bar.
+            let start = if std::io::stderr().is_terminal() { "\n" } else { "" };
+            logging::say(&format!("{start}error: interrupted before the end"));
+            let mut registered = actions();
+            std::mem::take(&mut registered.by_age).into_values().rev().for_each(|action| action());
+            // The lock is never released, so the command cannot begin anything that needs undoing.
+            std::mem::forget(registered);
+            Exit::Failed
+        })?;
+    }
+    registered.count += 1;
+    let age = registered.count;
+    registered.by_age.insert(age, Box::new(action));
+    Ok(Undo(age))
+}
+
 /// On an interruption, removes the files in `dir` that are named after this process, and exits with code 1.
 pub(crate) fn leave_nothing_in(dir: PathBuf) -> Result<(), Failure> {
-    on_interruption(move || {
-        logging::say("error: interrupted before the end");
+    leave_nothing_while(dir).map(std::mem::forget)
+}
+
+/// Checks that a result can be written to `path`. On an interruption, removes the draft of that file.
+pub(crate) fn prepare_to_write(path: &Path) -> Result<(), Failure> {
+    leave_nothing_in(path.with_file_name("."))?;
+    Ok(tidelog_bench::results::check_writable(path)?)
+}
+
+/// As [`leave_nothing_in`], while the guard lives.
+pub(crate) fn leave_nothing_while(dir: PathBuf) -> Result<Undo, Failure> {
+    undo(move || {
         // The measurement runs until the process ends and may be creating a file right now, so scan twice.
         for look in 0..2 {
             if look > 0 {
@@ -88,7 +143,6 @@ pub(crate) fn leave_nothing_in(dir: PathBuf) -> Result<(), Failure> {
                 }
             }
         }
-        Exit::Failed
     })
 }
 

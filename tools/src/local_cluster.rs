@@ -1,5 +1,4 @@
-//! Node processes of this program on loopback, with real data directories. `demo` and the tests of processes
-//! use them.
+//! Node processes of this program on loopback, with real data directories. `demo` and `bench` use them.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -11,6 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tidelog_bench::clock;
 
 /// How long a node may take to say that it is ready, recovery included.
 const READY_MAX: Duration = Duration::from_secs(120);
@@ -116,7 +116,7 @@ impl LocalCluster {
         std::fs::create_dir_all(dir).map_err(io_error(dir.display().to_string()))?;
         let addresses =
             free_addresses(shape.nodes, shape.shards).map_err(io_error("cannot find free loopback ports"))?;
-        let cluster = LocalCluster {
+        let mut cluster = LocalCluster {
             dir: dir.to_owned(),
             program: program.to_owned(),
             running: addresses.iter().map(|_| None).collect(),
@@ -129,16 +129,21 @@ impl LocalCluster {
             let path = cluster.config_path(node);
             std::fs::write(&path, cluster.config(node)).map_err(io_error(path.display().to_string()))?;
         }
-        let mut cluster = cluster;
-        // All initial members must be up before any can be ready, so all are spawned before the first wait.
-        let waiting: Vec<_> = cluster
-            .nodes()
-            .map(|node| cluster.spawn(node).map(|ready| (node, ready)))
-            .collect::<Result<_, _>>()?;
-        for (node, ready) in waiting {
-            cluster.wait_ready(node, &ready)?;
-        }
+        cluster.start_stopped()?;
         Ok(cluster)
+    }
+
+    /// Starts all nodes that do not run, and waits until they are ready.
+    pub(crate) fn start_stopped(&mut self) -> Result<(), ClusterError> {
+        let stopped: Vec<u64> = self.nodes().filter(|node| self.slot(*node).is_none()).collect();
+        // All initial members must be up before any can be ready, so all are spawned before the first wait.
+        let waiting: Vec<_> = stopped.iter().map(|node| self.spawn(*node)).collect::<Result<_, _>>()?;
+        stopped.iter().zip(&waiting).try_for_each(|(node, ready)| self.wait_ready(*node, ready))
+    }
+
+    /// Returns the process ids of the running nodes.
+    pub(crate) fn process_ids(&self) -> Vec<u32> {
+        self.running.iter().flatten().map(Child::id).collect()
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = u64> + use<> {
@@ -212,6 +217,12 @@ impl LocalCluster {
             child.wait().map_err(io_error(format!("cannot wait for node {node}")))?;
         }
         Ok(())
+    }
+
+    /// Sends a signal to a node, and does not wait. The node counts as running until [`Self::kill`].
+    pub(crate) fn signal(&mut self, node: u64, signal: Signal) -> Result<(), ClusterError> {
+        let send = |child: &Child| kill(Pid::from_raw(child.id() as i32), signal).map_err(Into::into);
+        self.slot(node).as_ref().map_or(Ok(()), send).map_err(io_error(format!("cannot signal node {node}")))
     }
 
     /// Sends SIGTERM to every running node and waits. Each must exit with code 0.
@@ -310,7 +321,7 @@ impl LocalCluster {
         let why = match next_but_waiting(lines, READY_MAX) {
             Ok(line) if says(&line, "ready") => return Ok(()),
             Ok(line) => format!("it printed {line:?}"),
-            Err(mpsc::RecvTimeoutError::Timeout) => format!("nothing was heard of it for {READY_MAX:?}"),
+            Err(mpsc::RecvTimeoutError::Timeout) => format!("it was still starting after {READY_MAX:?}"),
             Err(mpsc::RecvTimeoutError::Disconnected) => self.last_words(node),
         };
         Err(self.not_ready(node, why))
@@ -368,10 +379,11 @@ fn says(line: &str, event: &str) -> bool {
     line.contains(&format!("\"event\":\"{event}\""))
 }
 
-/// Returns the next line that is not a `waiting` event.
+/// Returns the next line that is not a `waiting` event. Such events do not lengthen the wait.
 fn next_but_waiting(lines: &Readiness, patience: Duration) -> Result<String, mpsc::RecvTimeoutError> {
+    let limit = clock::now().after(patience);
     loop {
-        match lines.recv_timeout(patience)? {
+        match lines.recv_timeout(limit.since(clock::now()))? {
             line if says(&line, "waiting") => {}
             line => return Ok(line),
         }

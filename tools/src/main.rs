@@ -4,6 +4,7 @@
 //!   success, 1 for a failure, and 2 for wrong usage or configuration.
 //! - **Not done here.** The work itself: each command calls the crate that does it.
 
+mod advice;
 mod announcer;
 mod cli;
 mod commands;
@@ -16,6 +17,7 @@ mod local_cluster;
 mod logging;
 mod output;
 mod preflight;
+mod progress;
 
 use clap::Parser;
 use std::process::ExitCode;

@@ -84,7 +84,7 @@ struct Cursor {
 }
 
 /// Bytes of the file, after which it starts again from the beginning.
-const FILE_BYTES: u64 = 256 << 20;
+pub(crate) const FILE_BYTES: u64 = 256 << 20;
 
 impl Cursor {
     fn new(file_bytes: u64) -> Cursor {

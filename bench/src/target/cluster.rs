@@ -9,10 +9,12 @@ use core::time::Duration;
 use tidelog_io::{BackEnd, Completion, Io, IoClass, IoOptions, Wait, open_back_end};
 use tidelog_net::ClientOptions;
 use tidelog_net::client::wire::{self, ClientCore, ClientRequest};
-use tidelog_types::{Address, filled};
+use tidelog_types::{Address, PartitionId, filled};
 
 /// Most connections to one node.
 const CONNECTIONS_MAX: u32 = 4096;
+/// Most connections in all. The largest ring has room for the operations of no more.
+const SOCKETS_MAX: usize = 16_000;
 
 /// The options for reaching a cluster.
 #[derive(Clone, Debug)]
@@ -22,22 +24,20 @@ pub struct ClusterOptions {
     /// Connections to each node. With one per writer, each has one record in flight. With fewer, records are pipelined.
     pub connections: u32,
     /// Partitions written to.
-    pub partitions: u64,
+    pub partitions: Vec<PartitionId>,
     /// Most records in flight.
     pub in_flight_max: u32,
     /// Length of each payload.
     pub payload_bytes: usize,
     /// A record that is not answered in this time counts as unknown.
     pub timeout: Duration,
-    /// The I/O back-end of the client.
-    pub back_end: BackEnd,
 }
 
 /// A cluster that is reached over the network.
 pub struct ClusterTarget {
     io: Box<dyn Io>,
     core: ClientCore,
-    rotation: Rotation,
+    rotation: Rotation<PartitionId>,
     lanes: u64,
     completions: Vec<Completion>,
     drained: Vec<wire::Done>,
@@ -60,13 +60,14 @@ impl ClusterTarget {
                 options.connections
             ));
         }
-        // Room for the connections to the leader, and to other nodes that redirect to it.
-        let sockets = (options.connections as usize).saturating_mul(options.addresses.len().max(3));
+        // Room for the connections to the shard that leads each partition, and to the shards that redirect to it.
+        let shards = options.addresses.len().max(3) + 2 * options.partitions.len();
+        let sockets = (options.connections as usize).saturating_mul(shards);
         let io_options = filled!(IoOptions {
-            connections_max: u16::try_from(sockets + 16).unwrap_or(u16::MAX),
+            connections_max: (sockets + 16).min(SOCKETS_MAX) as u16,
             ..IoOptions::small()
         });
-        let io = open_back_end(options.back_end, &io_options)?;
+        let io = open_back_end(BackEnd::best(), &io_options)?;
         let in_flight = options.in_flight_max as usize;
         let core = ClientCore::new(
             ClientOptions::at(options.addresses.clone())
@@ -78,7 +79,7 @@ impl ClusterTarget {
         Ok(ClusterTarget {
             io,
             core,
-            rotation: Rotation::new(options.partitions),
+            rotation: Rotation::new(options.partitions.iter().copied()),
             lanes: u64::from(options.connections),
             completions: Vec::new(),
             drained: Vec::new(),
@@ -91,7 +92,7 @@ impl Target for ClusterTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         // The low half of a tag is the writer. With one connection per writer, each writer gets its own.
         let lane = u32::try_from((tag & 0xFFFF_FFFF) % self.lanes).unwrap_or(0);
-        let request = ClientRequest::append(self.rotation.next(), payload).on_lane(lane);
+        let request = ClientRequest::append(*self.rotation.next(), payload).on_lane(lane);
         if self.core.submit(&mut *self.io, request, tag).is_err() {
             self.refused.push(Done { tag, outcome: Outcome::Busy });
         }
@@ -120,9 +121,5 @@ impl Target for ClusterTarget {
                 return Ok(());
             }
         }
-    }
-
-    fn close(self: Box<Self>) -> Result<(), BenchError> {
-        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Target: an engine in this process, used through its public handle. Its shard has a thread of its own.
+//! Target: partitions or their writers, used through futures. The shard or the client has a thread of its own.
 //!
 //! All records in flight are futures of one thread. A completed future adds its slot to a list, and the first entry of
 //! a list wakes the thread. The figures therefore include the costs of the handle: a queue, a wake-up of the shard, and
@@ -14,27 +14,25 @@ use core::task::{Context, Poll, Waker};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Wake;
 use std::thread::Thread;
-use tidelog::Pending;
-use tidelog::config::Config;
-use tidelog::{Appended, Engine, Partition};
-use tidelog_types::PartitionId;
+use tidelog::{Appended, Error, Offsets, Partition, Pending, Writer};
 
-/// An engine in this process, used through the futures of its handle.
-pub struct HandleTarget {
-    engine: Engine,
-    partitions: Vec<Partition>,
-    rotation: Rotation,
+/// Starts the append of a record.
+type Start<T> = Box<dyn FnMut(Bytes) -> Result<Pending<T>, Error>>;
+
+/// Appends whose answers are futures.
+pub struct HandleTarget<T> {
+    start: Start<T>,
     woken: Arc<Woken>,
     batch: Vec<usize>,
-    slots: Vec<Slot>,
+    slots: Vec<Slot<T>>,
     free: Vec<usize>,
     done: Vec<Done>,
 }
 
 /// Room for one record in flight.
-struct Slot {
+struct Slot<T> {
     tag: u64,
-    answer: Option<Pending<Appended>>,
+    answer: Option<Pending<T>>,
     waker: Waker,
 }
 
@@ -65,26 +63,32 @@ impl Wake for SlotWaker {
     }
 }
 
-impl HandleTarget {
-    /// Opens a single node. The thread that calls this is the one that drives the load.
-    ///
-    /// # Errors
-    /// If the engine does not open.
-    pub fn open(config: Config) -> Result<HandleTarget, BenchError> {
-        let count = config.cluster.partitions;
-        let engine = Engine::open(config)?;
-        let partitions: Vec<Partition> =
-            (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
-        Ok(HandleTarget {
-            engine,
-            partitions,
-            rotation: Rotation::new(count),
+impl HandleTarget<Appended> {
+    /// Appends to `partitions` in turn. The thread that calls this is the one that drives the load.
+    pub fn of_partitions(partitions: Vec<Partition>) -> Self {
+        let mut partitions = Rotation::new(partitions);
+        HandleTarget::new(Box::new(move |payload| Ok(partitions.next().append(payload))))
+    }
+}
+
+impl HandleTarget<Offsets> {
+    /// Sends through `writers` in turn. The thread that calls this is the one that drives the load.
+    pub fn of_writers(writers: Vec<Writer>) -> Self {
+        let mut writers = Rotation::new(writers);
+        HandleTarget::new(Box::new(move |payload| writers.next().try_send(payload)))
+    }
+}
+
+impl<T> HandleTarget<T> {
+    fn new(start: Start<T>) -> Self {
+        HandleTarget {
+            start,
             woken: Arc::new(Woken { slots: Mutex::new(Vec::new()), thread: std::thread::current() }),
             batch: Vec::new(),
             slots: Vec::new(),
             free: Vec::new(),
             done: Vec::new(),
-        })
+        }
     }
 
     fn slot(&mut self) -> usize {
@@ -111,13 +115,13 @@ impl HandleTarget {
     }
 }
 
-impl Target for HandleTarget {
+impl<T> Target for HandleTarget<T> {
     fn submit(&mut self, tag: u64, payload: Bytes) {
+        let answer = match (self.start)(payload) {
+            Ok(answer) => answer,
+            Err(error) => return self.done.push(Done { tag, outcome: outcome_of(&error) }),
+        };
         let slot = self.slot();
-        let partition = self.rotation.next();
-        // The partitions of the log `default` have the ids from 0 on.
-        let partition = &self.partitions[partition.0 as usize];
-        let answer = partition.append(payload);
         self.slots[slot].tag = tag;
         self.slots[slot].answer = Some(answer);
         self.look(slot);
@@ -141,9 +145,5 @@ impl Target for HandleTarget {
             }
             std::thread::park_timeout(left);
         }
-    }
-
-    fn close(self: Box<Self>) -> Result<(), BenchError> {
-        Ok(self.engine.close()?)
     }
 }

@@ -13,7 +13,7 @@ use core::cell::RefCell;
 use core::time::Duration;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use tidelog::config::{self, Config};
+use tidelog::config::Config;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
@@ -21,10 +21,8 @@ use tidelog::internal::request::{Request, Response};
 use tidelog::internal::transport::{ClientRef, Event, PeerMessage, PeerShard, Transport};
 use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog::no_machines;
-use tidelog_io::{
-    BackEnd, Completion, DirectoryLock, Io, IoOptions, SyncMode, Wait, lock_directory, open_back_end,
-};
-use tidelog_types::{Monotonic, NodeId, PartitionId, filled};
+use tidelog_io::{Completion, DirectoryLock, Io, Wait, lock_directory};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// The time-out of a stop.
 const STOP_MAX: Duration = Duration::from_secs(30);
@@ -83,7 +81,7 @@ pub struct InlineTarget {
     node: Node,
     io: Box<dyn Io>,
     mailbox: Rc<RefCell<Mailbox>>,
-    rotation: Rotation,
+    rotation: Rotation<PartitionId>,
     wanted: Monotonic,
     /// Released last.
     _lock: DirectoryLock,
@@ -96,35 +94,20 @@ impl InlineTarget {
     /// If the node cannot be opened.
     pub fn open(config: &Config) -> Result<InlineTarget, BenchError> {
         let lock = lock_directory(&config.node.data_dir).map_err(|e| BenchError::Target(e.to_string()))?;
-        let (back_end, io_options) = io_options(config);
-        let mut io = open_back_end(back_end, &io_options)?;
+        let mut io = tidelog::io_plan(config).open()?;
         let mailbox = Rc::new(RefCell::new(Mailbox::default()));
         let desk = Box::new(Desk(Rc::clone(&mailbox)));
         let node = Node::open(&mut *io, Options::from(config), desk, Commands::none(), no_machines())?;
         let wanted = io.clock().now;
-        let rotation = Rotation::new(config.cluster.partitions);
+        let rotation = Rotation::new((0..config.cluster.partitions).map(PartitionId));
         Ok(InlineTarget { node, io, mailbox, rotation, wanted, _lock: lock })
     }
-}
-
-/// Returns the I/O back-end and its options, as configured.
-fn io_options(config: &Config) -> (BackEnd, IoOptions) {
-    let sync = match config.wal.sync {
-        config::SyncMethod::Auto => SyncMode::Auto,
-        config::SyncMethod::Fdatasync => SyncMode::Fdatasync,
-        config::SyncMethod::Dsync => SyncMode::Dsync,
-    };
-    let back_end = match config.io.backend {
-        config::BackEnd::Uring => BackEnd::Uring,
-        config::BackEnd::Blocking => BackEnd::Blocking,
-    };
-    (back_end, filled!(IoOptions { sync, registered_bytes: config.io.registered_memory }))
 }
 
 impl Target for InlineTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let payload_crc = tidelog_types::checksum(&payload);
-        let partition = self.rotation.next();
+        let partition = *self.rotation.next();
         let request = Request::Append {
             partition,
             session: None,

@@ -1,20 +1,24 @@
-//! The targets of a load: an engine in this process in several ways of use, or a cluster over the network.
+//! The targets of a load: an engine in this process in several ways of use, a cluster over the network, and
+//! readers of either.
 
 mod cluster;
 mod handle;
 mod inline;
 mod queue;
+mod reads;
+mod tails;
 mod threads;
 
 pub use cluster::{ClusterOptions, ClusterTarget};
 pub use handle::HandleTarget;
 pub use inline::InlineTarget;
 pub use queue::QueueTarget;
+pub use reads::{Reads, ReadsTarget};
+pub use tails::TailsTarget;
 pub use threads::{THREADS_MAX, ThreadsTarget};
 
 use crate::load::Outcome;
 use tidelog::{Error, RequestError};
-use tidelog_types::PartitionId;
 
 /// Maps an error to the outcome that a load counts.
 fn outcome_of(error: &Error) -> Outcome {
@@ -27,21 +31,23 @@ fn outcome_of(error: &Error) -> Outcome {
     }
 }
 
-/// A round-robin over the partitions.
+/// A round-robin over partitions, or over their writers.
 #[derive(Debug)]
-struct Rotation {
-    next: u64,
-    partitions: u64,
+struct Rotation<T> {
+    next: usize,
+    all: Vec<T>,
 }
 
-impl Rotation {
-    fn new(partitions: u64) -> Rotation {
-        Rotation { next: 0, partitions: partitions.max(1) }
+impl<T> Rotation<T> {
+    fn new(all: impl IntoIterator<Item = T>) -> Rotation<T> {
+        let all = Vec::from_iter(all);
+        assert!(!all.is_empty(), "a log has a partition");
+        Rotation { next: 0, all }
     }
 
-    fn next(&mut self) -> PartitionId {
-        let partition = PartitionId(self.next);
-        self.next = (self.next + 1) % self.partitions;
-        partition
+    fn next(&mut self) -> &mut T {
+        let at = self.next;
+        self.next = (at + 1) % self.all.len();
+        &mut self.all[at]
     }
 }

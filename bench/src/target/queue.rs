@@ -6,47 +6,31 @@ use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{Done, Outcome, Target};
 use bytes::Bytes;
-use tidelog::config::Config;
-use tidelog::{Completed, Engine, Partition, RequestQueue};
-use tidelog_types::PartitionId;
+use tidelog::{Cluster, Completed, Partition, RequestQueue};
 
 /// An engine in this process, used through its request queue.
 pub struct QueueTarget {
     queue: RequestQueue,
-    engine: Engine,
-    partitions: Vec<Partition>,
-    rotation: Rotation,
+    partitions: Rotation<Partition>,
     appended: Vec<Completed>,
     refused: Vec<Done>,
 }
 
 impl QueueTarget {
-    /// Opens a single node.
-    ///
-    /// # Errors
-    /// If the engine does not open.
-    pub fn open(config: Config, in_flight_max: u32) -> Result<QueueTarget, BenchError> {
-        let count = config.cluster.partitions;
-        let engine = Engine::open(config)?;
-        let partitions: Vec<Partition> =
-            (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
-        Ok(QueueTarget {
-            queue: engine.request_queue(in_flight_max as usize),
-            engine,
-            partitions,
-            rotation: Rotation::new(count),
+    /// Creates a queue that appends to `partitions` in turn.
+    pub fn new(cluster: &Cluster, partitions: Vec<Partition>, in_flight_max: u32) -> QueueTarget {
+        QueueTarget {
+            queue: cluster.request_queue(in_flight_max as usize),
+            partitions: Rotation::new(partitions),
             appended: Vec::new(),
             refused: Vec::new(),
-        })
+        }
     }
 }
 
 impl Target for QueueTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
-        let partition = self.rotation.next();
-        // The partitions of the log `default` have the ids from 0 on.
-        let partition = &self.partitions[partition.0 as usize];
-        if let Err(error) = self.queue.append(partition, tag, payload) {
+        if let Err(error) = self.queue.append(self.partitions.next(), tag, payload) {
             self.refused.push(Done { tag, outcome: outcome_of(&error) });
         }
     }
@@ -67,9 +51,5 @@ impl Target for QueueTarget {
                 std::thread::park_timeout(left);
             }
         }
-    }
-
-    fn close(self: Box<Self>) -> Result<(), BenchError> {
-        Ok(self.engine.close()?)
     }
 }

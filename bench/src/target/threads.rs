@@ -15,9 +15,7 @@ use crate::unacknowledged::Errors;
 use crate::usage::Meter;
 use core::sync::atomic::{AtomicU8, Ordering};
 use core::time::Duration;
-use tidelog::config::Config;
-use tidelog::{Engine, Partition};
-use tidelog_types::PartitionId;
+use tidelog::Partition;
 
 /// Most threads.
 pub const THREADS_MAX: u32 = 1024;
@@ -30,7 +28,6 @@ const OVER: u8 = 2;
 
 /// An engine in this process, used by one blocking thread per writer.
 pub struct ThreadsTarget {
-    engine: Engine,
     partitions: Vec<Partition>,
     writers: u32,
     payload_bytes: usize,
@@ -43,18 +40,19 @@ struct Seen {
 }
 
 impl ThreadsTarget {
-    /// Opens a single node for `writers` writers.
+    /// Prepares `writers` writers.
     ///
     /// # Errors
-    /// If there are too many writers, or the engine does not open.
-    pub fn open(config: Config, writers: u32, payload_bytes: usize) -> Result<ThreadsTarget, BenchError> {
+    /// If there are too many writers.
+    pub fn new(
+        partitions: Vec<Partition>,
+        writers: u32,
+        payload_bytes: usize,
+    ) -> Result<ThreadsTarget, BenchError> {
         if !(1..=THREADS_MAX).contains(&writers) {
             return Err(BenchError::Options(format!("{writers} threads: 1 to {THREADS_MAX} are possible")));
         }
-        let count = config.cluster.partitions;
-        let engine = Engine::open(config)?;
-        let partitions = (0..count).map(|id| engine.partition_by_id(PartitionId(id))).collect();
-        Ok(ThreadsTarget { engine, partitions, writers, payload_bytes })
+        Ok(ThreadsTarget { partitions, writers, payload_bytes })
     }
 
     /// Runs the load unmeasured for `warm`, then measured for `measure`, and adds the results to `measured`. Each
@@ -74,7 +72,7 @@ impl ThreadsTarget {
             let start = |writer: u32| {
                 let partition = &self.partitions[writer as usize % self.partitions.len()];
                 let payloads = Payloads::new(self.payload_bytes)
-                    .ok_or_else(|| BenchError::Options("the payload's length".into()))?;
+                    .ok_or_else(|| crate::load::wrong_payload(self.payload_bytes))?;
                 let phase = &phase;
                 std::thread::Builder::new()
                     .spawn_scoped(scope, move || write(partition, writer, payloads, phase, measure))
@@ -82,18 +80,15 @@ impl ThreadsTarget {
             };
             let threads: Result<Vec<_>, BenchError> = (0..self.writers).map(start).collect();
             if threads.is_ok() {
-                std::thread::park_timeout(warm);
-                let before = meter.read();
-                let started = clock::now();
-                measured.latencies.begin(started, clock::wall());
+                clock::pause(warm);
+                let (before, batches) = (meter.read(), meter.batches());
+                measured.latencies.begin(clock::now(), clock::wall());
                 phase.store(MEASURE, Ordering::Relaxed);
-                let end = started.after(measure);
-                while clock::now() < end {
-                    std::thread::park_timeout(end.since(clock::now()));
-                }
+                clock::pause(measure);
                 phase.store(OVER, Ordering::Relaxed);
                 measured.latencies.end(clock::now());
                 measured.usage.add(&meter.read().since(&before));
+                measured.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
             }
             phase.store(OVER, Ordering::Relaxed);
             let end = |thread: std::thread::ScopedJoinHandle<'_, Seen>| match thread.join() {
@@ -105,19 +100,9 @@ impl ThreadsTarget {
         for Seen { latencies, errors } in seen {
             measured.acked += latencies.count();
             measured.latencies.absorb(&latencies);
-            measured.errors.busy += errors.busy;
-            measured.errors.refused += errors.refused;
-            measured.errors.unknown += errors.unknown;
+            measured.errors.add(&errors);
         }
         Ok(())
-    }
-
-    /// Closes the engine.
-    ///
-    /// # Errors
-    /// If the engine does not close cleanly.
-    pub fn close(self) -> Result<(), BenchError> {
-        Ok(self.engine.close()?)
     }
 }
 
@@ -131,18 +116,19 @@ fn write(
 ) -> Seen {
     let mut seen = Seen { latencies: Latencies::new(run), errors: Errors::default() };
     for sequence in 1.. {
-        let before = phase.load(Ordering::Relaxed);
-        if before == OVER {
+        if phase.load(Ordering::Relaxed) == OVER {
             break;
         }
         let sent = clock::now();
         let result = partition.append(payloads.make(Stamp { writer, sequence })).wait();
         let now = clock::now();
-        let counts = phase.load(Ordering::Relaxed) == MEASURE;
+        let after = phase.load(Ordering::Relaxed);
         match result.as_ref().map_or_else(outcome_of, |_| Outcome::Acked) {
-            Outcome::Acked if counts => seen.latencies.record(now, now.nanos_since(sent), 1),
+            Outcome::Acked if after == MEASURE => seen.latencies.record(now, now.nanos_since(sent), 1),
             Outcome::Acked => {}
             outcome => {
+                // A failure also counts after the measured time, as in the load generator.
+                let counts = after != WARM;
                 match outcome {
                     Outcome::Busy => seen.errors.busy += u64::from(counts),
                     Outcome::Refused => seen.errors.refused += u64::from(counts),

@@ -21,6 +21,7 @@ pub(crate) mod skip_entry;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tail;
+pub(crate) mod tune;
 pub(crate) mod wal;
 
 use crate::failure::Failure;

@@ -183,14 +183,11 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
     }
 }
 
-/// A command that does not exist is not listed, and is wrong usage.
 #[test]
-fn what_does_not_exist_is_not_listed() {
-    let (_, help, _) = said(&tidelog(&["--help"]));
-    let (code, stdout, stderr) = said(&tidelog(&["tune"]));
+fn an_unknown_command_is_wrong_usage() {
+    let (code, stdout, stderr) = said(&tidelog(&["polish"]));
     assert_eq!((code, stdout.as_str()), (2, ""));
     assert!(stderr.starts_with("error: unrecognized subcommand"), "{stderr}");
-    assert!(!help.contains("\n  tune "), "{help}");
 }
 
 /// If no node answers, nothing is done and the exit code says so.

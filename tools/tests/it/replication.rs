@@ -203,12 +203,16 @@ fn the_demo_with_a_file() {
     ]);
     assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
     let verdict = &said.json()[0];
-    assert_eq!((&verdict["verdict"], &verdict["acked"]), (&json!("ok"), &json!(6001)), "{verdict}");
+    assert_eq!(
+        (&verdict["verdict"], &verdict["reports"][0]["records"]),
+        (&json!("ok"), &json!(6001)),
+        "{verdict}"
+    );
     let copies = verdict["copies"].as_array().expect("copies");
     assert_eq!(copies.len(), 6, "three from the nodes, three from their files");
     assert!(copies.iter().all(|copy| copy["sha256"] == verdict["input_sha256"]), "{verdict}");
-    assert!(verdict["kill"]["node"].is_u64() && verdict["unknown"] == 0, "{verdict}");
-    for file in ["report.json", "latency.hlog", "config.toml"] {
+    assert!(verdict["kill"]["node"].is_u64() && verdict["reports"][0]["errors"] == 0, "{verdict}");
+    for file in ["report.html", "report.json", "latency.hlog", "config.toml"] {
         assert!(std::path::Path::new(&report).join(file).exists(), "{file}");
     }
     let empty = name("empty");

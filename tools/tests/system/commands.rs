@@ -37,12 +37,12 @@ fn append_prints_the_outcome_of_a_record_before_the_next_one_comes() {
     cluster.stop();
 }
 
-fn is_empty(dir: &Path) -> bool {
+pub(crate) fn is_empty(dir: &Path) -> bool {
     std::fs::read_dir(dir).expect("a directory").next().is_none()
 }
 
 /// Processes that have a path below this directory among their arguments.
-fn processes_below(dir: &Path) -> usize {
+pub(crate) fn processes_below(dir: &Path) -> usize {
     let dir = dir.to_str().expect("UTF-8");
     let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
     let arguments = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
@@ -84,7 +84,7 @@ fn a_bench_that_does_not_reach_its_rate_says_so_and_fails() {
     let bench = |pace: &[&str]| {
         let dir = dir.path().to_str().expect("UTF-8");
         let short = ["--seconds", "0.3", "--warmup", "0.1", "--rounds", "1", "--no-device"];
-        let small = ["--payload", "16B", "--segment-size", "16MiB", "--output", "json"];
+        let small = ["--payload", "16B", "--set", "wal.segment_size=16MiB", "--quiet", "--output", "json"];
         tidelog(&[&["bench", "append", "--dir", dir], &short[..], &small, pace].concat())
     };
     let said = bench(&["--rate", "10000000"]);

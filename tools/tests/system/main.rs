@@ -7,12 +7,15 @@ mod processes;
 
 mod aim;
 mod behind;
+mod bench;
+mod browser;
 mod commands;
 mod consistent_core;
 mod crash;
 mod damage;
 mod directory;
 mod disk;
+mod doctor;
 mod flips;
 mod full;
 mod host;
@@ -34,5 +37,6 @@ mod silence;
 mod slow;
 mod stalled;
 mod transfer;
+mod tune;
 
 use processes::{clock, cluster, command, history, node};

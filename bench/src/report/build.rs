@@ -1,0 +1,40 @@
+//! The identity of the program that measures.
+
+use serde::{Deserialize, Serialize};
+use std::io::Read;
+use std::sync::OnceLock;
+
+/// The program that measured.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Build {
+    /// The version of the package.
+    pub version: String,
+    /// `false` for a build with debug assertions, whose figures say little. `None` if it is not known.
+    pub optimised: Option<bool>,
+    /// The CRC-32C of the executable in hexadecimal digits, or empty if it cannot be read.
+    pub id: String,
+}
+
+impl Build {
+    /// Describes the running program. The first call reads the executable.
+    pub fn this() -> Build {
+        static ID: OnceLock<String> = OnceLock::new();
+        Build {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            optimised: Some(!cfg!(debug_assertions)),
+            id: ID.get_or_init(|| checksum().map(|crc| format!("{crc:08x}")).unwrap_or_default()).clone(),
+        }
+    }
+}
+
+fn checksum() -> std::io::Result<u32> {
+    let mut file = std::fs::File::open("/proc/self/exe")?;
+    let (mut crc, mut chunk) = (0, vec![0; 1 << 20]);
+    loop {
+        match file.read(&mut chunk)? {
+            0 => return Ok(crc),
+            bytes => crc = crc32c::crc32c_append(crc, &chunk[..bytes]),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! A report as a page for people.
+
+use super::{Report, Spread};
+use core::fmt::{self, Display, Formatter};
+
+/// Returns a number with the digits that its size needs.
+pub(crate) fn number(value: f64) -> String {
+    let digits = match value.abs() {
+        100.0.. => 0,
+        10.0.. => 1,
+        _ => 2,
+    };
+    format!("{value:.digits$}")
+}
+
+impl Display for Spread {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{} ({} to {})", number(self.median), number(self.min), number(self.max)))
+    }
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{} {}: {}, {:.1} s", self.name, self.workload, self.shape, self.seconds)?;
+        self.write_setting(f)?;
+        self.write_totals(f)?;
+        writeln!(f, "  over {} rounds: median (lowest to highest)", self.rounds.len())?;
+        for figure in self.figures() {
+            self.spread(&figure).map_or(Ok(()), |spread| writeln!(f, "    {figure:<22} {spread}"))?;
+        }
+        if let Some(device) = &self.device {
+            write!(f, "{device}")?;
+        }
+        self.notes.iter().try_for_each(|note| writeln!(f, "  note       {note}"))
+    }
+}
+
+impl Report {
+    fn write_setting(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let host = &self.host;
+        writeln!(f, "  host       {} × {}, Linux {}", host.cores, host.cpu, host.kernel)?;
+        if let Some(filesystem) = &host.filesystem {
+            let device = host.device.as_deref().unwrap_or("unknown");
+            let cache = host.write_cache.as_deref().unwrap_or("cache unknown");
+            writeln!(f, "  disk       {device} ({cache}), {filesystem}")?;
+        }
+        writeln!(f, "  build      {} {}", self.build.version, self.build.id)?;
+        if !self.profile.is_empty() {
+            writeln!(f, "  profile    {}", self.profile)?;
+        }
+        if !self.settings.is_empty() {
+            let keys: Vec<String> =
+                self.settings.iter().map(|(key, value)| format!("{key} = {value}")).collect();
+            writeln!(f, "  settings   {}", keys.join(", "))?;
+        }
+        Ok(())
+    }
+
+    fn write_totals(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        writeln!(f, "  throughput {:.0} records/s, {:.1} MB/s", self.records_per_s, self.bytes_per_s / 1e6)?;
+        let l = &self.latency_us;
+        if l.max > 0.0 {
+            writeln!(
+                f,
+                "  latency µs p50 {:.0}  p90 {:.0}  p99 {:.0}  p99.9 {:.0}  max {:.0}",
+                l.p50, l.p90, l.p99, l.p999, l.max
+            )?;
+        }
+        writeln!(
+            f,
+            "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
+            self.cpu_us_per_record,
+            self.cpu_load_us_per_record,
+            self.cpu_servers_us_per_record,
+            self.other_cores
+        )?;
+        if let (Some(amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
+            write!(f, "  device     {amplification:.2} bytes written per payload byte, {flushes} flushes")?;
+            match self.records_per_batch {
+                Some(records) => writeln!(f, ", {records:.1} records a batch")?,
+                None => writeln!(f)?,
+            }
+        }
+        if let (Some(due), Some(late)) = (self.due, self.late) {
+            writeln!(
+                f,
+                "  due        {due}, of which {late} were acknowledged only after the measured time"
+            )?;
+        }
+        if self.errors > 0 {
+            let e = &self.error_kinds;
+            writeln!(
+                f,
+                "  not acked  {} (busy {}, refused {}, unknown {}, unanswered {}, unsent {})",
+                self.errors, e.busy, e.refused, e.unknown, e.unanswered, e.unsent
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! Durable appends, by each way into the engine, or by a baseline.
+
+use super::{KEEP_BYTES, check_size, writers};
+use crate::baseline::{self, Baseline};
+use crate::clock;
+use crate::error::BenchError;
+use crate::load::{Done, Driver, Outcome, Pace, Target};
+use crate::payload::Stamp;
+use crate::report::{Report, Shape, Workload};
+use crate::rounds::{Run, shape};
+use crate::site::{Needs, Site, Subject, prepare, shards};
+use crate::target::{ClusterOptions, ClusterTarget, HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
+use crate::workplace::Workplace;
+use core::time::Duration;
+use tidelog::Partition;
+use tidelog::config::Config;
+
+/// A record that a cluster does not answer in this time counts as unknown.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A new target must acknowledge a record within this time.
+const READY_WITHIN: Duration = Duration::from_secs(60);
+/// The connections of an open loop to each node.
+const CONNECTIONS: u32 = 4;
+
+/// The way by which records reach the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Way {
+    /// Single appends: futures of one thread for a node in this process, and a client on that thread otherwise.
+    Appends,
+    /// A [`Writer`](tidelog::Writer) for each partition.
+    Writer,
+    /// A request queue, which returns answers in bulk.
+    Queue,
+    /// A blocking thread for each writer of a closed loop.
+    Threads,
+    /// A node in this process on the load generator's own thread.
+    Inline,
+    /// No engine, but another way to write the same batches.
+    Baseline {
+        /// The kind of baseline.
+        which: Baseline,
+        /// Batches in flight, for the raw one.
+        depth: usize,
+    },
+}
+
+/// The options of the workload.
+#[derive(Clone, Copy, Debug)]
+pub struct Append {
+    /// The way by which records reach the disk.
+    pub way: Way,
+    /// The rule for when records are sent.
+    pub pace: Pace,
+    /// Length of each payload.
+    pub payload_bytes: usize,
+    /// Partitions written to, one after the other.
+    pub partitions: u32,
+    /// Connections to each node, for [`Way::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
+    pub connections: Option<u32>,
+    /// The bytes that the log keeps, in all partitions together.
+    pub keep_bytes: u64,
+}
+
+impl Append {
+    /// Single appends to one partition.
+    pub const fn new(pace: Pace, payload_bytes: usize) -> Append {
+        Append {
+            way: Way::Appends,
+            pace,
+            payload_bytes,
+            partitions: 1,
+            connections: None,
+            keep_bytes: KEEP_BYTES,
+        }
+    }
+
+    /// Measures.
+    ///
+    /// # Errors
+    /// If the options do not fit together, the directory lacks space, or the subject cannot be opened or goes away.
+    pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
+        run.check()?;
+        self.check(&run.site)?;
+        let mut driver = Driver::new(self.pace, self.payload_bytes)?;
+        let mut shape =
+            Shape { partitions: self.partitions.into(), ..shape(self.pace, self.payload_bytes, &[]) };
+        if self.keep_bytes != KEEP_BYTES {
+            shape.parameters.insert("keep".into(), tidelog::config::unit::size_text(self.keep_bytes));
+        }
+        let needs = Needs { partitions: self.partitions, bytes: self.keep_bytes, trims: true };
+        if let (Way::Inline | Way::Baseline { .. }, Site::Embedded(config)) = (self.way, run.site) {
+            let (workplace, mut target) = self.open_alone(config, needs)?;
+            wait_ready(&mut *target, self.payload_bytes)?;
+            let load = (Workload::Append, self.name(), shape);
+            let report = run.measure(load, None, |span| span.drive(&mut driver, &mut *target))?;
+            target.close()?;
+            drop(workplace);
+            return Ok(report);
+        }
+        let subject = run.site.open(needs)?;
+        shape.connections =
+            (self.way == Way::Appends && subject.engine.is_none()).then(|| self.connections());
+        let load = (Workload::Append, self.name(), shape);
+        let report = if self.way == Way::Threads {
+            let threads = ThreadsTarget::new(
+                subject.partitions.clone(),
+                self.pace.in_flight_max(),
+                self.payload_bytes,
+            )?;
+            run.measure(load, Some(&subject), |s| threads.span(&s.meter, s.warm, s.measure, &mut s.measured))?
+        } else {
+            let mut target = self.target(&subject)?;
+            run.measure(load, Some(&subject), |span| span.drive(&mut driver, &mut *target))?
+        };
+        subject.close().map(|()| report)
+    }
+
+    fn check(&self, site: &Site<'_>) -> Result<(), BenchError> {
+        let wrong = |what: &str| Err(BenchError::Options(what.to_owned()));
+        if !(1..=tidelog_types::limits::PARTITIONS_MAX).contains(&self.partitions.into()) {
+            return wrong("a log has 1 to 65536 partitions");
+        }
+        match (self.way, self.pace, site) {
+            (Way::Threads, Pace::Open { .. }, _) => wrong("a thread for each writer needs a closed loop"),
+            (Way::Inline, _, Site::Embedded(config)) if shards(config) > 1 => {
+                wrong("a node on the load generator's thread has one shard")
+            }
+            (Way::Inline | Way::Baseline { .. }, _, Site::Processes { .. } | Site::Cluster { .. }) => {
+                wrong("an inline node and a baseline run only in this process")
+            }
+            // The run's other client needs a connection as well.
+            (Way::Appends, _, Site::Processes { config, .. })
+                if self.connections() as usize >= config.limits.client_connections =>
+            {
+                wrong(
+                    "the connections must be fewer than the nodes' limits.client_connections: use a pipelined load",
+                )
+            }
+            _ => check_size(self.keep_bytes),
+        }
+    }
+
+    fn name(&self) -> &'static str {
+        match self.way {
+            Way::Appends => "tidelog",
+            Way::Writer => "tidelog-writer",
+            Way::Queue => "tidelog-queue",
+            Way::Threads => "tidelog-threads",
+            Way::Inline => "tidelog-inline",
+            Way::Baseline { which, .. } => which.name(),
+        }
+    }
+
+    fn connections(&self) -> u32 {
+        self.connections.unwrap_or(match self.pace {
+            Pace::Closed { writers } => writers,
+            Pace::Open { .. } => CONNECTIONS,
+        })
+    }
+
+    /// Opens a target that writes to the disk by itself.
+    fn open_alone(&self, config: &Config, needs: Needs) -> Result<(Workplace, Box<dyn Target>), BenchError> {
+        if let Way::Baseline { which, depth } = self.way {
+            let workplace =
+                Workplace::new(&config.node.data_dir, baseline::FILE_BYTES + crate::device::FILE_BYTES)?;
+            let plan = tidelog::io_plan(config);
+            let target = which.open(workplace.path(), plan.back_end, plan.options.sync, depth)?;
+            return Ok((workplace, target));
+        }
+        let (workplace, config) = prepare(config, 1, needs)?;
+        let target = InlineTarget::open(&config)?;
+        Ok((workplace, Box::new(target)))
+    }
+
+    /// Opens a target that appends to the log of `subject`.
+    pub(super) fn target(&self, subject: &Subject) -> Result<Box<dyn Target>, BenchError> {
+        let (partitions, in_flight_max) = (subject.partitions.clone(), self.pace.in_flight_max());
+        let mut target: Box<dyn Target> = match self.way {
+            Way::Writer => Box::new(writers(subject, self.pace, self.payload_bytes)?),
+            Way::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
+            _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions)),
+            _ => Box::new(ClusterTarget::open(&ClusterOptions {
+                addresses: subject.addresses.clone(),
+                connections: self.connections(),
+                partitions: partitions.iter().map(Partition::id).collect(),
+                in_flight_max,
+                payload_bytes: self.payload_bytes,
+                timeout: TIMEOUT,
+            })?),
+        };
+        wait_ready(&mut *target, self.payload_bytes)?;
+        Ok(target)
+    }
+}
+
+/// Waits until the target acknowledges a record, which may take recovery, an election and a connection.
+fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), BenchError> {
+    let mut payloads = super::payloads(payload_bytes)?;
+    let limit = clock::now().after(READY_WITHIN);
+    let (mut done, mut sequence) = (Vec::<Done>::new(), 0);
+    while clock::now() < limit {
+        sequence += 1;
+        // No load uses this writer, and the tag's high half differs from that of every load.
+        target.submit(u64::from(u32::MAX), payloads.make(Stamp { writer: u32::MAX - 1, sequence }));
+        while done.is_empty() && clock::now() < limit {
+            target.poll(limit, &mut done)?;
+        }
+        match done.pop().map(|done| done.outcome) {
+            Some(Outcome::Acked) => return Ok(()),
+            Some(Outcome::Refused) => return Err(BenchError::Target("the first record was refused".into())),
+            _ => clock::pause(Duration::from_millis(20)),
+        }
+    }
+    Err(BenchError::Target(format!("no record was acknowledged within {} s", READY_WITHIN.as_secs())))
+}
+
+/// The load of [`one_round`].
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// The rule for when records are sent.
+    pub pace: Pace,
+    /// Length of each payload.
+    pub payload_bytes: usize,
+    /// The unmeasured time.
+    pub warm: Duration,
+    /// The measured time.
+    pub measure: Duration,
+}
+
+/// Measures one round of appends to all partitions of a new node with this configuration. Its data is in a new directory
+/// below `node.data_dir`, which is removed afterwards.
+///
+/// # Errors
+/// As [`Append::run`].
+///
+/// # Examples
+/// ```no_run
+/// use std::time::Duration;
+/// use tidelog_bench::{Load, Pace, one_round};
+/// let (warm, measure) = (Duration::from_millis(100), Duration::from_secs(1));
+/// let load = Load { pace: Pace::Closed { writers: 16 }, payload_bytes: 1024, warm, measure };
+/// println!("{}", one_round(&tidelog::config::Config::single("data"), &load)?.records_per_s);
+/// # Ok::<(), tidelog_bench::BenchError>(())
+/// ```
+pub fn one_round(config: &Config, load: &Load) -> Result<Report, BenchError> {
+    let partitions = u32::try_from(config.cluster.partitions).unwrap_or(u32::MAX);
+    let append = Append { partitions, ..Append::new(load.pace, load.payload_bytes) };
+    append.run(&Run::once(Site::Embedded(config), load.warm, load.measure))
+}

@@ -1,0 +1,40 @@
+//! The temporary directory of a run's nodes.
+
+use crate::error::BenchError;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A directory that is removed with everything in it.
+#[derive(Debug)]
+pub(crate) struct Workplace {
+    path: PathBuf,
+}
+
+impl Workplace {
+    /// Creates the directory below `dir`, if its file system has `needed_bytes` free.
+    pub(crate) fn new(dir: &Path, needed_bytes: u64) -> Result<Workplace, BenchError> {
+        let failed =
+            |source| BenchError::File { what: "cannot create a directory in", path: dir.into(), source };
+        let workplace = Workplace { path: dir.join(format!("bench-{}.data", std::process::id())) };
+        // A killed process with the same id may have left this directory behind.
+        drop(fs::remove_dir_all(&workplace.path));
+        fs::create_dir_all(dir).map_err(failed)?;
+        let free_bytes = tidelog_io::space(dir)?.free_bytes;
+        if free_bytes < needed_bytes {
+            return Err(BenchError::Space { dir: dir.to_owned(), free_bytes, needed_bytes });
+        }
+        fs::create_dir(&workplace.path).map_err(failed)?;
+        Ok(workplace)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for Workplace {
+    fn drop(&mut self) {
+        // A failure is harmless: at worst a directory with an obvious name stays.
+        drop(fs::remove_dir_all(&self.path));
+    }
+}

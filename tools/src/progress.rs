@@ -1,0 +1,68 @@
+//! The progress of a long command, on stderr: a bar on a terminal, and plain lines elsewhere.
+
+use crate::logging;
+use indicatif::{ProgressBar, ProgressStyle};
+use std::cell::Cell;
+use std::io::IsTerminal;
+use tidelog_bench::Progress;
+
+/// Shows progress. It draws only when it is called, so it takes no processor time from a measurement. Dropping it
+/// removes the bar.
+pub(crate) struct Bar {
+    /// `None` if stderr is not a terminal that can show one.
+    bar: Option<ProgressBar>,
+    /// The finished and the planned steps of the stage.
+    steps: Cell<(u64, u64)>,
+}
+
+impl Bar {
+    pub(crate) fn new() -> Bar {
+        let style =
+            ProgressStyle::with_template("{bar:20} {pos}/{len} {wide_msg}").expect("the template is valid");
+        let bar = Some(ProgressBar::new(0).with_style(style));
+        Bar {
+            bar: bar.filter(|bar| std::io::stderr().is_terminal() && !bar.is_hidden()),
+            steps: Cell::default(),
+        }
+    }
+}
+
+impl Progress for Bar {
+    fn stage(&self, title: &str, steps: u64) {
+        self.steps.set((0, steps));
+        self.say(title);
+        if let Some(bar) = &self.bar {
+            bar.reset();
+            bar.set_length(steps);
+            bar.set_message("");
+        }
+    }
+
+    fn step(&self, result: &str) {
+        let (done, planned) = self.steps.get();
+        let (done, planned) = (done + 1, planned.max(done + 1));
+        self.steps.set((done, planned));
+        match &self.bar {
+            Some(bar) => {
+                bar.set_length(planned);
+                bar.set_position(done);
+                bar.set_message(result.to_owned());
+            }
+            None => logging::say(&format!("  {done}/{planned} {result}")),
+        }
+    }
+
+    fn say(&self, line: &str) {
+        match &self.bar {
+            Some(bar) => bar.println(line),
+            None => logging::say(line),
+        }
+    }
+}
+
+impl Drop for Bar {
+    fn drop(&mut self) {
+        self.bar.iter().for_each(ProgressBar::finish_and_clear);
+        logging::flush();
+    }
+}
