@@ -1,6 +1,6 @@
 """Measures clusters on this host, with the rig of tools/chaos. TIDELOG names the program, and CHAOS_DIR a folder on the disk to measure."""
 
-import asyncio, contextlib, datetime, os, re, signal, socket, sys
+import asyncio, contextlib, datetime, os, re, signal, socket, sys, time
 from statistics import median
 
 sys.dont_write_bytecode = True
@@ -16,38 +16,41 @@ def spread(values):
     return f'{len(ms)} times, p50 {median(ms):.1f} ms, p99 {ms[int(0.99 * len(ms))]:.1f} ms, worst {ms[-1]:.1f} ms' if ms else 'never'
 
 
-async def p99(rig, seconds, rate=1000, warmup=0, partitions=None):
-    """Runs an open loop of 1 KiB records, and returns its p99 in ms."""
-    report = await rig.commands.bench(rate=rate, partitions=partitions or len(rig.partitions), seconds=seconds, warmup=warmup)
-    if report['errors']:
-        print('appends failed:', report['error_kinds'])
-    return report['latency_us']['p99'] / 1000
+async def append(clients, partition, records=1):
+    """Appends a batch of records of 1 KiB, and repeats it until it is acknowledged."""
+    request, end = tidelog.append(partition, [bytes(1024)] * records), now() + 60
+    while (answer := await clients.ask_leader(partition, request)).code != 'appended':
+        require(now() < end, 'an append was not acknowledged', partition, answer)
+        await asyncio.sleep(0.01 * (answer.code != 'notleader'))
 
 
-async def fill(rig, megabytes):
-    await p99(rig, megabytes / 20.48, rate=20000)
+async def p99(clients, seconds, rate=1000, partitions=None):
+    """Runs an open loop, and returns its p99 in ms. `tidelog bench` would load a log of its own, not the rig's partitions."""
+
+    async def timed(partition):
+        begun = now()
+        await append(clients, partition)
+        return now() - begun
+
+    begun, tasks = now(), []
+    for number in range(int(seconds * rate)):
+        await asyncio.sleep(begun + number / rate - now())
+        tasks.append(clients.rig.spawn(timed(next(clients.numbers) % (partitions or len(clients.rig.partitions)))))
+    return 1000 * sorted(await asyncio.gather(*tasks))[int(0.99 * len(tasks))]
+
+
+async def fill(clients, megabytes):
+    for number in range(16 * megabytes):
+        await append(clients, number % len(clients.rig.partitions), 64)
 
 
 async def settled(rig, partitions, shards=(1, 1, 1)):
-    """Starts a cluster with a replica on each node, and waits until every partition takes records."""
+    """Starts a cluster with a replica on each node, and appends to every partition. Returns clients that know the leaders."""
     await rig.start(partitions, shards, {'cluster.replication': len(shards)})
-    while (await rig.commands.bench(pipelined=256, partitions=partitions, seconds=1))['errors']:
-        pass
-
-
-async def compare(rig, rounds=3, nodes='3', shards='1', partitions='1', closed='256', pipelined=''):
-    """Throughput of clusters of several shapes, which take turns. The options other than --rounds are lists, such as 1,3,5."""
-    each, reports = lambda text: [int(number) for number in text.split(',') if number], {}
-    loads = [('closed', count) for count in each(closed)] + [('pipelined', count) for count in each(pipelined)]
-    for n, s, p in [(n, s, p) for n in each(nodes) for s in each(shards) for p in each(partitions)] * rounds:
-        await settled(rig, p, [s] * n)
-        servers = ','.join(str(node.process.pid) for node in rig.nodes.values())
-        for kind, count in loads:
-            report = await rig.commands.bench(**{kind: count}, partitions=p, seconds=1.5, warmup=0.5, servers=servers)
-            figures = report['records_per_s'], report['latency_us']['p99'] / 1000, report['cpu_servers_us_per_record']
-            reports.setdefault(f'{n} nodes, {s} shards, {p} partitions, {kind} {count}', []).append(figures)
-    for name, figures in reports.items():
-        print('{}: {:,.0f} records/s, p99 {:.1f} ms, {:.1f} µs of the servers for each'.format(name, *map(median, zip(*figures))))
+    clients = Clients(rig)
+    for partition in rig.partitions:
+        await append(clients, partition)
+    return clients
 
 
 async def handover(rig, transfers=100, stops=20, kills=50, silences=0, rate=5000):
@@ -102,10 +105,10 @@ async def idle(rig, partitions=10000, seconds=8):
 
 async def wake(rig, rounds=3, partitions=10000):
     """The first record of a quiescent partition against one of a busy partition."""
-    await settled(rig, partitions)
+    clients = await settled(rig, partitions)
     await asyncio.sleep(5)
     for _ in range(rounds):
-        print(f'p99 in ms: busy {await p99(rig, 4, 500, 1, partitions=1):.1f}, quiescent {await p99(rig, 4, 500, 1):.1f}')
+        print(f'p99 in ms: busy {await p99(clients, 4, 500, partitions=1):.1f}, quiescent {await p99(clients, 4, 500):.1f}')
 
 
 async def hop(rig, rounds=3, reads=10000):
@@ -120,7 +123,7 @@ async def hop(rig, rounds=3, reads=10000):
         print(f'{name}: {1e6 * (now() - begun) / reads:.0f} µs, {1e6 * (rig.nodes[1].usage()[0] - used) / reads:.0f} µs of the node')
 
 
-async def beside(rig, name, change):
+async def beside(clients, name, change):
     """Prints the time that a change takes, and the p99 of appends in windows of 3 s before it and meanwhile."""
 
     async def timed():
@@ -128,9 +131,9 @@ async def beside(rig, name, change):
         await change
         return now() - begun
 
-    before, meanwhile, task = [await p99(rig, 3, warmup=0.3) for _ in range(4)], [], rig.spawn(timed())
+    before, meanwhile, task = [await p99(clients, 3) for _ in range(4)], [], clients.rig.spawn(timed())
     while not task.done():
-        meanwhile.append(await p99(rig, 3, warmup=0.3))
+        meanwhile.append(await p99(clients, 3))
     shown = (f'{median(each):.1f} (worst {max(each):.1f})' for each in (before, meanwhile))
     print(f'{name}: {task.result():.1f} s;', 'p99 in ms: {} before, {} meanwhile'.format(*shown))
 
@@ -149,14 +152,14 @@ async def changes(rig, partitions=12, megabytes=50):
             await asyncio.sleep(0.5)
         print(f'{copies() - before} replicas were copied; the least is {partitions * 3 // 4}')
 
-    await settled(rig, partitions)
-    await fill(rig, megabytes)
-    await beside(rig, 'replace', rig.replace(rig.others(await rig.leader())[0]))
+    clients = await settled(rig, partitions)
+    await fill(clients, megabytes)
+    await beside(clients, 'replace', rig.replace(rig.others(await rig.leader())[0]))
     new = await rig.new_node(4)
     new.seeds, rig.nodes[4] = rig.addresses(), new
     new.start()
-    await beside(rig, 'join', order('add', partitions * 3 // 4))
-    await beside(rig, 'drain', order('drain', 0))
+    await beside(clients, 'join', order('add', partitions * 3 // 4))
+    await beside(clients, 'drain', order('drain', 0))
 
 
 async def back(rig, partitions=12, megabytes=100, rate=1000):
@@ -167,22 +170,22 @@ async def back(rig, partitions=12, megabytes=100, rate=1000):
         return sum(p['lag'] for node in status for p in node['partitions']) > 200 + rate / 2 or not all(node['partitions'] for node in status)
 
     read = lambda: sum(int(open(f'/proc/{rig.nodes[id].process.pid}/io').read().split()[9]) for id in (1, 2)) / 1e6
-    await settled(rig, partitions)
+    clients = await settled(rig, partitions)
     await rig.nodes[3].end()
-    await fill(rig, megabytes)
+    await fill(clients, megabytes)
     before, begun = read(), now()
     rig.nodes[3].start()
     await rig.nodes[3].ready()
     while (behind := await is_behind()) and now() < begun + 60:
-        await p99(rig, 1, rate)
+        await p99(clients, 1, rate)
     print('still behind' if behind else 'caught up', f'after {now() - begun:.0f} s; {read() - before:.0f} MB read')
 
 
 async def flood(rig, connections=100, seconds=10, unread=False):
     """The cost for appends while many connections ask the leader for the whole log, and read the answers or leave them --unread."""
 
-    async def readers():
-        leader, end, peak = await rig.leader(), now() + seconds, 0
+    def readers(leader):
+        end, peak = now() + seconds, 0
         unsent = {socket.create_connection(leader.address.split(':')): tidelog.flood(500) for _ in range(connections)}
         while now() < end:
             for each, data in unsent.items():
@@ -191,14 +194,16 @@ async def flood(rig, connections=100, seconds=10, unread=False):
                 with contextlib.suppress(OSError):
                     unread or each.recv(1 << 20, socket.MSG_DONTWAIT)
             peak = max(peak, leader.usage()[1])
-            await asyncio.sleep(0.01)
-        print(f'the leader had at most {peak} MiB, and', 'still leads' if await rig.leader() is leader else 'was deposed')
+            time.sleep(0.01)
+        print(f'the leader had at most {peak} MiB')
 
-    await rig.start()
-    await fill(rig, 64)
-    await beside(rig, 'flood', readers())
+    clients = await settled(rig, 1)
+    await fill(clients, 64)
+    leader = await rig.leader()
+    await beside(clients, 'flood', asyncio.to_thread(readers, leader))
+    print('it still leads' if await rig.leader() is leader else 'it was deposed')
     greeted = await asyncio.gather(*(tidelog.Connection.open(rig.nodes[1].address, 5) for _ in range(600)))
     print(f'{sum(map(bool, greeted))} of 600 connections at once were greeted')
 
 
-main(__doc__, [compare, handover, idle, wake, hop, changes, back, flood])
+main(__doc__, [handover, idle, wake, hop, changes, back, flood])

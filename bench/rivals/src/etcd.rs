@@ -1,0 +1,230 @@
+//! A client of etcd's gRPC interface. The numbers of the fields are those of `etcdserverpb/rpc.proto`.
+//!
+//! Each of `writers` repeats one `operation` at the leader:
+//! - `put` sets its own key. etcd keeps every revision, so this is an append.
+//! - `linearizable` and `stale` read one key. etcd calls the latter serializable.
+//! - `grant` gets a lease and ends it, in turns, and `keep` renews one.
+//! - `watch` sets keys as `put` does. It measures the time from sending another change until a watcher has it.
+
+use crate::load::Payloads;
+use crate::meter::{Meter, Samples};
+use crate::{Args, Result};
+use bytes::{Buf, Bytes, BytesMut};
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use protobuf::Message as _;
+use protobuf::well_known_types::Empty;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The writers share connections, as gRPC intends.
+const CONNECTIONS_MAX: usize = 8;
+const ELECTION_MAX: Duration = Duration::from_secs(30);
+const CHANGE_EVERY: Duration = Duration::from_millis(5);
+const LEASE_SECONDS: u64 = 60;
+
+pub fn load(args: &Args) -> Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (operation, writers): (String, usize) = (args.get("operation")?, args.get("writers")?);
+        let (leader, mut payloads) = (leader(&args.list("nodes")?).await?, Payloads::new(args)?);
+        let mut clients = Vec::new();
+        for _ in 0..writers.min(CONNECTIONS_MAX) {
+            clients.push(Client::connect(leader).await?);
+        }
+        clients[0].put("read", payloads.next()).await?;
+        let meter = Meter::start(args)?;
+        let spawn = |(writer, client): (usize, &Client)| {
+            tokio::spawn(work(client.clone(), operation.clone(), writer, payloads.clone(), meter.samples()))
+        };
+        let tasks: Vec<_> = (0..writers).zip(clients.iter().cycle()).map(spawn).collect();
+        let watched = match operation.as_str() {
+            "watch" => Some(watch(Client::connect(leader).await?, meter.samples()).await?),
+            _ => None,
+        };
+        let mut samples = Vec::new();
+        for task in tasks {
+            samples.push(task.await??);
+        }
+        meter.finish(watched.map_or(samples, |watched| vec![watched]))
+    })
+}
+
+async fn work(
+    client: Client,
+    operation: String,
+    writer: usize,
+    mut payloads: Payloads,
+    mut samples: Samples,
+) -> Result<Samples> {
+    let (key, mut lease, mut renewals) = (format!("load/{writer}"), None, None);
+    if operation == "keep" {
+        let renewal = Fields::default().number(1, client.grant().await?);
+        renewals = Some((client.open("Lease/LeaseKeepAlive").await?, renewal));
+    }
+    loop {
+        let sent = Instant::now();
+        match (operation.as_str(), &mut renewals) {
+            ("put" | "watch", _) => client.put(&key, payloads.next()).await?,
+            ("linearizable" | "stale", _) => {
+                let range = Fields::default().bytes(1, b"read").number(7, u64::from(operation == "stale"));
+                client.call("KV/Range", &range).await?.message_at(2).ok_or("the key is missing")?;
+            }
+            ("grant", _) => match lease.take() {
+                None => lease = Some(client.grant().await?),
+                Some(id) => drop(client.call("Lease/LeaseRevoke", &Fields::default().number(1, id)).await?),
+            },
+            ("keep", Some((call, renewal))) => {
+                call.send(renewal, false)?;
+                call.receive().await?.number_at(3).ok_or("the lease has ended")?;
+            }
+            _ => return Err(format!("there is no operation {operation:?}").into()),
+        }
+        if !samples.acknowledged(sent, 1) {
+            return Ok(samples);
+        }
+    }
+}
+
+async fn watch(client: Client, mut samples: Samples) -> Result<Samples> {
+    let mut events = client.open("Watch/Watch").await?;
+    let create = Fields::default().bytes(1, b"watched").0.write_to_bytes()?;
+    events.send(&Fields::default().bytes(1, &create), false)?;
+    events.receive().await?.number_at(3).ok_or("the watch was not created")?;
+    loop {
+        let (sent, client) = (Instant::now(), client.clone());
+        let put = tokio::spawn(async move { client.put("watched", b"1").await });
+        events.receive().await?.message_at(11).ok_or("the watch has no event")?;
+        if !samples.acknowledged(sent, 1) {
+            return Ok(samples);
+        }
+        put.await??;
+        tokio::time::sleep_until((sent + CHANGE_EVERY).into()).await;
+    }
+}
+
+/// Waits until all nodes answer, and one of them leads.
+async fn leader(nodes: &[SocketAddr]) -> Result<SocketAddr> {
+    let find = async || -> Result<SocketAddr> {
+        let mut leader = None;
+        for node in nodes {
+            let status = Client::connect(*node).await?.call("Maintenance/Status", &Fields::default()).await?;
+            let own = status.message_at(1).and_then(|header| header.number_at(2));
+            leader = leader.or((own.is_some() && own == status.number_at(4)).then_some(*node));
+        }
+        leader.ok_or("no node leads".into())
+    };
+    let end = Instant::now() + ELECTION_MAX;
+    loop {
+        match find().await {
+            Err(_) if Instant::now() < end => tokio::time::sleep(Duration::from_millis(20)).await,
+            found => return found.map_err(|error| format!("etcd has not started: {error}").into()),
+        }
+    }
+}
+
+/// A connection. Its clones share it.
+#[derive(Clone)]
+struct Client(SendRequest<Bytes>);
+
+impl Client {
+    async fn connect(node: SocketAddr) -> Result<Client> {
+        let stream = tokio::net::TcpStream::connect(node).await?;
+        stream.set_nodelay(true)?;
+        let mut settings = h2::client::Builder::new();
+        settings.initial_window_size(4 << 20).initial_connection_window_size(64 << 20);
+        let (requests, connection) = settings.handshake(stream).await?;
+        tokio::spawn(connection);
+        Ok(Client(requests))
+    }
+
+    async fn put(&self, key: &str, value: &[u8]) -> Result<()> {
+        self.call("KV/Put", &Fields::default().bytes(1, key.as_bytes()).bytes(2, value)).await.map(drop)
+    }
+
+    async fn grant(&self) -> Result<u64> {
+        let answer = self.call("Lease/LeaseGrant", &Fields::default().number(1, LEASE_SECONDS)).await?;
+        answer.number_at(2).ok_or("no lease was granted".into())
+    }
+
+    async fn call(&self, method: &str, request: &Fields) -> Result<Fields> {
+        let mut call = self.open(method).await?;
+        call.send(request, true)?;
+        let answer = call.receive().await?;
+        match call.body().await?.trailers().await? {
+            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(answer),
+            trailers => Err(format!("{method} has failed: {trailers:?}").into()),
+        }
+    }
+
+    async fn open(&self, method: &str) -> Result<Call> {
+        let request = http::Request::post(format!("http://localhost/etcdserverpb.{method}"));
+        let request = request.header("content-type", "application/grpc").header("te", "trailers").body(())?;
+        let (response, requests) = self.0.clone().ready().await?.send_request(request, false)?;
+        Ok(Call { requests, response, body: None, input: BytesMut::new() })
+    }
+}
+
+/// A gRPC call. Each of its messages follows a zero byte and its length in four bytes, big-endian.
+struct Call {
+    requests: SendStream<Bytes>,
+    response: ResponseFuture,
+    body: Option<RecvStream>,
+    input: BytesMut,
+}
+
+impl Call {
+    fn send(&mut self, message: &Fields, last: bool) -> Result<()> {
+        let mut data = [&[0][..], &message.0.compute_size().to_be_bytes()].concat();
+        message.0.write_to_vec(&mut data)?;
+        Ok(self.requests.send_data(data.into(), last)?)
+    }
+
+    async fn receive(&mut self) -> Result<Fields> {
+        loop {
+            if let Some(end) = self.input.get(1..5).map(|mut length| 5 + length.get_u32() as usize)
+                && end <= self.input.len()
+            {
+                return Ok(Fields(Empty::parse_from_bytes(&self.input.split_to(end)[5..])?));
+            }
+            let body = self.body().await?;
+            let data = body.data().await.ok_or("etcd has ended a call without an answer")??;
+            body.flow_control().release_capacity(data.len())?;
+            self.input.extend_from_slice(&data);
+        }
+    }
+
+    async fn body(&mut self) -> Result<&mut RecvStream> {
+        if self.body.is_none() {
+            let (head, body) = (&mut self.response).await?.into_parts();
+            if let Some(why) = head.headers.get("grpc-message") {
+                return Err(format!("etcd has refused a call: {why:?}").into());
+            }
+            self.body = Some(body);
+        }
+        Ok(self.body.as_mut().expect("it was set above"))
+    }
+}
+
+/// A protobuf message without a schema. A number that is zero is not there.
+#[derive(Default)]
+struct Fields(Empty);
+
+impl Fields {
+    fn bytes(mut self, field: u32, value: &[u8]) -> Fields {
+        self.0.unknown_fields.add_length_delimited(field, value.to_vec());
+        self
+    }
+
+    fn number(mut self, field: u32, value: u64) -> Fields {
+        self.0.unknown_fields.add_varint(field, value);
+        self
+    }
+
+    fn number_at(&self, field: u32) -> Option<u64> {
+        self.0.unknown_fields.get(field)?.varint.first().copied()
+    }
+
+    fn message_at(&self, field: u32) -> Option<Fields> {
+        Empty::parse_from_bytes(self.0.unknown_fields.get(field)?.length_delimited.first()?).ok().map(Fields)
+    }
+}

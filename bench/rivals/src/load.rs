@@ -1,0 +1,85 @@
+//! Closed loops: each of `writers` has one record of `payload` bytes in flight.
+
+use crate::hub::Hub;
+use crate::meter::Meter;
+use crate::{Args, Result};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Payloads that do not compress: pieces of one stretch of noise, which clones share.
+#[derive(Clone)]
+pub struct Payloads {
+    noise: Arc<[u8]>,
+    bytes: usize,
+    at: usize,
+}
+
+impl Payloads {
+    /// The number of places at which a payload can start. The noise stays in a processor's cache, as Tidelog's does.
+    const STARTS: usize = 256 << 10;
+
+    pub fn new(args: &Args) -> Result<Payloads> {
+        let (bytes, random): (usize, _) = (args.get("payload")?, RandomState::new());
+        let noise = (0..Self::STARTS + bytes).map(|at| random.hash_one(at) as u8).collect();
+        Ok(Payloads { noise, bytes, at: 0 })
+    }
+
+    pub fn next(&mut self) -> &[u8] {
+        self.at = (self.at + self.bytes + 1) % Self::STARTS;
+        &self.noise[self.at..][..self.bytes]
+    }
+}
+
+/// Measures an engine in this process. The writers are divided among `threads`, and each thread writes the records of its
+/// writers as one batch. `open` gets a thread's number and its count of writers, and returns its durable write.
+pub fn threads<W>(args: &Args, mut open: impl FnMut(usize, usize) -> Result<W>) -> Result<()>
+where
+    W: FnMut(&mut Payloads) -> Result<()> + Send,
+{
+    let (writers, payloads): (usize, _) = (args.get("writers")?, Payloads::new(args)?);
+    let threads = writers.min(args.get("threads")?);
+    let shares = (0..threads).map(|thread| (thread, (writers + thread) / threads));
+    let writes: Vec<_> =
+        shares.map(|(thread, share)| Ok((open(thread, share)?, share))).collect::<Result<_>>()?;
+    let meter = Meter::start(args)?;
+    let samples = std::thread::scope(|scope| {
+        let spawn = |(mut write, share): (W, usize)| {
+            let (mut samples, mut payloads) = (meter.samples(), payloads.clone());
+            scope.spawn(move || {
+                loop {
+                    let sent = Instant::now();
+                    write(&mut payloads)?;
+                    if !samples.acknowledged(sent, share) {
+                        return Ok(samples);
+                    }
+                }
+            })
+        };
+        let running: Vec<_> = writes.into_iter().map(spawn).collect();
+        running.into_iter().map(|thread| thread.join().expect("a writer has panicked")).collect::<Result<_>>()
+    })?;
+    meter.finish(samples)
+}
+
+/// Measures the `leader` of the floor or of raft-rs, with a connection for each writer. A frame is a record, and an empty
+/// frame acknowledges it.
+pub fn connections(args: &Args) -> Result<()> {
+    let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args)?);
+    let mut hub = Hub::new(&vec![args.get("leader")?; writers])?;
+    let meter = Meter::start(args)?;
+    let (mut samples, mut sent) = (meter.samples(), vec![Instant::now(); writers]);
+    let (mut idle, mut running): (Vec<usize>, _) = ((0..writers).collect(), true);
+    while running {
+        for writer in idle.drain(..) {
+            sent[writer] = Instant::now();
+            hub.send(writer, payloads.next())?;
+        }
+        hub.poll(None, |writer, _| {
+            running = samples.acknowledged(sent[writer], 1);
+            idle.push(writer);
+            Ok(())
+        })?;
+    }
+    meter.finish(vec![samples])
+}

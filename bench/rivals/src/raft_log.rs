@@ -1,0 +1,90 @@
+//! raft-engine, the log of TiKV.
+
+use crate::{Args, Result, load};
+use bytes::Bytes;
+use raft::eraftpb::Entry;
+use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The size of Tidelog's segments.
+const FILE_MIB: u64 = 64;
+/// Above this size, the engine reuses its files. `tidelog bench append` keeps as much by default.
+const KEEP_MIB: u64 = 128;
+const PURGE_EVERY: Duration = Duration::from_millis(20);
+
+/// Tells raft-engine the type of the entries.
+#[derive(Clone)]
+pub struct Entries;
+
+impl MessageExt for Entries {
+    type Entry = Entry;
+
+    fn index(entry: &Entry) -> u64 {
+        entry.index
+    }
+}
+
+/// Opens an engine in `dir` that runs as Tidelog does: it starts with three files that are filled already, and reuses old
+/// ones. That makes its syncs cheaper than with the defaults. Compression is off, because the payloads do not compress.
+pub fn open(args: &Args) -> Result<Arc<Engine>> {
+    let engine = Engine::open(Config {
+        dir: args.get("dir")?,
+        batch_compression_threshold: ReadableSize(0),
+        target_file_size: ReadableSize::mb(FILE_MIB),
+        purge_threshold: ReadableSize::mb(KEEP_MIB),
+        prefill_for_recycle: true,
+        // The engine prepares one and a half times as much.
+        prefill_limit: Some(ReadableSize::mb(2 * FILE_MIB)),
+        ..Config::default()
+    })?;
+    // The first file is never a prepared one, so it is used up.
+    for _ in 0..=FILE_MIB {
+        let mut batch = LogBatch::default();
+        batch.put(0, b"filler".to_vec(), vec![0; 1 << 20])?;
+        engine.write(&mut batch, false)?;
+    }
+    let mut batch = LogBatch::default();
+    batch.add_command(0, Command::Clean);
+    engine.write(&mut batch, true)?;
+    let engine = Arc::new(engine);
+    let shared = engine.clone();
+    std::thread::spawn(move || {
+        let Err(error) = purge(&shared);
+        eprintln!("error: raft-engine cannot reuse its files: {error}");
+        std::process::exit(1)
+    });
+    Ok(engine)
+}
+
+fn purge(engine: &Engine) -> Result<Infallible> {
+    loop {
+        std::thread::sleep(PURGE_EVERY);
+        if engine.get_used_size() as u64 > KEEP_MIB << 20 {
+            let mut batch = LogBatch::default();
+            for group in engine.raft_groups() {
+                batch.add_command(group, Command::Compact { index: engine.last_index(group).unwrap_or(0) });
+            }
+            engine.write(&mut batch, false)?;
+            engine.purge_expired_files()?;
+        }
+    }
+}
+
+/// Measures one node. Each thread has a Raft group of its own, and the engine joins their writes.
+pub fn embedded(args: &Args) -> Result<()> {
+    let engine = &open(args)?;
+    load::threads(args, |thread, writers| {
+        let (mut batch, mut index) = (LogBatch::default(), 0);
+        Ok(move |payloads: &mut load::Payloads| {
+            let entry = |_| {
+                index += 1;
+                Entry { term: 1, index, data: Bytes::copy_from_slice(payloads.next()), ..Entry::default() }
+            };
+            batch.add_entries::<Entries>(1 + thread as u64, &(0..writers).map(entry).collect::<Vec<_>>())?;
+            engine.write(&mut batch, true)?;
+            Ok(())
+        })
+    })
+}

@@ -1,0 +1,145 @@
+#!/usr/bin/env bash
+# Boots Debian's cloud kernel in QEMU with four emulated NVMe disks. On each disk, `doctor` must name the device rightly
+# and `demo` must pass. Two of the demos use polled I/O. QEMU runs without KVM, so this says nothing about speed.
+#
+#   nvme-qemu.sh TIDELOG [IO_TESTS]
+#
+# TIDELOG is the program. IO_TESTS is the test program of engine/io/tests/it, whose conformance suite then runs on the
+# polled disks. KERNEL_DEB names a kernel package to use; by default apt downloads one. Nothing is installed.
+# It needs an x86-64 Debian with qemu-system-x86, busybox-static, cpio, e2fsprogs, xfsprogs, xz-utils and python3.
+set -euo pipefail
+fail() { echo "error: $2" >&2; exit "$1"; }
+[[ $# =~ ^[12]$ && -x $1 && -x ${2:-$1} ]] || fail 2 "name the programs. Example: $0 target/release/tidelog"
+for program in qemu-system-x86_64 busybox cpio mkfs.ext4 mkfs.xfs xz python3 dpkg-deb; do
+    command -v $program >/dev/null || fail 2 "$program is missing. The head of $0 lists the packages."
+done
+here=$(cd "$(dirname "$0")" && pwd)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/root
+
+# Serial number, sector size, volatile cache, file system, polled I/O. The last disk is reached through NVMe multipath.
+disks="a 512 on ext4 true
+b 4096 on xfs false
+c 512 off ext4 false
+d 4096 off xfs true"
+
+if [ -z "${KERNEL_DEB:-}" ]; then
+    package=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2; exit }')
+    (cd "$work" && apt-get download -qq "$package") || fail 1 "cannot download the kernel. Run apt-get update, or set KERNEL_DEB."
+    KERNEL_DEB=$(echo "$work"/*.deb)
+fi
+mkdir -p "$work/kernel" "$root"/{bin,dev,etc,proc,sys,tmp,disk}
+dpkg-deb --fsys-tarfile "$KERNEL_DEB" | tar -x -C "$work/kernel" --wildcards '*/vmlinuz-*' '*/kernel/fs/xfs/*' '*/kernel/lib/*'
+find "$work/kernel" \( -name 'libcrc32c.ko*' -o -name 'xfs.ko*' \) -exec cp {} "$root" \;
+find "$root" -name '*.xz' -exec xz -d {} +
+
+# add PROGRAM NAME: copies a program and its libraries into the guest.
+add() {
+    cp "$1" "$root/bin/$2"
+    for library in $(ldd "$1" 2>/dev/null | grep -o '/[^ ]*'); do cp --parents -L "$library" "$root"; done
+}
+add "$(command -v busybox)" busybox
+add "$1" tidelog
+[ $# -eq 1 ] || add "$2" io-tests
+echo "$disks" >"$root/disks"
+echo "127.0.0.1 localhost" >"$root/etc/hosts"
+echo "${CARGO_TARGET_DIR:-$(cd "$here/../.." && pwd)/target}/tmp" >"$root/test-dir"
+
+cat >"$root/init" <<'GUEST'
+#!/bin/busybox sh
+/bin/busybox --install -s /bin
+mount -t devtmpfs none /dev; mount -t proc none /proc; mount -t sysfs none /sys
+trace=/sys/kernel/tracing
+mount -t tracefs none $trace
+echo 16384 >$trace/buffer_size_kb
+ip link set lo up
+for module in /libcrc32c.ko /xfs.ko; do [ ! -f $module ] || insmod $module; done
+# The results go to the second serial port, one line each.
+tell() { echo "$serial $*" >/dev/ttyS1; }
+traced() { grep -c "$1" /tmp/trace; }
+cat >/tmp/node.toml <<CONFIG
+profile = ["laptop", "io.toml"]
+node = { id = 1, create = true, data_dir = "/disk/node" }
+cluster = { name = "trial", partitions = 1, nodes = [{ id = 1, address = "127.0.0.1:7101" }] }
+CONFIG
+while read -r serial sector cache system polled; do
+    for _ in $(seq 100); do
+        name=$(grep -l "^$serial " /sys/block/nvme?n1/device/serial | cut -d/ -f4)
+        [ -b "/dev/$name" ] && break || sleep 0.1
+    done
+    # QEMU's controller reports a volatile cache even if it is switched off, so the kernel is told.
+    [ $cache = on ] || for queue in /sys/block/${name%n1}*n1/queue; do echo "write through" >$queue/write_cache; done
+    mount -t $system /dev/$name /disk
+    printf '[io]\npolled = %s\n' $polled >/tmp/io.toml
+    tell doctor "$(tidelog doctor --config /tmp/node.toml --output json </dev/null)"
+    echo >$trace/trace; echo 1 >$trace/events/nvme/nvme_setup_cmd/enable
+    tidelog demo --seconds 4 --rate 40 --profile laptop,/tmp/io.toml --dir /disk/demo --report /tmp/report </dev/null
+    tell demo $?
+    echo 0 >$trace/events/nvme/nvme_setup_cmd/enable; cat $trace/trace >/tmp/trace
+    # With one core, queue 1 has an interrupt and queue 2 is polled. Bit 14 of `ctrl` is FUA.
+    tell commands "$(traced cmd_write)" "$(traced 'qid=2.*cmd_write')" "$(traced 'qid=2.*cmd_write.*ctrl=0x[4c]000')" "$(traced cmd_flush)"
+    if [ $polled = true ] && [ -x /bin/io-tests ]; then
+        mkdir -p "$(cat /test-dir)"; mount --bind /disk "$(cat /test-dir)"
+        io-tests conformance::uring_with_polled </dev/null >/tmp/tests 2>&1
+        grep -q 'ok. 1 passed' /tmp/tests
+        tell conformance $?
+        cat /tmp/tests; umount "$(cat /test-dir)"
+    fi
+    grep -E 'WARN|ERROR' /disk/demo/*.log | tail -n 10
+    umount /disk
+done </disks
+poweroff -f
+GUEST
+chmod +x "$root/init"
+(cd "$root" && find . | cpio --quiet -o -H newc) >"$work/initrd"
+
+devices=(-device nvme-subsys,id=subsystem)
+while read -r serial sector cache system _; do
+    image=$work/$serial.img
+    truncate -s 4G "$image"
+    case $system in
+        ext4) mkfs.ext4 -q -b 4096 -E lazy_journal_init=1 -O ^uninit_bg -N 4096 "$image" ;;
+        xfs) mkfs.xfs -q -s size="$sector" "$image" ;;
+    esac
+    [ "$serial" = d ] && path=,subsys=subsystem || path=
+    devices+=(-drive "file=$image,if=none,format=raw,id=$serial,cache=unsafe" -device "nvme,id=nvme-$serial,serial=$serial$path"
+        -device "nvme-ns,bus=nvme-$serial,drive=$serial,logical_block_size=$sector,physical_block_size=$sector,write-cache=$cache")
+done <<<"$disks"
+
+timeout --foreground 1200 qemu-system-x86_64 -accel tcg -cpu Westmere -smp 1 -m 2G -nodefaults -display none -no-reboot \
+    -kernel "$(find "$work/kernel" -name 'vmlinuz-*' -type f)" -initrd "$work/initrd" \
+    -append "console=ttyS0 quiet panic=-1 mitigations=off nvme.poll_queues=1" \
+    -serial "file:$work/console" -serial "file:$work/results" "${devices[@]}" </dev/null ||
+    { cat "$work/console"; fail 1 "QEMU failed, or the guest did not end within 20 minutes."; }
+
+python3 - "$work/results" "$disks" $# <<'CHECK' || { cat "$work/console"; fail 1 "a check failed. The guest's output is above."; }
+import json, re, sys
+told = {(serial, what): rest.strip() for serial, what, rest in (line.split(' ', 2) for line in open(sys.argv[1]))}
+wrong = False
+for serial, sector, cache, system, polled in map(str.split, sys.argv[2].splitlines()):
+    cache, polled = cache == 'on', polled == 'true'
+    doctor = json.loads(told[serial, 'doctor'])
+    device, kernel = doctor['storage']['device'], doctor['machine']['kernel']
+    writes, polled_writes, with_fua, flushes = map(int, told[serial, 'commands'].split())
+    found = dict(device, **doctor['io'], **doctor['storage']['mount'], demo=told[serial, 'demo'],
+                 conformance=told.get((serial, 'conformance')), writes=writes > 0, polled_writes=polled_writes > 0,
+                 flushes=flushes > 0, polled_with_fua=with_fua > 0)
+    expected = dict(kind='nvme', model='QEMU NVMe Ctrl', logical_block_bytes=int(sector), physical_block_bytes=int(sector),
+                    volatile_cache=cache, poll_queues=True, rotational=False, file_system=system, backend='uring',
+                    sync='dsync', polled=polled, demo='0', writes=True, flushes=cache,
+                    conformance='0' if polled and sys.argv[3] == '2' else None)
+    if cache:
+        expected['fua'] = True
+    # Later kernels may end the writes of a polled ring by interrupts: see docs/design/io.md.
+    if not polled or tuple(map(int, re.findall(r'\d+', kernel)[:2])) < (6, 6):
+        expected.update(polled_writes=polled, polled_with_fua=polled and cache)
+    print(f"Linux {kernel}, {device['name']}, {sector} B, cache {cache}, {system}, io.polled {polled}: "
+          f"{writes} writes, {polled_writes} of them polled, {with_fua} of those with FUA; {flushes} flushes")
+    for name, value in expected.items():
+        if found.get(name) != value:
+            wrong = True
+            print(f"  {name} is {found.get(name)!r}, not {value!r}")
+sys.exit(wrong)
+CHECK
+echo "doctor and demo pass on all four disks"
