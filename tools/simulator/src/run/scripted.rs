@@ -471,27 +471,30 @@ fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
             profile.machines = true;
             profile.leave_behind();
         });
-        let nodes = stage.leave_one_behind();
-        stage.until(10_000, |stage| has_a_part(stage, nodes.1)).then_some((stage, nodes))
+        let (leader, behind, other) = stage.leave_one_behind();
+        if !stage.until(10_000, |stage| has_a_part(stage, behind)) {
+            return None;
+        }
+        stage.run.schedule.down_ns = (10_000 * SECOND, 10_000 * SECOND);
+        stage.run.end(behind, false);
+        stage.fetches.clear();
+        stage.run.boot(behind).unwrap();
+        assert!(stage.until(60_000, |stage| !stage.fetches.is_empty()));
+        assert!(has_a_part(&stage, behind), "{:?}", stage.fetches);
+        stage.crash(leader);
+        stage.run.boot(leader).unwrap();
+        stage.run.progress().unwrap();
+        stage.run.catch_up().unwrap();
+        // The snapshot and the log behind it are there after a power loss, too.
+        stage.crash(behind);
+        stage.run.boot(behind).unwrap();
+        stage.run.progress().unwrap();
+        stage.run.catch_up().unwrap();
+        // A new leader may still have the entries, and then sends those instead.
+        (stage.run.checkers.installed() > 0).then_some((stage, other))
     };
-    let (mut stage, (leader, behind, other)) =
-        (7..27).find_map(left_behind).expect("one of these clusters has a long snapshot");
-    stage.run.schedule.down_ns = (10_000 * SECOND, 10_000 * SECOND);
-    stage.run.end(behind, false);
-    stage.fetches.clear();
-    stage.run.boot(behind).unwrap();
-    assert!(stage.until(60_000, |stage| !stage.fetches.is_empty()));
-    assert!(has_a_part(&stage, behind), "{:?}", stage.fetches);
-    stage.crash(leader);
-    stage.run.boot(leader).unwrap();
-    stage.run.progress().unwrap();
-    stage.run.catch_up().unwrap();
-    // The snapshot and the log behind it are there after a power loss, too.
-    stage.crash(behind);
-    stage.run.boot(behind).unwrap();
-    stage.run.progress().unwrap();
-    stage.run.catch_up().unwrap();
-    assert!(stage.run.checkers.installed() > 0);
+    let (mut stage, other) =
+        (7..27).find_map(left_behind).expect("one of these clusters installs a long snapshot");
     // The follower now forms a quorum with one other node.
     stage.crash(other);
     stage.run_for(2_000);
