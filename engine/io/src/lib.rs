@@ -59,7 +59,7 @@ pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, give_way, pin_to_core, unpin};
 pub use foreground::{Begun, Foreground};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
-pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_lock_directory};
+pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};
 pub use op::{
     Completion, ConnId, FileId, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode, Output,
     PIECES_MAX, Place, Wait,

@@ -80,12 +80,11 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
         }
         Err(errno) => return Err(refuse(errno)),
     }
-    // The process id serves only operators and the message above, so it is not synced.
-    let told = file
+    // The process id serves only operators and the message above, so it is not synced, and a full disk may refuse it.
+    let _ = file
         .set_len(0)
         .and_then(|()| file.seek(SeekFrom::Start(0)))
         .and_then(|_| writeln!(file, "{}", std::process::id()));
-    told.map_err(|error| refuse(error.raw_os_error().unwrap_or(libc::EIO)))?;
     Ok(DirectoryLock { dir, file, path: lock, process: std::process::id() })
 }
 
@@ -143,6 +142,14 @@ pub fn may_lock_directory(path: &Path) -> Result<(), IoError> {
         }
     }
     Ok(())
+}
+
+/// Checks that this user may read and change a file, or the entries of a directory. A missing one passes.
+///
+/// # Errors
+/// If the permissions or the mount forbid that.
+pub fn may_change(path: &Path) -> Result<(), IoError> {
+    may_use(path, libc::R_OK | libc::W_OK | if path.is_dir() { libc::X_OK } else { 0 }).map(drop)
 }
 
 /// Checks this process's access to `path`. Returns `false` if the path does not exist.

@@ -163,10 +163,14 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
         };
         let mut fg = Foreground::new(io);
         let log = wal_dir(dir, shard);
-        let is_segment = |name: &String| name.ends_with(".wal") && !name.starts_with("free-");
-        if epoch > 0 && !names(&mut fg, &log)?.iter().any(is_segment) {
+        let may_change = |path: &Path| tidelog_io::may_change(path).map_err(|e| unusable(dir, &e));
+        may_change(&log)?;
+        let mut files = names(&mut fg, &log)?;
+        files.retain(|name| name.ends_with(".wal"));
+        if epoch > 0 && files.iter().all(|name| name.starts_with("free-")) {
             return Err(tidelog_wal::OpenError::Gone { dir: log }.into());
         }
+        files.iter().try_for_each(|name| may_change(&log.join(name)))?;
         drop(fg.finish());
     }
     Ok(Some(found.identity))

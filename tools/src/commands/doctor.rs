@@ -34,6 +34,8 @@ struct Diagnosis {
     /// Missing if the directory cannot be written to.
     #[serde(flatten)]
     preflight: Option<Preflight>,
+    /// The reason why the host's description is missing.
+    not_measured: Option<String>,
     refusals: Vec<String>,
     verdict: &'static str,
 }
@@ -50,13 +52,17 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut refusals: Vec<String> =
         tidelog_net::internal::refusals(&config).iter().map(ToString::to_string).collect();
     refusals.extend(DiskSpace::of(&config).ok().and_then(|space| space.refusal(&config)));
-    let preflight = match Preflight::measure(&dir, &config) {
-        Ok(preflight) => Some(preflight),
-        Err(error) if refusals.is_empty() => return Err(Failure::failed(error).advise(USE_DIR)),
-        Err(_) => None,
+    let (preflight, not_measured) = match Preflight::measure(&dir, &config) {
+        Ok(preflight) => (Some(preflight), None),
+        Err(error) if refusals.is_empty() && args.config.is_none() => {
+            return Err(Failure::failed(error).advise(USE_DIR));
+        }
+        // A node also starts on a full disk.
+        Err(error) => (None, Some(error.to_string())),
     };
     let starts = refusals.is_empty();
-    let diagnosis = Diagnosis { preflight, refusals, verdict: if starts { "ok" } else { "refused" } };
+    let diagnosis =
+        Diagnosis { preflight, not_measured, refusals, verdict: if starts { "ok" } else { "refused" } };
     let mut printer = Printer::new();
     match args.output.output {
         Output::Json => printer.object(&diagnosis)?,
@@ -80,8 +86,9 @@ fn new_node_in(dir: &Path) -> Result<Config, Failure> {
 
 impl Diagnosis {
     fn lines(&self, config: &Config) -> Vec<String> {
-        let mut lines = Vec::new();
-        let mut warnings = 0;
+        let unmeasured = |why| row("warning", format!("the disk could not be measured: {why}"));
+        let mut lines = Vec::from_iter(self.not_measured.as_ref().map(unmeasured));
+        let mut warnings = lines.len();
         if let Some(preflight) = &self.preflight {
             lines = preflight.lines();
             warnings = preflight.advice.warnings.len();

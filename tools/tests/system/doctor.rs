@@ -2,6 +2,8 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::command::{PROGRAM, run, tidelog};
+use crate::disk::Disk;
+use crate::rig::NEEDS_ROOT;
 use std::process::Command;
 
 /// Asserts that both commands refuse the node for the same reason, after the shell has run `setup`.
@@ -66,4 +68,20 @@ fn doctor_refuses_a_host_without_room_for_a_segment() {
 fn doctor_warns_of_a_directory_in_memory() {
     let said = tidelog(&["doctor", "--dir", "/dev/shm"]);
     assert!(said.stdout.contains("in memory and not durable"), "{said:?}");
+}
+
+/// The file `LOCK` has no block, as after a power loss, so the process id cannot be written either.
+#[test]
+fn a_node_starts_on_a_full_disk_and_doctor_says_so() {
+    let disk = Disk::tmpfs(150 << 20).expect(NEEDS_ROOT);
+    let mut cluster = Cluster::prepare_in(&disk.at, &Shape { nodes: 1, ..Shape::default() });
+    cluster.start_all();
+    cluster.stop();
+    std::fs::write(cluster.place(1).data.join("LOCK"), "").expect("an empty file");
+    assert!(std::fs::write(disk.at.join("filler"), vec![1; 150 << 20]).is_err());
+    let said = tidelog(&["doctor", "--config", cluster.place(1).config_name()]);
+    assert!(said.code == 0 && said.stdout.contains("could not be measured"), "{said:?}");
+    cluster.start_node(1);
+    cluster.wait_leader(0);
+    cluster.stop();
 }

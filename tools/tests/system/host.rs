@@ -157,6 +157,18 @@ fn a_directory_that_cannot_be_written() {
     serve().refused(1, &[place.data_name(), "Permission denied", "this user may write"]);
     may(&place.data, 0o755);
     may(&place.data.join("LOCK"), 0o644);
+    // Now only the WAL's files are closed to this user.
+    for (path, mode) in [
+        (place.data.clone(), 0o777),
+        (place.data.join("LOCK"), 0o666),
+        (place.data.join("identity"), 0o666),
+        (place.data.join("shard-0000"), 0o777),
+    ] {
+        may(&path, mode);
+    }
+    serve().refused(1, &[".wal", "Permission denied"]);
+    let doctor = run(as_nobody(&program).args(["doctor", "--config"]).arg(&place.config), Vec::new());
+    assert!(doctor.code == 1 && doctor.stdout.contains(".wal"), "{doctor:?}");
     cluster.start_node(1);
     cluster.wait_high_water(1, 0, index);
     cluster.stop();
