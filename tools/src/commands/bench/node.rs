@@ -13,7 +13,7 @@ pub(crate) struct NodeArgs {
     /// not used
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Profiles by name or file. They override --config, and later ones override earlier ones
+    /// Profiles by name or file. They override the keys of --config
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     pub(crate) profile: Vec<String>,
     /// Set one key, such as wal.sync=fdatasync. It overrides the profiles, and can be repeated
@@ -66,6 +66,9 @@ impl NodeArgs {
         own.warnings
             .iter()
             .for_each(|warning| logging::say(&format!("warning: {}", warning.to_string().trim_start())));
+        // A configuration names one built-in profile of each kind.
+        let kind = |name: &String| config::PROFILES.iter().find(|it| it.name == name).map(|it| it.kind);
+        profiles.retain(|name| kind(name).is_none() || own.profile.iter().all(|own| kind(own) != kind(name)));
         own.profile.splice(..0, profiles);
         Ok(own)
     }
@@ -98,6 +101,11 @@ mod tests {
             ["node.id", "node.data_dir", "cluster.name", "retention.bytes"].map(of),
             ["1", "elsewhere", "dev", "0B"]
         );
+        let nvme = NodeArgs { profile: vec!["nvme".into()], ..args("wal.in_flight=3") }
+            .config(dir.path(), 1)
+            .unwrap();
+        assert_eq!((nvme.wal.segment_size, nvme.profile.concat()), (256 << 20, "nvme".into()));
+        nvme.checked().unwrap();
         for wrong in ["node.data_dir=/data", "wal.nothing=1", "wal.in_flight=0"] {
             assert_eq!(args(wrong).config(dir.path(), 1).unwrap_err().exit.number(), 2, "{wrong}");
         }
