@@ -73,6 +73,19 @@ impl DiskSpace {
         })
     }
 
+    /// Returns the reason why `count` new nodes like this one do not fit on the disk, if there is one.
+    pub(crate) fn refusal_of_several(&self, count: u64) -> Option<String> {
+        let (free, needed) = (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(count));
+        (free < needed).then(|| {
+            format!(
+                "{} has {} free, and the nodes need {}",
+                self.directory.display(),
+                about(free),
+                about(needed)
+            )
+        })
+    }
+
     /// Returns the human-readable line.
     pub(crate) fn line(&self) -> String {
         format!("{} on the file system of {}", self.text, self.directory.display())

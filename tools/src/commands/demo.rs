@@ -12,6 +12,7 @@ mod report;
 mod tour;
 mod writers;
 
+use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::interrupted;
@@ -116,6 +117,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             .advise("name another --dir, or empty it"));
     }
     report::check_replaceable(&report_dir)?;
+    let shards = args.nodes * u64::from(args.shards);
+    if let Some(refusal) = DiskSpace::of(&profiled).ok().and_then(|space| space.refusal_of_several(shards)) {
+        return Err(Failure::failed(refusal).advise("make room, or name another --dir"));
+    }
     let nodes = Nodes::default();
     leave_nothing_when_interrupted(&nodes, base.clone())?;
     for path in [&dir, &report_dir] {

@@ -148,7 +148,7 @@ impl Outcome {
 
     fn verdict(&self) -> String {
         if self.is_good() {
-            "OK: everything acknowledged is on every node, once, unchanged and in order".to_owned()
+            "OK: everything acknowledged is on every replica, once, unchanged and in order".to_owned()
         } else if self.are_copies_good() {
             format!(
                 "FAILED: nothing acknowledged is lost, but {ACKED_PERCENT_MIN} % of the load outside the fail-over must be acknowledged, and every partition and node must come back"

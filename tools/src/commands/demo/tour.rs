@@ -122,7 +122,10 @@ pub(super) fn run(
     for node in cluster.nodes() {
         let held = views.iter().filter(|view| view.members.voters.iter().any(|voter| voter.get() == node));
         let held: Vec<u64> = held.filter_map(|view| subject.number_of(view.partition)).collect();
-        copies.push(read_back(subject, cluster, node, &held, &load.ledger)?);
+        // The drained node has no replica left.
+        if !held.is_empty() {
+            copies.push(read_back(subject, cluster, node, &held, &load.ledger)?);
+        }
     }
     cluster.stop().map_err(Failure::failed)?;
     let Load { measured, marks, .. } = load;
