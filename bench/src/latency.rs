@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::time::UNIX_EPOCH;
 
+/// The first line of every latency log: a comment.
+pub const LOG_HEAD: &str = "#Latencies of Tidelog\n";
+
 /// Upper end of the range: ten minutes.
 const NANOS_MAX: u64 = 600_000_000_000;
 const DIGITS: u8 = 3;
@@ -218,6 +221,7 @@ impl Latencies {
         let failed = |why: String| BenchError::LatencyLog(why);
         let start = UNIX_EPOCH + self.started();
         let mut serializer = V2DeflateSerializer::new();
+        out.write_all(LOG_HEAD.as_bytes()).map_err(|e| failed(e.to_string()))?;
         let mut builder = IntervalLogWriterBuilder::new();
         for line in title.lines() {
             builder.add_comment(line);

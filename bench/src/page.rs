@@ -50,6 +50,9 @@ pub struct Page {
 }
 
 impl Page {
+    /// The beginning of every page.
+    pub const HEAD: &str = "<!doctype html>\n<!-- A report of Tidelog -->\n";
+
     /// Lays the reports out, and draws their plots.
     pub fn new(title: &str, reports: &[Report]) -> Page {
         let mut head = Html::default();

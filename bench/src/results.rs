@@ -21,6 +21,9 @@ pub struct Results {
 }
 
 impl Results {
+    /// The beginning of every file that [`Results::save`] writes.
+    pub const HEAD: &str = r#"{"format":"tidelog-bench/"#;
+
     /// Collects reports.
     pub fn new(reports: Vec<Report>) -> Results {
         Results { format: FORMAT.to_owned(), reports }

@@ -29,10 +29,10 @@ pub(super) struct Html(String);
 impl Html {
     /// Joins pieces to a document.
     pub(super) fn document(title: &str, pieces: &[&Html]) -> String {
-        let (title, style) = (escape(title), include_str!("style.css"));
+        let (head, title, style) = (super::Page::HEAD, escape(title), include_str!("style.css"));
         let body: String = pieces.iter().map(|piece| piece.0.as_str()).collect();
         format!(
-            "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+            "{head}<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
              <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\">\n\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
              <title>{title}</title>\n<style>\n{style}</style>\n<h1>{title}</h1>\n{body}</html>\n"

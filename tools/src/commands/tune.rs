@@ -5,7 +5,6 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::Bar;
 use crate::{flag, interrupted};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use tidelog_bench::results::write_whole;
 use tidelog_bench::tune::{Goal, PROFILE_HEAD, TuneOptions, tune};
@@ -64,8 +63,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    check_out(&args.out)?;
-    interrupted::prepare_to_write(&args.out)?;
+    if args.out.extension().is_none_or(|extension| extension != "toml") {
+        return Err(Failure::usage(format!("{} does not end with .toml", args.out.display()))
+            .advise("give --out a name such as tuned.toml"));
+    }
+    interrupted::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
     let base = args.node.config(&args.dir, args.partitions)?;
     check_not_started_from(&args.out, &base.profile, args.node.config.as_deref())?;
     let options = TuneOptions {
@@ -101,28 +103,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Refuses a name that is no profile's, and a file that another program or a person wrote.
-fn check_out(path: &Path) -> Result<(), Failure> {
-    if path.extension().is_none_or(|extension| extension != "toml") {
-        return Err(Failure::usage(format!("{} does not end with .toml", path.display()))
-            .advise("give --out a name such as tuned.toml"));
-    }
-    let head = format!("# {PROFILE_HEAD}");
-    let begins_so = || {
-        let mut found = vec![0; head.len()];
-        std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut found)).is_ok()
-            && found == head.as_bytes()
-    };
-    if path.exists() && !(path.is_file() && begins_so()) {
-        return Err(Failure::usage(format!(
-            "{} exists, and `tidelog tune` did not write it",
-            path.display()
-        ))
-        .advise("give --out another name"));
-    }
-    Ok(())
-}
-
 /// Refuses to replace a profile that the search starts from. The new file has only the changes, so the old values would
 /// be lost. The names of `profiles` begin at the working directory, or beside the file `config`.
 fn check_not_started_from(out: &Path, profiles: &[String], config: Option<&Path>) -> Result<(), Failure> {
@@ -139,17 +119,6 @@ fn check_not_started_from(out: &Path, profiles: &[String], config: Option<&Path>
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_tuned_profile_is_replaced() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("node.toml");
-        assert!(check_out(&path).is_ok() && check_out(&dir.path().join("nvme")).is_err());
-        std::fs::write(&path, "# The configuration of the first node\n").unwrap();
-        assert_eq!(check_out(&path).unwrap_err().exit, Exit::Usage);
-        std::fs::write(&path, format!("# {PROFILE_HEAD}.\n")).unwrap();
-        assert!(check_out(&path).is_ok());
-    }
 
     #[test]
     fn a_profile_that_the_search_starts_from_is_not_replaced() {

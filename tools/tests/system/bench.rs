@@ -128,3 +128,38 @@ fn a_directory_without_space_and_a_file_that_cannot_be_written_are_refused_at_on
         .refused(1, &["cannot write /no/such/directory"]);
     bench(&disk.at, "append --set node.data_dir=/tmp").refused(2, &["--set cannot change node.data_dir"]);
 }
+
+#[test]
+fn a_result_replaces_an_earlier_one_and_no_other_file() {
+    let (dir, out) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let [json, log, page, other] =
+        ["r.json", "l.hlog", "p.html", "node.toml"].map(|name| out.path().join(name).display().to_string());
+    std::fs::write(&other, "[node]\n").expect("a file");
+    let append = |flags: String| {
+        bench(dir.path(), &format!("append --closed 1 --seconds 0.1 --rounds 1 --warmup 0 {flags}"))
+    };
+    for _ in 0..2 {
+        assert_eq!(append(format!("--save {json} --latency-log {log}")).code, 0);
+        assert_eq!(tidelog(&["bench", "report", &json, "--out", &page]).code, 0);
+    }
+    let below = dir.path().to_str().expect("UTF-8");
+    for refused in [
+        append(format!("--save {other}")),
+        append(format!("--latency-log {other}")),
+        append(format!("--save {log}")),
+        tidelog(&["bench", "report", &json, "--out", &json]),
+        tidelog(&["bench", "suite", "--dir", below, "--save", &json, "--out", &other]),
+        tidelog(&["tune", "--dir", below, "--out", &other]),
+    ] {
+        refused.refused(2, &["did not write it"]);
+    }
+    assert_eq!(std::fs::read_to_string(&other).expect("the file"), "[node]\n");
+}
+
+#[test]
+fn the_demo_refuses_a_disk_that_is_too_small() {
+    let disk = Disk::tmpfs(30 << 20).expect(NEEDS_ROOT);
+    let dir = disk.at.join("demo").display().to_string();
+    tidelog(&["demo", "--dir", &dir]).refused(1, &["the nodes need"]);
+    assert!(is_empty(&disk.at));
+}

@@ -122,7 +122,7 @@ fn a_report_that_is_refused_leaves_no_file() {
     report(&[&damaged, "--out", &page]).refused(1, &[&damaged, "damaged"]);
     report(&[]).refused(2, &["--out"]);
     for other in [&good, &damaged] {
-        report(&["--out", other]).refused(2, &["would overwrite"]);
+        report(&["--out", other]).refused(2, &["did not write it"]);
     }
     report(&["--out", &page, "--svg", &name("svg"), "--only", "pie"])
         .refused(2, &["\"pie\"", "records-bars"]);

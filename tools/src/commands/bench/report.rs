@@ -49,16 +49,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             format!("the files have {} reports, and a page has at most {REPORTS_MAX}", reports.len());
         return Err(Failure::usage(message).advise("name fewer files"));
     }
-    // `--out *.json` must not destroy the first result file.
-    if let Some(out) = &args.out
-        && out.extension().is_none_or(|extension| extension != "html")
-        && out.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
-    {
-        let message = format!("--out {} would overwrite a file that is not a page", out.display());
-        return Err(Failure::usage(message).advise("name another file, such as report.html"));
-    }
-
-    args.out.as_deref().map(prepare_to_write).transpose()?;
+    args.out.as_deref().map(|out| prepare_to_write(out, Page::HEAD)).transpose()?;
 
     let page = Page::new(&args.title, &reports);
     let mut files = Vec::from_iter(args.out.map(|path| (path, page.html())));

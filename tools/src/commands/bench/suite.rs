@@ -115,8 +115,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             Failure::usage("the result file and the page have the same name").advise("give another --out")
         );
     }
-    prepare_to_write(&args.save)?;
-    prepare_to_write(&page)?;
+    prepare_to_write(&args.save, Results::HEAD)?;
+    prepare_to_write(&page, Page::HEAD)?;
     let (began, bar) = (clock::now(), Bar::new());
     let (mut reports, mut lines, mut failed) = (Vec::new(), Vec::new(), 0);
     for (at, (step, _)) in STEPS.iter().enumerate() {

@@ -341,8 +341,10 @@ impl Workload {
     /// Measures, prints the reports and saves them.
     pub(super) fn run(&self) -> Result<Exit, Failure> {
         let common = self.common();
-        for path in common.save.iter().chain(&common.latency_log) {
-            interrupted::prepare_to_write(path)?;
+        for (path, head) in
+            [(&common.save, Results::HEAD), (&common.latency_log, tidelog_bench::latency::LOG_HEAD)]
+        {
+            path.as_deref().map(|path| interrupted::prepare_to_write(path, head)).transpose()?;
         }
         let (reports, removed) =
             if common.quiet { self.measure(&Silent) } else { self.measure(&Bar::new()) }?;
