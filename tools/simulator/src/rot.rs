@@ -336,9 +336,9 @@ impl Atlas {
                 let good = |(other, copy): &(ShardOf, &Stored)| {
                     copy.hash == entry.hash && !copy.lost && !self.is_bad(*other, copy.batch)
                 };
-                // A move of such a partition could leave only the damaged copy.
-                copies.iter().any(good) && !checkers.catalog.is_thin(partition)
-                    || (may_be_alone && copies.is_empty())
+                // Such a partition may commit an entry on one disk, and a move could leave only the damaged copy.
+                !checkers.catalog.is_thin(partition)
+                    && (copies.iter().any(good) || may_be_alone && copies.is_empty())
             })
         })
     }
