@@ -45,7 +45,7 @@ impl LocalReplica {
     /// replica. A program then answers from its own state machine. Returns an offset below which every record is applied.
     ///
     /// With [`Level::Linearizable`] that is everything that was acknowledged before the call, by any node. On a
-    /// partition without a state machine, entries count as applied when they are committed and durable here.
+    /// partition without a state machine, the call waits until those entries are durable here, and returns the committed end.
     ///
     /// # Examples
     /// ```

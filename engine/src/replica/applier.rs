@@ -87,9 +87,9 @@ impl Applier {
     }
 
     /// The offset after the last applied record, or a lower bound if none was applied since a snapshot or a start.
-    pub(super) fn applied_end(&self, replica: &Replica) -> Offset {
-        let given = self.machine().map_or(Offset::ZERO, |machine| machine.end);
-        given.max(replica.log().end_at_least(self.applied(replica)))
+    /// Returns `None` without a state machine.
+    pub(super) fn applied_end(&self, replica: &Replica) -> Option<Offset> {
+        Some(self.machine()?.end.max(replica.log().end_at_least(self.applied(replica))))
     }
 
     // --- waiting appends ------------------------------------------------------------------------------------

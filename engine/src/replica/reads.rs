@@ -101,7 +101,7 @@ impl PartitionReplica {
         if self.applier.is_away() {
             return self.park(cx, Condition::Applied, 0, wanted);
         }
-        let applied = self.applier.applied_end(&self.replica);
+        let applied = self.applier.applied_end(&self.replica).unwrap_or_else(|| self.bounds().end);
         self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
     }
 

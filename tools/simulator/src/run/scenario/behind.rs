@@ -1,7 +1,8 @@
 //! Followers that need entries which their leader has removed.
 
 use super::*;
-use tidelog_net::client::{AppendOptions, Index};
+use tidelog::internal::request::{Request, Until, WaitPolicy};
+use tidelog_net::client::{AppendOptions, Index, Level, Start};
 
 /// The marks are those of the old log until the base is durable. The checker looked for their entries in the new one.
 #[test]
@@ -81,4 +82,28 @@ fn a_follower_comes_back_although_its_snapshot_takes_longer_than_retention() {
             });
         },
     );
+}
+
+/// Seed 773079969: a base has no offset, so the barrier named one from the log before it.
+#[test]
+fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
+    scenario_with(Profile::leave_behind, |s| {
+        let leader = s.leader(P0);
+        let (client, behind) = (s.client(), s.others(leader)[0]);
+        s.isolate(behind);
+        let done = s.wait(client.append(P0)).unwrap();
+        let low_water = || s.run.borrow().cluster.replica(leader, P0).expect("it runs").marks().low_water;
+        while low_water() <= done.position.index.next() {
+            s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
+        }
+        let level = Level::Session(client.partition(P0).token(done.position).unwrap());
+        let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
+        let read =
+            Request::Read { partition: P0, from: Start::First, to: None, bytes_max: 1, level, wait_policy };
+        let barrier = client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind))));
+        s.pass(ms(100));
+        s.heal();
+        let Reply::Records(answer) = s.wait(barrier).unwrap() else { panic!("a read gets records") };
+        assert!(answer.offsets.start >= done.offsets.end, "{answer:?}");
+    });
 }
