@@ -648,7 +648,7 @@ impl PartitionReplica {
     ///
     /// The replica could not rebuild the state meanwhile, so no commit may depend on it. It takes only entries that are
     /// committed already, and does not stand for election.
-    fn lacks_state(&self) -> bool {
+    pub(crate) fn lacks_state(&self) -> bool {
         self.replica.environment().lacks_state
     }
 

@@ -149,7 +149,12 @@ impl Machines {
         replicas.touched.insert(id);
         match order {
             // An attachment depends on the snapshot and the low-water mark, which must not change afterwards.
-            MachineOrder::Attach { .. } if snapshots.is_taking(id) || partition.replica().is_raising() => {
+            MachineOrder::Attach { .. }
+                if snapshots.is_taking(id)
+                    || partition.lacks_state()
+                    || partition.replica().is_marking()
+                    || partition.replica().is_raising() =>
+            {
                 self.postpone(order)
             }
             MachineOrder::Attach { machine, answer, .. } => {

@@ -96,6 +96,29 @@ fn a_detached_state_machine_holds_the_entries_behind_an_installed_snapshot() {
     attach_late(stage, node, machine);
 }
 
+/// Seed 900000012: the attachment was judged before the mark of the fetched snapshot was durable, and was refused.
+#[test]
+fn an_attachment_waits_for_the_snapshot_that_a_log_behind_a_base_fetches() {
+    // The attachment comes just after the base, or while the snapshot's mark is being written.
+    for marks in [false, true] {
+        let mut stage = embedded(Profile::leave_behind);
+        let (node, _) = followers(stage.leader());
+        let machine = detach(&mut stage, node);
+        leave_behind(&mut stage, node);
+        stage.run.world.slow_disk(node, 50);
+        let is_the_moment = |stage: &Stage| {
+            let (replica, log) = (stage.replica(node), stage.replica(node).log());
+            log.snapshot().index.max(machine.applied()) < log.base().index
+                && (replica.is_marking(), replica.is_raising()) == (marks, false)
+        };
+        assert!(stage.until(60_000, is_the_moment), "{:?}", stage.run.cluster.describe());
+        let moving = program(&mut stage, node).partition(PARTITION).attach(machine);
+        stage.run.world.wake(node);
+        stage.run_for(3_000);
+        answer(&mut stage, node, moving).unwrap();
+    }
+}
+
 #[test]
 fn a_detached_state_machine_holds_the_old_log_until_an_installation_is_durable() {
     let mut stage = embedded(Profile::leave_behind);
