@@ -494,7 +494,13 @@ impl PartitionReplica {
     /// Handles the WAL's report that everything up to `ticket` is durable here.
     pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
         self.writer.note_durable(ticket);
+        let removed = self.replica.log().base().index;
         self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
+        // A base that repairs the log may remove entries that the state machine has not applied.
+        if self.replica.log().base().index > removed {
+            self.applier.replace_if_behind(self.replica.log().base().index);
+            self.note_machine();
+        }
         self.settle(cx, Source::None);
         while let Some(out) = self.writer.release() {
             if self.replica.release(&out.message) {
@@ -812,7 +818,9 @@ impl PartitionReplica {
                 return false;
             }
             self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
-        } else if !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects) {
+        } else if self.awaits_base(meta)
+            || !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects)
+        {
             return false;
         }
         // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
@@ -820,6 +828,13 @@ impl PartitionReplica {
         self.applier.replace_if_behind(covered.index);
         self.settle(cx, Source::None);
         true
+    }
+
+    /// Whether a base will drop the damaged entries. Installing the snapshot would also drop records that the log keeps.
+    fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
+        let lost = self.repairer.hopeless(&self.replica).filter(|_| !self.replica.needs_snapshot());
+        meta.state().settings_version().is_some()
+            && lost.is_some_and(|lost| lost.last < self.replica.log_start())
     }
 
     /// The state machine that is to be restored from the snapshot.

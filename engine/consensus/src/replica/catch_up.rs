@@ -14,7 +14,8 @@
 //! one. The log restarts after it ([`Replica::install`]), in the same durable step that commits the snapshot.
 //!
 //! **With both.** A log that has settings keeps its records from the log start on, whatever a snapshot covers. So its
-//! peer gets a base even if it has a state machine. The shard marks a fetched snapshot once the log has reached it.
+//! peer gets a base even if it has a state machine, also for damage. The shard marks a fetched snapshot once the log has
+//! reached it.
 //!
 //! Everything up to a base is committed. An entry at or below the own high-water mark is never replaced by
 //! another one: a base that contradicts it is refused.
@@ -201,11 +202,11 @@ impl Replica {
     }
 
     /// Returns the last removed index if a base would restore lost state or allow damaged entries to be dropped.
-    /// Otherwise returns `None`.
+    /// Otherwise returns `None`. Damage may hide the log's settings, so a replica with a state machine asks too.
     pub fn base_wanted(&self) -> Option<Index> {
         let removed = self.log.base().index;
-        let wanted = self.log.has_forgotten() || self.log.is_damaged();
-        (wanted && !self.environment.has_state_machine && !self.excluded).then_some(removed)
+        let wanted = self.log.has_forgotten() && !self.environment.has_state_machine || self.log.is_damaged();
+        (wanted && !self.excluded).then_some(removed)
     }
 
     /// Handles a requested base from a peer. Returns true if it is accepted: it is at an entry of this log, and it
@@ -214,7 +215,8 @@ impl Replica {
         let (start, removed) = (base.start, self.log.base().index);
         let there = self.log.contains(start);
         // No entry that readers may see is dropped.
-        let allowed = start.index <= removed || start.index < base.told.log_start;
+        let allowed = (start.index <= removed || start.index < base.told.log_start)
+            && !self.restarts_at_snapshot(base.told.state());
         let helps =
             self.log.has_forgotten() || self.log.damaged_from(Index(1)).is_some_and(|at| at <= start.index);
         let wanted = self.base_wanted().is_some() && helps && !self.is_raising();

@@ -131,6 +131,42 @@ fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_
     });
 }
 
+/// Regression: the replica installed a peer's snapshot in place of the damaged entry, and dropped the records up to it.
+#[test]
+fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers() {
+    let shape = |profile: &mut Profile| {
+        profile.machines = true;
+        profile.leave_behind();
+    };
+    scenario_with(shape, |s| {
+        let client = s.client();
+        let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
+        let (id, damaged) = (partition.id(), s.others(s.leader(partition.id()))[0]);
+        let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
+        let marks = |node| s.run.borrow().cluster.replica(node, id).expect("it runs").marks();
+        s.pass(secs(1));
+        let first = append().position.index;
+        (1..20).for_each(|_| _ = append());
+        s.converge();
+        s.kill(damaged);
+        let batch = s.run.borrow().checkers.log(damaged, id.0).unwrap().entry(first.0).unwrap().batch;
+        super::recovery::flip_a_record(s, damaged, batch);
+
+        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(10);
+        s.wait(partition.trim(Offset(10))).unwrap();
+        for node in s.others(damaged) {
+            s.until(PATIENCE, "the trim is applied", || marks(node).high_water.0 > first.0 + 19);
+            let target = tidelog_net::Target::Node(NodeId(node));
+            s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
+            s.until(PATIENCE, "the entry is removed", || marks(node).low_water > first);
+        }
+        s.start(damaged);
+        s.until(PATIENCE, "the damaged entry is dropped", || marks(damaged).low_water > first);
+        s.converge();
+        assert!(marks(damaged).low_water <= first.plus(10), "{:?}", marks(damaged));
+    });
+}
+
 /// Regression: the leader has as many uncommitted entries as it admits, and they fill several messages.
 #[test]
 fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {

@@ -148,9 +148,14 @@ fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
     s.until(secs(1), "the leader writes the record", || batch().is_some());
     s.kill(client.id());
     s.crash(leader);
-    let batch = batch().expect("it is written");
-    let (path, base) = crate::rot::file(&s.world, (leader, 0), batch).unwrap();
-    let items = platter::items_at(&s.world.durable_contents(leader, &path).unwrap());
+    flip_a_record(s, leader, batch().expect("it is written"));
+    index
+}
+
+/// Corrupts the first data record of a batch.
+pub(super) fn flip_a_record(s: &Scenario, node: u64, batch: u64) {
+    let (path, base) = crate::rot::file(&s.world, (node, 0), batch).unwrap();
+    let items = platter::items_at(&s.world.durable_contents(node, &path).unwrap());
     let records = items.into_iter().find_map(|(_, item)| match item {
         Item::Batch(found) if found.lsn == batch => Some(found.records),
         _ => None,
@@ -161,9 +166,8 @@ fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
         .take_while(|record| record.kind != kind::DATA)
         .map(|record| record.bytes)
         .sum();
-    assert!(s.world.flip(leader, path, batch - base + 128 + before + 64));
-    s.run.borrow_mut().atlas.note((leader, 0), batch);
-    index
+    assert!(s.world.flip(node, path, batch - base + 128 + before + 64));
+    s.run.borrow_mut().atlas.note((node, 0), batch);
 }
 
 /// Regression: the partition never got a leader, and the plan said that it needed no recovery.
