@@ -174,12 +174,7 @@ impl<'a> Site<'a> {
 
 /// Returns the number of shards of a new node.
 pub fn shards(config: &Config) -> u32 {
-    match config.node.shards {
-        0 => {
-            std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32).min(config::SHARDS_MAX)
-        }
-        shards => shards,
-    }
+    Options::from(config).shards_of_new()
 }
 
 /// Creates the directory for `nodes` nodes, and returns it with the configuration that uses it.
