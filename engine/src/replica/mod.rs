@@ -833,8 +833,7 @@ impl PartitionReplica {
     /// Whether a base will drop the damaged entries. Installing the snapshot would also drop records that the log keeps.
     fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
         let lost = self.repairer.hopeless(&self.replica).filter(|_| !self.replica.needs_snapshot());
-        meta.state().settings_version().is_some()
-            && lost.is_some_and(|lost| lost.last < self.replica.log_start())
+        meta.state().keeps_entries() && lost.is_some_and(|lost| lost.last < self.replica.log_start())
     }
 
     /// The state machine that is to be restored from the snapshot.

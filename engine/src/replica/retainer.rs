@@ -208,7 +208,7 @@ impl Retainer {
         let mut first = match view.replica.log().snapshot().index.next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
             covered if covered == may => (may, HeldBy::Snapshot),
-            covered if covered > may && !view.has_settings() => (may, HeldBy::Cursor),
+            covered if covered > may && !view.keeps_entries() => (may, HeldBy::Cursor),
             _ => (may, HeldBy::LogStart),
         };
         let mut hold = |at: Index, by: HeldBy| {
@@ -438,12 +438,12 @@ impl View<'_> {
         // The replica could never lead again with damaged entries that no replica has.
         let lost = self.hopeless().map_or(Index::ZERO, |lost| lost.last.next());
         let free =
-            if self.has_settings() { Index::ZERO } else { self.first_for_cursors().unwrap_or(snapshot) };
+            if self.keeps_entries() { Index::ZERO } else { self.first_for_cursors().unwrap_or(snapshot) };
         free.max(lost).min(snapshot)
     }
 
-    fn has_settings(&self) -> bool {
-        self.replica.log().newest_state().settings_version().is_some()
+    fn keeps_entries(&self) -> bool {
+        self.replica.log().newest_state().keeps_entries()
     }
 
     /// Returns the first entry that a cursor may need. Cursors count from their proposal to the commit of their end.
@@ -563,8 +563,8 @@ mod tests {
         });
     }
 
-    /// The index below which a snapshot of eight entries releases a log that has these entries behind its ten records.
-    fn released_with(controls: &[Control]) -> Index {
+    /// The index below which a snapshot up to `covered` releases a log that has these entries behind its ten records.
+    fn released_by(covered: u64, controls: &[Control]) -> Index {
         let replica = follower(|log| {
             for (index, control) in (11..).zip(controls) {
                 let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
@@ -577,7 +577,7 @@ mod tests {
                 });
                 log.high_water(Index(index));
             }
-            log.snapshot_mark(Position::new(Index(8), Generation(1)));
+            log.snapshot_mark(Position::new(Index(covered), Generation(1)));
         });
         View { replica: &replica, applier: &Applier::new(None, Index(10)), repairer: &Repairer::default() }
             .may_go()
@@ -585,11 +585,18 @@ mod tests {
 
     #[test]
     fn a_snapshot_removes_no_record_that_the_settings_or_a_cursor_keep() {
+        let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
         let cursor = Control::Cursor { name: "a".parse().unwrap(), offset: Some(Offset(4)), expiry_ms: 0 };
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
         assert!(released_with(&[cursor]) <= Index(5));
+    }
+
+    /// Seed 766852096: the snapshot also released the deletion's own entry.
+    #[test]
+    fn a_log_that_is_deleted_before_it_has_settings_keeps_its_deletion() {
+        assert_eq!(released_by(11, &[Control::Delete]), Index(11));
     }
 
     #[test]

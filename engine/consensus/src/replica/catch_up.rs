@@ -41,7 +41,7 @@ impl Replica {
 
     /// Whether a log with this state is caught up by a snapshot alone, without the records that the snapshot covers.
     fn restarts_at_snapshot(&self, state: &PartitionState) -> bool {
-        self.environment.has_state_machine && state.settings_version().is_none()
+        self.environment.has_state_machine && !state.keeps_entries()
     }
 
     /// Returns the base of this log in at most `bytes_max` bytes, or `None` if there is none now. The base is at the

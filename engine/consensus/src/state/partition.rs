@@ -155,6 +155,12 @@ impl PartitionState {
         self.settings_version
     }
 
+    /// Whether only the log start removes entries. Otherwise a snapshot also releases those that it covers. A log may be
+    /// deleted before it has got its settings.
+    pub fn keeps_entries(&self) -> bool {
+        self.settings_version().is_some() || self.is_deleted()
+    }
+
     /// The era of the entry.
     pub fn era(&self) -> Era {
         self.eras.last().map_or(Era(0), |(era, _)| *era)

@@ -75,7 +75,8 @@ impl Kept {
             format!("{}: it keeps entries from {low} on, {covered} is covered", here())
         })?;
         ensure(42, low.0 <= newest || !super::catalog::is_created(partition), || {
-            format!("{}: it keeps entries from {low} on, and the log begins at {newest}", here())
+            let state = commits.state(partition);
+            format!("{}: it keeps entries from {low} on, and the log begins at {newest}: {state:?}", here())
         })?;
         if snapshot > seen.snapshot {
             whole(world, node, partition, snapshot)
