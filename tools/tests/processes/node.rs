@@ -167,11 +167,11 @@ impl Drop for Process {
 }
 
 /// An address that no other test and no outgoing connection uses: each test process has a
-/// loopback address of its own.
+/// loopback address of its own. The next port is free too, for a second shard.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7101);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let port = NEXT.fetch_add(1, Ordering::Relaxed);
+    let port = NEXT.fetch_add(2, Ordering::Relaxed);
     SocketAddr::from(([127, 64 + high % 64, middle, low], port))
 }
 

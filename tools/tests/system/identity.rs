@@ -1,5 +1,6 @@
 //! Nodes whose data directory was copied, restored from an older copy, run twice, or emptied.
 
+use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::tidelog;
 use crate::kernel::with_data_on;
@@ -159,8 +160,14 @@ fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
     assert_eq!(cluster.partition(leader, 0).expect("it answers")["lost"], json!([]));
     cluster.begin(victim);
     cluster.node(victim).wait_logged(&["this data directory lacks entry", "no longer votes or confirms"]);
-    cluster.node(leader).wait_logged(&["a follower lacks an entry that it had confirmed"]);
-    assert_eq!(cluster.partition(leader, 0).expect("it answers")["lost"], json!([victim]));
+    // The core may have lost an entry too. The first leader that notices ends the node's part in all partitions.
+    let mut has_noticed =
+        |node: &u64| cluster.node(*node).log().contains("a follower lacks an entry that it had confirmed");
+    let finder =
+        wait_for("a leader that notices the loss", || [leader, other].into_iter().find(&mut has_noticed));
+    let status = cluster.status(finder).expect("it answers");
+    let partitions = status["partitions"].as_array().expect("partitions");
+    assert!(partitions.iter().any(|partition| partition["lost"] == json!([victim])), "{status}");
     cluster.stop();
 }
 
