@@ -26,7 +26,8 @@ const LEASE_SECONDS: u64 = 60;
 pub fn load(args: &Args) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (operation, writers): (String, usize) = (args.get("operation")?, args.get("writers")?);
-        let (leader, mut payloads) = (leader(&args.list("nodes")?).await?, Payloads::new(args)?);
+        let (leader, mut payloads) =
+            (leader(&args.list("nodes")?).await?, Payloads::new(args.get("payload")?)?);
         let mut clients = Vec::new();
         for _ in 0..writers.min(CONNECTIONS_MAX) {
             clients.push(Client::connect(leader).await?);

@@ -1,17 +1,19 @@
 //! Closed loops: each of `writers` has one record of `payload` bytes in flight.
 
+use crate::batch::{self, PAGE};
 use crate::hub::Hub;
 use crate::meter::Meter;
 use crate::{Args, Result};
+use bytes::Bytes;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 use std::time::Instant;
 
-/// Payloads that do not compress: pieces of one stretch of noise, which clones share.
+/// Payloads that do not compress: pieces of one stretch of noise, which clones share. Payloads of whole pages are aligned.
 #[derive(Clone)]
 pub struct Payloads {
-    noise: Arc<[u8]>,
+    noise: &'static [u8],
     bytes: usize,
+    step: usize,
     at: usize,
 }
 
@@ -19,14 +21,15 @@ impl Payloads {
     /// The number of places at which a payload can start. The noise stays in a processor's cache, as Tidelog's does.
     const STARTS: usize = 256 << 10;
 
-    pub fn new(args: &Args) -> Result<Payloads> {
-        let (bytes, random): (usize, _) = (args.get("payload")?, RandomState::new());
-        let noise = (0..Self::STARTS + bytes).map(|at| random.hash_one(at) as u8).collect();
-        Ok(Payloads { noise, bytes, at: 0 })
+    pub fn new(bytes: usize) -> Result<Payloads> {
+        let (noise, random) = (Box::leak(Box::new(batch::memory(Self::STARTS + bytes)?)), RandomState::new());
+        (0..Self::STARTS + bytes).for_each(|at| noise[at] = random.hash_one(at) as u8);
+        let step = bytes + if bytes.is_multiple_of(PAGE) { PAGE } else { 1 };
+        Ok(Payloads { noise, bytes, step, at: 0 })
     }
 
-    pub fn next(&mut self) -> &[u8] {
-        self.at = (self.at + self.bytes + 1) % Self::STARTS;
+    pub fn next(&mut self) -> &'static [u8] {
+        self.at = (self.at + self.step) % Self::STARTS;
         &self.noise[self.at..][..self.bytes]
     }
 }
@@ -37,7 +40,7 @@ pub fn threads<W>(args: &Args, mut open: impl FnMut(usize, usize) -> Result<W>) 
 where
     W: FnMut(&mut Payloads) -> Result<()> + Send,
 {
-    let (writers, payloads): (usize, _) = (args.get("writers")?, Payloads::new(args)?);
+    let (writers, payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
     let threads = writers.min(args.get("threads")?);
     let shares = (0..threads).map(|thread| (thread, (writers + thread) / threads));
     let writes: Vec<_> =
@@ -65,7 +68,7 @@ where
 /// Measures the `leader` of the floor or of raft-rs, with a connection for each writer. A frame is a record, and an empty
 /// frame acknowledges it.
 pub fn connections(args: &Args) -> Result<()> {
-    let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args)?);
+    let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
     let mut hub = Hub::new(&vec![args.get("leader")?; writers])?;
     let meter = Meter::start(args)?;
     let (mut samples, mut sent) = (meter.samples(), vec![Instant::now(); writers]);
@@ -73,7 +76,7 @@ pub fn connections(args: &Args) -> Result<()> {
     while running {
         for writer in idle.drain(..) {
             sent[writer] = Instant::now();
-            hub.send(writer, payloads.next())?;
+            hub.send(writer, &[Bytes::from_static(payloads.next())])?;
         }
         hub.poll(None, |writer, _| {
             running = samples.acknowledged(sent[writer], 1);

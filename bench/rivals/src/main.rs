@@ -3,6 +3,7 @@
 //! A load prints one round of a result file, as JSON. A node prints its address when it is ready, and runs until it is
 //! killed. Every system acknowledges a record only after a sync: on one node, or on two of three.
 
+mod batch;
 mod disk;
 mod etcd;
 mod floor;

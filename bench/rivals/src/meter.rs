@@ -25,7 +25,8 @@ pub struct Samples {
 /// Processor time in seconds, at one moment.
 struct Counters {
     at: SystemTime,
-    system: f64,
+    own: f64,
+    servers: f64,
     machine: f64,
 }
 
@@ -34,11 +35,10 @@ impl Meter {
     pub fn start(args: &Args) -> Result<Meter> {
         let begin = Instant::now() + Duration::try_from_secs_f64(args.get("warmup")?)?;
         let end = begin + Duration::try_from_secs_f64(args.get("seconds")?)?;
-        let mut processes: Vec<Pid> = args.list("servers")?.into_iter().map(Pid::from_raw).collect();
-        processes.push(Pid::this());
+        let servers: Vec<Pid> = args.list("servers")?.into_iter().map(Pid::from_raw).collect();
         let read = move |at: Instant| {
             thread::sleep(at.saturating_duration_since(Instant::now()));
-            Counters::read(&processes)
+            Counters::read(&servers)
         };
         Ok(Meter { begin, end, counters: thread::spawn(move || Ok([read(begin)?, read(end)?])) })
     }
@@ -58,7 +58,8 @@ impl Meter {
         }
         let at =
             |share: f64| quantile(&latencies, (share * records as f64).ceil() as usize).as_secs_f64() * 1e6;
-        let (seconds, system) = ((self.end - self.begin).as_secs_f64(), after.system - before.system);
+        let (seconds, servers) = ((self.end - self.begin).as_secs_f64(), after.servers - before.servers);
+        let system = servers + after.own - before.own;
         let round = json!({
             "started_ms": before.at.duration_since(SystemTime::UNIX_EPOCH)?.as_millis() as u64,
             "seconds": seconds,
@@ -66,6 +67,7 @@ impl Meter {
             "records_per_s": records as f64 / seconds,
             "latency_us": { "p50": at(0.5), "p90": at(0.9), "p99": at(0.99), "p999": at(0.999), "max": at(1.0) },
             "cpu_us_per_record": system * 1e6 / records as f64,
+            "cpu_servers_us_per_record": servers * 1e6 / records as f64,
             "other_cores": (after.machine - before.machine - system).max(0.0) / seconds,
         });
         println!("{round}");
@@ -85,17 +87,17 @@ impl Samples {
 }
 
 impl Counters {
-    fn read(processes: &[Pid]) -> Result<Counters> {
-        let mut system = 0.0;
-        for process in processes {
+    fn read(servers: &[Pid]) -> Result<Counters> {
+        let used = |process: &Pid| -> Result<f64> {
             let used = ClockId::pid_cpu_clock_id(*process).and_then(ClockId::now);
-            system += Duration::from(used.map_err(|_| format!("server {process} has ended"))?).as_secs_f64();
-        }
+            Ok(Duration::from(used.map_err(|_| format!("server {process} has ended"))?).as_secs_f64())
+        };
+        let (own, servers) = (used(&Pid::this())?, servers.iter().map(used).sum::<Result<f64>>()?);
         // The fields are in hundredths of a second. Those left out are idle time and waits for I/O.
         let stat = std::fs::read_to_string("/proc/stat")?;
         let ticks: Vec<f64> = stat.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
         let machine = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| ticks.get(*at)).sum::<f64>() / 100.0;
-        Ok(Counters { at: SystemTime::now(), system, machine })
+        Ok(Counters { at: SystemTime::now(), own, servers, machine })
     }
 }
 

@@ -117,9 +117,9 @@ impl Node {
     }
 
     fn send(&mut self, messages: Vec<Message>) -> Result<()> {
-        messages
-            .iter()
-            .try_for_each(|message| self.hub.send(usize::from(message.to == 3), &message.write_to_bytes()?))
+        messages.iter().try_for_each(|message| {
+            self.hub.send(usize::from(message.to == 3), &[message.write_to_bytes()?.into()])
+        })
     }
 
     /// Frees the memory of the entries that no node needs any more.
