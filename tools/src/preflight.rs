@@ -241,11 +241,13 @@ impl From<&Result<Capabilities, BackEndError>> for Ring {
                     TaskWork::Interrupting => "interrupting completions",
                 });
                 let registered_files = found.ring.is_some_and(|ring| ring.registered_files);
+                let zero_copy_sends = found.ring.is_some_and(|ring| ring.zero_copy_sends);
                 Ring {
                     usable: true,
                     features: task_work
                         .into_iter()
                         .chain(registered_files.then_some("registered files"))
+                        .chain(zero_copy_sends.then_some("zero-copy sends"))
                         .collect(),
                     registered_bytes: found.ring.map_or(0, |ring| ring.registered_bytes),
                     without: found

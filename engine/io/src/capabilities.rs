@@ -7,10 +7,12 @@ use crate::{BackEnd, SyncMode, TaskWork};
 pub struct RingFeatures {
     /// The mode of completion task work. Deferred task work needs a ring with a single submitting thread.
     pub task_work: TaskWork,
-    /// Whether files and sockets are addressed by their index in a registered table.
+    /// Whether files are addressed by their index in a registered table.
     pub registered_files: bool,
     /// Bytes of registered buffer memory.
     pub registered_bytes: usize,
+    /// Whether large sends leave without a copy (`SENDMSG_ZC`), on connections whose route allows that.
+    pub zero_copy_sends: bool,
     /// Whether durable writes go through a ring that polls the device.
     pub polled: bool,
 }

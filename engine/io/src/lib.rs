@@ -42,6 +42,7 @@ mod parking;
 mod plan;
 mod prefetch;
 mod preflight;
+mod receive;
 mod resolver;
 pub mod signals;
 mod space;
@@ -62,7 +63,7 @@ pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
 pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};
 pub use op::{
     Completion, ConnId, FileId, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode, Output,
-    PIECES_MAX, Place, Wait,
+    PIECES_MAX, Pieces, Place, Wait,
 };
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{on_this_thread, wait_on_this_thread};
@@ -72,6 +73,7 @@ pub use preflight::{
     FileSystem, Latency, Limit, Preflight, SyncLatency, descriptor_limit, is_left_by_probe, measure_sync,
     probe,
 };
+pub use receive::RecvBuffer;
 pub use space::{Space, space};
 pub use sys::{monotonic, random};
 #[cfg(feature = "uring")]

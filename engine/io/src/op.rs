@@ -1,6 +1,6 @@
 //! The operations and their completions.
 
-use crate::{AlignedBuf, Space};
+use crate::{AlignedBuf, RecvBuffer, Space};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -95,6 +95,9 @@ pub enum OpenMode {
 /// Maximum pieces of one `Write` or `WriteDurable`. A `Send` may have any number.
 pub const PIECES_MAX: usize = 1024;
 
+/// Consecutive bytes in pieces. A single piece needs no allocation.
+pub type Pieces = smallvec::SmallVec<[Bytes; 1]>;
+
 /// An operation. Paths are absolute or relative to the working directory; offsets, lengths and buffers of
 /// files are multiples of [`tidelog_types::limits::PAGE_BYTES`], and never empty.
 #[derive(Debug)]
@@ -141,6 +144,9 @@ pub enum Op {
         file: FileId,
         /// The least size of the file.
         bytes: u64,
+        /// Whether the device also zeroes the blocks, so that later writes change no metadata
+        /// (`FALLOC_FL_WRITE_ZEROES`, Linux 6.17). The file must be empty. Only some devices can do this.
+        zeroed: bool,
     },
     /// Fills `buffer` from the file. Output: `Read`, with fewer bytes only at the end of the file.
     Read {
@@ -208,17 +214,14 @@ pub enum Op {
         /// The connection. Each may have one send in flight.
         conn: ConnId,
         /// The pieces to send.
-        data: Vec<Bytes>,
+        data: Pieces,
     },
-    /// Receives at least one byte into `buffer`, starting at `filled`. Output: `Received`, with 0 bytes if the peer has
-    /// closed.
+    /// Receives at least one byte into `buffer`. Output: `Received`, with 0 bytes if the peer has closed.
     Recv {
         /// The connection. Each may have one receive in flight.
         conn: ConnId,
         /// The buffer to receive into.
-        buffer: AlignedBuf,
-        /// Bytes of the buffer that are in use already.
-        filled: usize,
+        buffer: RecvBuffer,
     },
     /// Closes a connection: its pending operations complete with an error. Output: `Done`.
     Close {
@@ -271,10 +274,10 @@ pub enum Output {
         /// The other end.
         peer: SocketAddr,
     },
-    /// The buffer, and the number of bytes received after `filled`.
+    /// The buffer, and the number of bytes received into it.
     Received {
         /// The submitted buffer.
-        buffer: AlignedBuf,
+        buffer: RecvBuffer,
         /// Bytes received.
         bytes: usize,
     },

@@ -16,6 +16,12 @@ use tidelog_types::{Clock, Monotonic, WallMs};
 
 pub(crate) type Errno = i32;
 
+/// The mode of `fallocate` for [`crate::Op::Allocate`].
+pub(crate) const fn allocate_mode(zeroed: bool) -> libc::c_int {
+    const FALLOC_FL_WRITE_ZEROES: libc::c_int = 0x80; // linux/falloc.h
+    if zeroed { FALLOC_FL_WRITE_ZEROES } else { 0 }
+}
+
 /// The last call's errno.
 pub(crate) fn errno() -> Errno {
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)

@@ -236,7 +236,7 @@ impl State {
                 }
             }
             Op::Send { conn, data } => self.send(at, id, tag, conn, data),
-            Op::Recv { conn, buffer, filled } => self.recv(at, id, tag, conn, buffer, filled),
+            Op::Recv { conn, buffer } => self.recv(at, id, tag, conn, buffer),
             Op::Close { conn } => self.close(at, id, tag, conn),
             Op::CloseFile { file } => {
                 let node = self.node_mut(id);
@@ -268,7 +268,7 @@ impl State {
                 ("write durable", file.0, *offset, u64::from(crc(data)))
             }
             Op::Sync { file } => ("sync", file.0, 0, 0),
-            Op::Allocate { file, bytes } => ("allocate", file.0, *bytes, 0),
+            Op::Allocate { file, bytes, .. } => ("allocate", file.0, *bytes, 0),
             Op::Read { file, offset, buffer } => ("read", file.0, *offset, buffer.len() as u64),
             Op::Locate { file } => ("locate", file.0, 0, 0),
             Op::Rename { from, to } => ("rename", path(from), path(to), 0),
@@ -281,7 +281,7 @@ impl State {
             Op::Accept { listener } => ("accept", listener.0, 0, 0),
             Op::Connect { address } => ("connect", u64::from(address.port()), 0, 0),
             Op::Send { conn, data } => ("send", conn.0, crate::file::total(data), u64::from(crc(data))),
-            Op::Recv { conn, filled, .. } => ("receive", conn.0, *filled as u64, 0),
+            Op::Recv { conn, buffer } => ("receive", conn.0, buffer.free() as u64, 0),
             Op::Close { conn } => ("close", conn.0, 0, 0),
             Op::CloseListener { listener } => ("close listener", listener.0, 0, 0),
         };
@@ -327,10 +327,14 @@ impl State {
                 let OpenFile { inode, path, .. } = open(file, "sync")?;
                 (path, DiskWork::Sync { inode, upto })
             }
-            Op::Allocate { file, bytes } => {
+            Op::Allocate { file, bytes, zeroed } => {
                 let OpenFile { inode, path, writable } = open(file, "allocate")?;
                 if !writable {
                     return Err(failed(tag, IoErrorKind::Denied, "allocate", &path, "opened for reading"));
+                }
+                // The model has no extents, so a success would not differ from plain allocation.
+                if zeroed {
+                    return Err(failed(tag, IoErrorKind::Unsupported, "allocate", &path, "not supported"));
                 }
                 (path, DiskWork::Allocate { inode, bytes })
             }

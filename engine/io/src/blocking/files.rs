@@ -29,10 +29,11 @@ impl BlockingIo {
                 let file = self.file("sync", file)?;
                 fdatasync(file.fd.as_raw_fd()).map_err(|errno| file_error(errno, "sync", &file.path))?;
             }
-            Op::Allocate { file, bytes } => {
+            Op::Allocate { file, bytes, zeroed } => {
                 let file = self.file("allocate", file)?;
+                let (fd, mode) = (file.fd.as_raw_fd(), sys::allocate_mode(zeroed));
                 // SAFETY: no memory is passed.
-                uninterrupted(|| check(unsafe { libc::fallocate(file.fd.as_raw_fd(), 0, 0, bytes as i64) }))
+                uninterrupted(|| check(unsafe { libc::fallocate(fd, mode, 0, bytes as i64) }))
                     .map_err(|errno| file_error(errno, "allocate", &file.path))?;
             }
             Op::Read { file, offset, buffer } => return self.read(file, offset, buffer),

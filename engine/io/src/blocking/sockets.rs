@@ -8,8 +8,7 @@ use crate::sys::{
     self, Errno, RawAddress, cancelled, check, misuse, pending_error, socket_error, uninterrupted,
 };
 use crate::waking::WakeFd;
-use crate::{AlignedBuf, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
-use bytes::Bytes;
+use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX, Pieces, RecvBuffer};
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -87,8 +86,8 @@ pub(super) struct Conn {
     fd: OwnedFd,
     peer: SocketAddr,
     connect: Option<IoTag>,
-    send: Option<(IoTag, Vec<Bytes>, usize)>,
-    receive: Option<(IoTag, AlignedBuf, usize)>,
+    send: Option<(IoTag, Pieces, usize)>,
+    receive: Option<(IoTag, RecvBuffer)>,
     /// The last known readiness. It may be optimistic.
     writable: bool,
     readable: bool,
@@ -155,15 +154,15 @@ impl BlockingIo {
                 conn.send = Some((tag, data, 0));
                 self.hope_for_conn(id);
             }
-            Op::Recv { conn: ConnId(id), buffer, filled } => {
+            Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.open_conn("receive", id)?;
                 if conn.receive.is_some() {
                     return Err(misuse("receive", conn.peer, "a receive is in flight"));
                 }
-                if filled >= buffer.len() {
+                if buffer.free() == 0 {
                     return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
                 }
-                conn.receive = Some((tag, buffer, filled));
+                conn.receive = Some((tag, buffer));
                 self.hope_for_conn(id);
             }
             Op::Close { conn: ConnId(id) } => {
@@ -373,7 +372,7 @@ impl BlockingIo {
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(result) = conn.try_receive()
-            && let Some((tag, buffer, _)) = conn.receive.take()
+            && let Some((tag, buffer)) = conn.receive.take()
         {
             let result = result
                 .map(|bytes| Output::Received { buffer, bytes })
@@ -425,20 +424,24 @@ impl Conn {
     /// Tries the pending receive. Returns its result once it has finished.
     fn try_receive(&mut self) -> Option<Result<usize, Errno>> {
         let fd = self.fd.as_raw_fd();
-        let (_, buffer, filled) = self.receive.as_mut()?;
+        let (_, buffer) = self.receive.as_mut()?;
         if !self.readable {
             return None;
         }
-        let rest = &mut buffer[*filled..];
+        let mut pieces = buffer.pieces();
+        // SAFETY: an all-zero msghdr is a valid value.
+        let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
+        (header.msg_iov, header.msg_iovlen) = (pieces.as_mut_ptr(), pieces.len() as _);
         let result = uninterrupted(|| {
-            // SAFETY: `rest` is ours alone and valid for writing during the call.
-            let got = unsafe { libc::recv(fd, rest.as_mut_ptr().cast(), rest.len(), 0) };
+            // SAFETY: the pieces are ours alone and valid for writing during the call.
+            let got = unsafe { libc::recvmsg(fd, &mut header, 0) };
             usize::try_from(got).map_err(|_| sys::errno())
         });
         if result == Err(libc::EAGAIN) {
             self.readable = false;
             return None;
         }
-        Some(result)
+        // SAFETY: the kernel has written so many bytes into the pieces.
+        Some(result.inspect(|count| unsafe { buffer.advance(*count) }))
     }
 }

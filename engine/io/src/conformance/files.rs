@@ -21,6 +21,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("files: a file's place", place),
     ("files: many at once", many_writes_at_once),
     ("files: allocating extends with zeros and keeps what is there", allocating),
+    ("files: the device zeroes a new file, or says that it cannot", zeroing),
     ("files: space", space_is_told),
 ];
 
@@ -55,14 +56,27 @@ fn allocating(b: &mut Bench) {
     let file = b.create("file");
     let data = b.pages(1, 1);
     b.write(file, 0, vec![data.clone()]);
-    b.ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64 });
-    b.ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64 });
+    b.ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: false });
+    b.ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64, zeroed: false });
     b.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
     let (got, n) = b.read(file, 0, 8 * PAGE_BYTES);
     demand!(b, n == 4 * PAGE_BYTES, "the file grows, and does not shrink");
     let pages: Vec<&[u8]> = got.chunks(PAGE_BYTES).collect();
     demand!(b, pages[0] == &data[..] && pages[2] == &data[..], "written pages are read");
     demand!(b, pages[1].iter().chain(pages[3]).all(|byte| *byte == 0), "the others are zeros");
+    b.close(file);
+}
+
+fn zeroing(b: &mut Bench) {
+    let file = b.create("file");
+    let tag = b.submit(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: true });
+    match b.wait(tag) {
+        Ok(_) => {
+            let (got, n) = b.read(file, 0, 8 * PAGE_BYTES);
+            demand!(b, n == 4 * PAGE_BYTES && got[..n].iter().all(|byte| *byte == 0), "the file is zeros");
+        }
+        Err(error) => demand!(b, error.kind == IoErrorKind::Unsupported, "a refusal says `Unsupported`"),
+    }
     b.close(file);
 }
 

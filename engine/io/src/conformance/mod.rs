@@ -242,13 +242,12 @@ impl Bench {
     /// Receives once and returns the bytes.
     #[track_caller]
     fn receive(&mut self, conn: ConnId, bytes_max: usize) -> Vec<u8> {
-        let mut buffer = self.setup.io.buffers().take(bytes_max);
-        buffer.truncate(bytes_max);
-        let tag = self.submit(Op::Recv { conn, buffer, filled: 0 });
+        let tag = self.submit(Op::Recv { conn, buffer: crate::RecvBuffer::new(bytes_max) });
         match self.wait_ok(tag) {
             Output::Received { buffer, bytes } => {
                 demand!(self, bytes <= bytes_max, "no more is received than there is room for");
-                buffer[..bytes].to_vec()
+                demand!(self, buffer.bytes.len() == bytes, "the buffer has what was received");
+                buffer.bytes.to_vec()
             }
             other => self.fail(format!("receive gave {other:?}")),
         }

@@ -1,7 +1,7 @@
 //! Checks of sockets: a back-end connects to itself.
 
 use super::{Bench, Check, pattern};
-use crate::{IoErrorKind, Op, Output, Wait};
+use crate::{IoErrorKind, Op, Output, RecvBuffer, Wait};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::Address;
@@ -29,9 +29,9 @@ fn echo(b: &mut Bench) {
     let (near, far) = b.connect(listener, address);
     for round in 0..3u8 {
         let word = Bytes::from(vec![round; 11]);
-        b.ok(Op::Send { conn: near, data: vec![word.clone()] });
+        b.ok(Op::Send { conn: near, data: vec![word.clone()].into() });
         demand!(b, b.receive_exactly(far, 11) == word, "there");
-        b.ok(Op::Send { conn: far, data: vec![word.slice(..5), word.slice(5..)] });
+        b.ok(Op::Send { conn: far, data: vec![word.slice(..5), word.slice(5..)].into() });
         demand!(b, b.receive_exactly(near, 11) == word, "and back");
     }
     b.ok(Op::Close { conn: near });
@@ -51,7 +51,7 @@ fn large_gathered_send(b: &mut Bench) {
     let got = b.receive_exactly(far, PIECES * PIECE);
     demand!(b, got == all, "every byte, in order");
     b.wait_ok(send);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"behind")] });
+    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"behind")].into() });
     demand!(b, b.receive_exactly(far, 6) == b"behind", "nothing was left in between");
     b.ok(Op::Close { conn: near });
     b.ok(Op::Close { conn: far });
@@ -61,18 +61,21 @@ fn large_gathered_send(b: &mut Bench) {
 fn receive_behind_filled(b: &mut Bench) {
     let (listener, address) = b.listen();
     let (near, far) = b.connect(listener, address);
-    let mut buffer = b.setup.io.buffers().take_zeroed(PAGE_BYTES);
-    buffer[..3].copy_from_slice(b"abc");
-    let receive = b.submit(Op::Recv { conn: far, buffer, filled: 3 });
-    b.poll(Wait::No);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"d")] });
-    match b.wait_ok(receive) {
-        Output::Received { buffer, bytes } => {
-            demand!(b, bytes == 1 && &buffer[..5] == b"abcd\0", "behind what was there");
-            demand!(b, buffer.len() == PAGE_BYTES, "the same buffer");
-        }
-        other => b.fail(format!("receive gave {other:?}")),
+    let mut aligned = b.setup.io.buffers().take(PAGE_BYTES);
+    aligned.truncate(3);
+    aligned[0] = b'a';
+    let mut buffer = RecvBuffer { aligned: Some((aligned, 1)), room: 2, ..RecvBuffer::new(64) };
+    buffer.bytes.extend_from_slice(b"x");
+    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"bcyz!")].into() });
+    while buffer.free() > 0 {
+        buffer = match b.ok(Op::Recv { conn: far, buffer }) {
+            Output::Received { buffer, bytes: 1.. } => buffer,
+            other => b.fail(format!("receive gave {other:?}")),
+        };
     }
+    let first = buffer.aligned.as_ref().map(|(aligned, filled)| &aligned[..*filled]);
+    demand!(b, first == Some(b"abc") && buffer.bytes == "xyz", "behind what was there, in both buffers");
+    demand!(b, b.receive(far, 16) == b"!", "no more than there was room for");
     b.ok(Op::Close { conn: near });
     b.ok(Op::Close { conn: far });
     b.ok(Op::CloseListener { listener });
@@ -81,7 +84,7 @@ fn receive_behind_filled(b: &mut Bench) {
 fn peer_close(b: &mut Bench) {
     let (listener, address) = b.listen();
     let (near, far) = b.connect(listener, address);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"last")] });
+    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"last")].into() });
     b.ok(Op::Close { conn: near });
     demand!(b, b.receive_exactly(far, 4) == b"last", "what was sent before the close arrives");
     demand!(b, b.receive(far, 16).is_empty(), "then the end");
@@ -92,7 +95,7 @@ fn peer_close(b: &mut Bench) {
 fn close_seen_without_receive(b: &mut Bench) {
     let (listener, address) = b.listen();
     let (near, far) = b.connect(listener, address);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"unread")] });
+    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"unread")].into() });
     demand!(b, !b.setup.io.is_abandoned(far), "nobody has gone");
     b.ok(Op::Close { conn: near });
     let seen = (0..10_000).any(|_| {
@@ -112,8 +115,8 @@ fn close_seen_without_receive(b: &mut Bench) {
 fn close_ends_receive(b: &mut Bench) {
     let (listener, address) = b.listen();
     let (near, far) = b.connect(listener, address);
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    let receive = b.submit(Op::Recv { conn: far, buffer, filled: 0 });
+    let buffer = RecvBuffer::new(PAGE_BYTES);
+    let receive = b.submit(Op::Recv { conn: far, buffer });
     b.poll(Wait::No);
     let close = b.submit(Op::Close { conn: far });
     b.wait_ok(close);
@@ -121,14 +124,14 @@ fn close_ends_receive(b: &mut Bench) {
         Err(e) if matches!(e.kind, IoErrorKind::Cancelled | IoErrorKind::Disconnected) => {}
         other => b.fail(format!("the receive gave {other:?}")),
     }
-    b.error(Op::Send { conn: far, data: vec![Bytes::from_static(b"x")] });
+    b.error(Op::Send { conn: far, data: vec![Bytes::from_static(b"x")].into() });
     b.error(Op::Close { conn: far });
     demand!(b, b.receive(near, 16).is_empty(), "the other end sees the close");
     b.ok(Op::Close { conn: near });
     // both in one go, never polled in between
     let (near, far) = b.connect(listener, address);
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    let receive = b.submit(Op::Recv { conn: far, buffer, filled: 0 });
+    let buffer = RecvBuffer::new(PAGE_BYTES);
+    let receive = b.submit(Op::Recv { conn: far, buffer });
     let close = b.submit(Op::Close { conn: far });
     b.wait_ok(close);
     demand!(b, b.wait(receive).is_err(), "closed before it began");
@@ -158,7 +161,7 @@ fn send_to_closed_peer(b: &mut Bench) {
     // The first sends may still succeed, but one soon fails.
     let mut failed = None;
     for _ in 0..1000 {
-        let tag = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])] });
+        let tag = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])].into() });
         if let Err(error) = b.wait(tag) {
             failed = Some(error.kind);
             break;
@@ -207,16 +210,16 @@ fn socket_misuse(b: &mut Bench) {
     let (listener, address) = b.listen();
     let (near, far) = b.connect(listener, address);
     // no room to receive into
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    b.error_of_kind(Op::Recv { conn: far, buffer, filled: PAGE_BYTES }, IoErrorKind::Other);
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    b.error_of_kind(Op::Recv { conn: far, buffer, filled: PAGE_BYTES + 1 }, IoErrorKind::Other);
+    b.error_of_kind(Op::Recv { conn: far, buffer: RecvBuffer::new(0) }, IoErrorKind::Other);
+    let aligned = Some((b.setup.io.buffers().take(PAGE_BYTES), PAGE_BYTES + 1));
+    let buffer = RecvBuffer { aligned, room: 1, ..RecvBuffer::new(0) };
+    b.error_of_kind(Op::Recv { conn: far, buffer }, IoErrorKind::Other);
     // two receives on one connection
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    let first = b.submit(Op::Recv { conn: far, buffer, filled: 0 });
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    b.error_of_kind(Op::Recv { conn: far, buffer, filled: 0 }, IoErrorKind::Other);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"still fine")] });
+    let buffer = RecvBuffer::new(PAGE_BYTES);
+    let first = b.submit(Op::Recv { conn: far, buffer });
+    let buffer = RecvBuffer::new(PAGE_BYTES);
+    b.error_of_kind(Op::Recv { conn: far, buffer }, IoErrorKind::Other);
+    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"still fine")].into() });
     match b.wait_ok(first) {
         Output::Received { bytes, .. } => demand!(b, bytes > 0, "the first receive is not disturbed"),
         other => b.fail(format!("receive gave {other:?}")),
@@ -235,8 +238,8 @@ fn several_connections(b: &mut Bench) {
     let mut tags = Vec::new();
     for (i, (near, far)) in ends.iter().enumerate() {
         let word = Bytes::from(vec![i as u8; 100]);
-        tags.push(b.submit(Op::Send { conn: *near, data: vec![word.clone()] }));
-        tags.push(b.submit(Op::Send { conn: *far, data: vec![word] }));
+        tags.push(b.submit(Op::Send { conn: *near, data: vec![word.clone()].into() }));
+        tags.push(b.submit(Op::Send { conn: *far, data: vec![word].into() }));
     }
     for (i, (near, far)) in ends.iter().enumerate() {
         demand!(b, b.receive_exactly(*far, 100) == vec![i as u8; 100], "no connection gets another's bytes");

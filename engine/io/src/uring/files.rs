@@ -48,9 +48,9 @@ impl UringIo {
                 self.use_file("sync", id)?;
                 Work::Sync { file: id }
             }
-            Op::Allocate { file: FileId(id), bytes } => {
+            Op::Allocate { file: FileId(id), bytes, zeroed } => {
                 self.use_file("allocate", id)?;
-                Work::Allocate { file: id, bytes }
+                Work::Allocate { file: id, bytes, mode: sys::allocate_mode(zeroed) }
             }
             Op::Read { file: FileId(id), offset, buffer } => {
                 check_read(offset, &buffer)?;
@@ -208,8 +208,8 @@ impl UringIo {
                 entry.flags(target.flags())
             }
             Work::Sync { .. } => fdatasync(target),
-            Work::Allocate { bytes, .. } => {
-                opcode::Fallocate::new(target.fd(), *bytes).build().flags(target.flags())
+            Work::Allocate { bytes, mode, .. } => {
+                opcode::Fallocate::new(target.fd(), *bytes).mode(*mode).build().flags(target.flags())
             }
             Work::Read { offset, buffer, filled, .. } => {
                 let from = *offset + *filled as u64;

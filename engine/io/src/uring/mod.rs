@@ -8,11 +8,13 @@
 //! **Ownership.** From submission to completion, an operation and its buffers are in a slot with a fixed
 //! address. When the back-end is dropped, it ends the pending operations of its sockets, waits until the
 //! kernel has finished with every slot, and then frees them. If a device takes too long, the slots are
-//! leaked, because the kernel may still write into their buffers.
+//! leaked, because the kernel may still write into their buffers. The buffers of a zero-copy send outlast its slot
+//! (`loans`).
 //!
 //! The back-end must be used and dropped on the thread that opened it.
 
 mod files;
+mod loans;
 mod polled;
 mod ring;
 mod slots;
@@ -32,6 +34,7 @@ use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
+use loans::{LOANS_MAX, Loans};
 use polled::PolledRing;
 use ring::{Ring, Stay};
 use slots::{Slots, Work};
@@ -42,12 +45,14 @@ use std::ops::Range;
 use std::path::PathBuf;
 use tidelog_types::{Clock, Monotonic};
 
-/// User data of the wake-up read, and of cancellations. Slots have smaller numbers.
+/// User data of the wake-up read, and of cancellations. Slots and loans have smaller numbers.
 const BELL: u64 = u64::MAX;
 const CANCELLATION: u64 = u64::MAX - 1;
 
 /// Maximum time for which `drop` waits for the kernel.
 const FAREWELL: Duration = Duration::from_secs(10);
+/// Maximum time for which `drop` then waits for peers to acknowledge zero-copy sends.
+const LOANS_FAREWELL: Duration = Duration::from_millis(250);
 
 /// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
 const UNTIMED: Duration = Duration::from_micros(110);
@@ -74,6 +79,7 @@ pub struct UringIo {
     /// The ring for durable writes, if they are polled.
     polled: Option<PolledRing>,
     slots: Slots,
+    loans: Loans,
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
     bell_armed: bool,
@@ -129,8 +135,9 @@ impl UringIo {
         outlive_the_file_size_limit();
         let file_slots = usize::from(options.file_operations_max.max(1));
         let slots = file_slots + options.socket_operations_max();
-        // A durable write may take two entries; the wake-up read takes one.
-        let (ring, mut features, mut switched_off) = Ring::open(slots + file_slots + 1, options)?;
+        // A durable write may take two entries; the wake-up read takes one; a loan awaits a further completion.
+        let entries = slots + file_slots + 1 + usize::from(LOANS_MAX);
+        let (ring, mut features, mut switched_off) = Ring::open(entries, options)?;
         let arena = ring.register_arena(options.registered_bytes, &mut switched_off);
         let mut registered = 0..0;
         let pool = match arena {
@@ -158,6 +165,7 @@ impl UringIo {
             ring,
             polled,
             slots: Slots::new(slots),
+            loans: Loans::new(features.zero_copy_sends),
             bell_word: Box::new(0),
             bell_armed: false,
             bell,
@@ -297,10 +305,11 @@ impl UringIo {
     }
 
     /// Handles one completion of the ring.
-    fn settle(&mut self, user_data: u64, result: i32) {
+    fn settle(&mut self, user_data: u64, result: i32, flags: u32) {
         match user_data {
             BELL => self.bell_armed = false,
             CANCELLATION => {}
+            loan if Loans::is_loan(loan) => self.settle_loan(loan, result, flags),
             slot => {
                 let (at, part) = ((slot >> 1) as u32, slot & 1);
                 let slot = self.slots.get(at);
@@ -317,8 +326,8 @@ impl UringIo {
 
     fn settle_all(&mut self) {
         let reaped = self.ring.reap();
-        for (user_data, result) in &reaped {
-            self.settle(*user_data, *result);
+        for entry in &reaped {
+            self.settle(entry.user_data(), entry.result(), entry.flags());
         }
         self.ring.give_back(reaped);
         if let Some(polled) = &mut self.polled {
@@ -334,7 +343,7 @@ impl UringIo {
             if polled::is_declined(result) {
                 self.issue_unpolled((user_data >> 1) as u32);
             } else {
-                self.settle(user_data, result);
+                self.settle(user_data, result, 0);
             }
         }
     }
@@ -555,6 +564,14 @@ impl Drop for UringIo {
             }
             let stay = Stay::AtMost(left);
             self.ring.enter(self.polled.as_ref().and_then(|polled| polled.shorten(stay)).unwrap_or(stay));
+            self.settle_all();
+        }
+        self.conns = Table::new(0);
+        let deadline = sys::monotonic().after(LOANS_FAREWELL);
+        while !self.loans.is_empty()
+            && let left @ Stay::AtMost(_) = stay(Wait::Until(deadline))
+        {
+            self.ring.enter(left);
             self.settle_all();
         }
     }

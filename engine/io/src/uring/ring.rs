@@ -10,7 +10,7 @@ use crate::{BackEndError, IoOptions, TaskWork};
 use core::time::Duration;
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
-use io_uring::{Builder, IoUring, Probe, opcode};
+use io_uring::{Builder, IoUring, Probe, cqueue, opcode};
 use std::os::fd::RawFd;
 use tidelog_types::Monotonic;
 
@@ -40,6 +40,7 @@ const BACK_OFF_MIN: Duration = Duration::from_millis(1);
 const BACK_OFF_MAX: Duration = Duration::from_millis(50);
 /// Maximum entries of a ring.
 const ENTRIES_MAX: usize = 1 << 15;
+const UNKNOWN: &str = "this kernel does not know it";
 
 /// A file descriptor as operations address it: by its number, or by its index in the registered table.
 #[derive(Clone, Copy)]
@@ -75,7 +76,7 @@ pub(super) enum Stay {
 pub(super) struct Ring {
     ring: IoUring,
     registered_files: usize,
-    reaped: Vec<(u64, i32)>,
+    reaped: Vec<cqueue::Entry>,
     /// The time of the first of the current out-of-memory refusals, and their number.
     refused: Option<(Monotonic, u32)>,
 }
@@ -96,7 +97,10 @@ impl Ring {
         }
         let mut off = Vec::new();
         let (ring, task_work) = build(entries as u32, options.task_work, &mut off)?;
-        check_operations(&ring)?;
+        let zero_copy_sends = check_operations(&ring)?.is_supported(opcode::SendMsgZc::CODE);
+        if !zero_copy_sends {
+            off.push(SwitchedOff { what: "zero-copy sends (Linux 6.1)", why: UNKNOWN.into() });
+        }
 
         let wanted = usize::from(options.files_max);
         let registered_files = match ring.submitter().register_files_sparse(wanted as u32) {
@@ -110,6 +114,7 @@ impl Ring {
             task_work,
             registered_files: registered_files > 0,
             registered_bytes: 0,
+            zero_copy_sends,
             polled: false,
         };
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
@@ -267,10 +272,10 @@ impl Ring {
         self.refused.map_or(Duration::ZERO, |(since, _)| sys::monotonic().since(since))
     }
 
-    /// Returns all available completions as (user data, result). Pass the vector to `give_back` afterwards.
-    pub(super) fn reap(&mut self) -> Vec<(u64, i32)> {
+    /// Returns all available completions. Pass the vector to `give_back` afterwards.
+    pub(super) fn reap(&mut self) -> Vec<cqueue::Entry> {
         let mut reaped = std::mem::take(&mut self.reaped);
-        reaped.extend(self.ring.completion().map(|entry| (entry.user_data(), entry.result())));
+        reaped.extend(self.ring.completion());
         reaped
     }
 
@@ -280,7 +285,7 @@ impl Ring {
     }
 
     /// Keeps the vector for reuse by the next [`Ring::reap`].
-    pub(super) fn give_back(&mut self, mut reaped: Vec<(u64, i32)>) {
+    pub(super) fn give_back(&mut self, mut reaped: Vec<cqueue::Entry>) {
         reaped.clear();
         self.reaped = reaped;
     }
@@ -311,7 +316,7 @@ fn build(
                 if last != libc::EINVAL {
                     break;
                 }
-                off.push(SwitchedOff { what, why: "this kernel does not know it".into() });
+                off.push(SwitchedOff { what, why: UNKNOWN.into() });
             }
         }
     }
@@ -339,7 +344,8 @@ fn refusal(errno: Errno) -> BackEndError {
     }
 }
 
-fn check_operations(ring: &IoUring) -> Result<(), BackEndError> {
+/// Returns the operations of the kernel, if it has all that are needed.
+fn check_operations(ring: &IoUring) -> Result<Probe, BackEndError> {
     // A filter may allow the set-up of a ring and forbid its use.
     if let Err(error) = ring.submitter().submit()
         && let Some(errno @ (libc::EPERM | libc::EACCES | libc::ENOSYS)) = error.raw_os_error()
@@ -365,7 +371,7 @@ fn check_operations(ring: &IoUring) -> Result<(), BackEndError> {
         }
     }
     if missing.is_empty() {
-        return Ok(());
+        return Ok(probe);
     }
     Err(BackEndError::Missing { kernel: sys::kernel_release(), missing: missing.join(", ") })
 }

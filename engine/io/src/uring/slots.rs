@@ -4,7 +4,7 @@
 //! write, a message header) and to its buffers. Slots are therefore allocated once and never move. A slot is
 //! emptied only after all completions that it awaits.
 
-use crate::{AlignedBuf, IoError, IoTag, OpenMode};
+use crate::{AlignedBuf, IoError, IoTag, OpenMode, Pieces, RecvBuffer};
 use bytes::Bytes;
 use std::ffi::CString;
 use std::mem;
@@ -41,6 +41,7 @@ pub(super) enum Work {
     Allocate {
         file: u64,
         bytes: u64,
+        mode: i32,
     },
     Read {
         file: u64,
@@ -72,14 +73,15 @@ pub(super) enum Work {
     },
     Send {
         conn: u64,
-        data: Vec<Bytes>,
+        data: Pieces,
         sent: usize,
         bytes: usize,
+        /// Whether the next entry may be a zero-copy send. Only the first one may.
+        lends: bool,
     },
     Recv {
         conn: u64,
-        buffer: AlignedBuf,
-        filled: usize,
+        buffer: RecvBuffer,
     },
 }
 

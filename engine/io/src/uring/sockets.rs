@@ -2,6 +2,7 @@
 
 use super::UringIo;
 use super::files::piece_of;
+use super::loans::{Outcome, REPORT_USAGE};
 use super::ring::Target;
 use super::slots::Work;
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
@@ -18,6 +19,8 @@ pub(super) struct Conn {
     peer: SocketAddr,
     sends: bool,
     receives: bool,
+    /// Whether large sends try to do without a copy.
+    lends: bool,
     closing: Option<IoTag>,
 }
 
@@ -76,18 +79,18 @@ impl UringIo {
                     return Ok(());
                 }
                 conn.sends = true;
-                Work::Send { conn: id, data, sent: 0, bytes }
+                Work::Send { conn: id, data, sent: 0, bytes, lends: conn.lends }
             }
-            Op::Recv { conn: ConnId(id), buffer, filled } => {
+            Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.open_conn("receive", id)?;
                 if conn.receives {
                     return Err(misuse("receive", conn.peer, "a receive is in flight"));
                 }
-                if filled >= buffer.len() {
+                if buffer.free() == 0 {
                     return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
                 }
                 conn.receives = true;
-                Work::Recv { conn: id, buffer, filled }
+                Work::Recv { conn: id, buffer }
             }
             Op::Close { conn: ConnId(id) } => {
                 let conn = self.open_conn("close", id)?;
@@ -184,6 +187,7 @@ impl UringIo {
             ),
             _ => Target::plain(-1),
         };
+        let mut loan = None;
         let entry = match &mut slot.work {
             Work::Accept { .. } => {
                 opcode::Accept::new(target.fd(), std::ptr::null_mut(), std::ptr::null_mut())
@@ -193,7 +197,10 @@ impl UringIo {
             Work::Connect { socket, raw, .. } => {
                 opcode::Connect::new(Fd(socket.as_raw_fd()), raw.as_ptr(), raw.bytes).build()
             }
-            Work::Send { data, sent, .. } => {
+            Work::Send { conn, data, sent, bytes, lends } => {
+                if std::mem::take(lends) {
+                    loan = self.loans.lend(at, *conn, data, *bytes);
+                }
                 slot.pieces.clear();
                 let mut skip = *sent;
                 for piece in data.iter() {
@@ -210,33 +217,58 @@ impl UringIo {
                         break;
                     }
                 }
-                if let [piece] = slot.pieces.as_slice() {
+                slot.header.msg_iov = slot.pieces.as_mut_ptr();
+                slot.header.msg_iovlen = slot.pieces.len() as _;
+                if loan.is_some() {
+                    opcode::SendMsgZc::new(target.fd(), &raw const slot.header)
+                        .ioprio(REPORT_USAGE)
+                        .flags(SEND_FLAGS as u32)
+                        .build()
+                        .flags(target.flags())
+                } else if let [piece] = slot.pieces.as_slice() {
                     let bytes = piece.iov_len.min(1 << 30) as u32;
                     opcode::Send::new(target.fd(), piece.iov_base.cast(), bytes)
                         .flags(SEND_FLAGS)
                         .build()
                         .flags(target.flags())
                 } else {
-                    slot.header.msg_iov = slot.pieces.as_mut_ptr();
-                    slot.header.msg_iovlen = slot.pieces.len() as _;
                     opcode::SendMsg::new(target.fd(), &raw const slot.header)
                         .flags(SEND_FLAGS as u32)
                         .build()
                         .flags(target.flags())
                 }
             }
-            Work::Recv { buffer, filled, .. } => {
-                let rest = &mut buffer[*filled..];
-                opcode::Recv::new(target.fd(), rest.as_mut_ptr(), rest.len().min(1 << 30) as u32)
-                    .build()
-                    .flags(target.flags())
-            }
+            Work::Recv { buffer, .. } => match buffer.pieces() {
+                [libc::iovec { iov_len: 0, .. }, piece] => {
+                    opcode::Recv::new(target.fd(), piece.iov_base.cast(), piece.iov_len.min(1 << 30) as u32)
+                        .build()
+                        .flags(target.flags())
+                }
+                pieces => {
+                    slot.pieces.clear();
+                    slot.pieces.extend(pieces);
+                    slot.header.msg_iov = slot.pieces.as_mut_ptr();
+                    slot.header.msg_iovlen = slot.pieces.len() as _;
+                    opcode::RecvMsg::new(target.fd(), &raw mut slot.header).build().flags(target.flags())
+                }
+            },
             _ => unreachable!("a file's work in a socket's slot"),
         };
         slot.awaited = 1;
         // SAFETY: the entry points to memory that the slot owns, or to a buffer in it whose memory does not move. The
-        // slot is emptied only when its completion has been reaped.
-        unsafe { self.ring.push(&[entry.user_data(u64::from(at) << 1)]) };
+        // slot is emptied only when its completion has been reaped. A loan holds the buffers beyond that.
+        unsafe { self.ring.push(&[entry.user_data(loan.unwrap_or(u64::from(at) << 1))]) };
+    }
+
+    /// Handles one completion of a zero-copy send.
+    pub(super) fn settle_loan(&mut self, loan: u64, result: i32, flags: u32) {
+        let Outcome { sent, useless_on } = self.loans.settle(loan, result, flags);
+        if let Some(conn) = useless_on.and_then(|id| self.conns.get_mut(id)) {
+            conn.lends = false;
+        }
+        if let Some((at, result)) = sent {
+            self.settle(u64::from(at) << 1, result, 0);
+        }
     }
 
     /// Handles one completion of a socket operation.
@@ -308,7 +340,7 @@ impl UringIo {
                 self.finish(tag, outcome);
                 self.close_conn_if_idle(conn);
             }
-            Work::Recv { conn, buffer, .. } => {
+            Work::Recv { conn, mut buffer } => {
                 let Some(entry) = self.conns.get_mut(conn) else { return };
                 entry.receives = false;
                 let outcome = if result <= 0 && entry.closing.is_some() {
@@ -316,6 +348,8 @@ impl UringIo {
                 } else if result < 0 {
                     Err(socket_error(-result, "receive", entry.peer))
                 } else {
+                    // SAFETY: the kernel has written so many bytes into the buffer's pieces.
+                    unsafe { buffer.advance(result as usize) };
                     Ok(Output::Received { buffer, bytes: result as usize })
                 };
                 self.finish(tag, outcome);
@@ -355,10 +389,49 @@ impl UringIo {
         // Sockets are not registered. A kernel worker empties a ring's table only some time after its process died, and
         // until then peers and clients would wait for replies on connections that look alive.
         let target = Target::plain(fd.as_raw_fd());
-        let conn = Conn { fd, target, peer, sends: false, receives: false, closing: None };
+        let conn = Conn { fd, target, peer, sends: false, receives: false, lends: true, closing: None };
         let Ok(id) = self.conns.insert(conn) else {
             return Err(misuse(operation, peer, "too many connections"));
         };
         Ok(Output::Connected { conn: ConnId(id), peer })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Completion, Foreground, Io, Wait};
+    use bytes::Bytes;
+    use core::time::Duration;
+    use std::io::Read;
+
+    #[test]
+    fn a_connection_stops_lending_when_the_kernel_copies_as_on_loopback() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut io = UringIo::open(&IoOptions::small()).unwrap();
+        let address = listener.local_addr().unwrap().into();
+        let Ok(Output::Connected { conn, .. }) = Foreground::new(&mut io).run(Op::Connect { address }) else {
+            panic!("not connected")
+        };
+        let (mut far, _) = listener.accept().unwrap();
+        let payload: Bytes = (0..100_000u32).map(|at| (at % 251) as u8).collect();
+        let reader = std::thread::spawn(move || {
+            let mut all = Vec::new();
+            far.read_to_end(&mut all).map(|_| all)
+        });
+        let has_zero_copy = io.capabilities.ring.is_some_and(|ring| ring.zero_copy_sends);
+        for lends in [has_zero_copy, false] {
+            let data = vec![payload.slice(..64), payload.slice(64..)].into();
+            io.submit(IoTag::net(0), Op::Send { conn, data });
+            assert_eq!(io.loans.is_empty(), !lends);
+            let mut done = Vec::new();
+            while done.is_empty() || !io.loans.is_empty() {
+                io.poll(Wait::Until(sys::monotonic().after(Duration::from_millis(1))), &mut done);
+            }
+            assert!(matches!(done[..], [Completion { result: Ok(Output::Done), .. }]), "{done:?}");
+            assert!(payload.is_unique());
+        }
+        drop(io);
+        assert!(reader.join().unwrap().unwrap() == payload.repeat(2));
     }
 }

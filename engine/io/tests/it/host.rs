@@ -68,6 +68,7 @@ fn what_is_not_there_is_said() {
     let off = |what: &str| found.switched_off.iter().any(|off| off.what.contains(what));
     assert_eq!(ring.registered_bytes == IoOptions::default().registered_bytes, !off("registered memory"));
     assert_eq!(ring.registered_files, !off("registered files"));
+    assert_eq!(ring.zero_copy_sends, !off("zero-copy sends"));
     assert_eq!(ring.task_work == TaskWork::Deferred, !off("deferred work"));
     assert_eq!(found.sync, SyncMode::Dsync);
     let asked_for_nothing = UringIo::open(&IoOptions::small()).expect("a ring");

@@ -39,9 +39,18 @@ fn leave(kind: BackEnd, dir: &Path, polled: bool) {
     let Output::Connected { conn, .. } = run(io, Op::Accept { listener }) else { panic!("accepted") };
     // operations that never end by themselves
     io.submit(tag(3), Op::Accept { listener });
-    io.submit(tag(4), Op::Recv { conn, buffer: pool.take(4096), filled: 0 });
+    io.submit(
+        tag(4),
+        Op::Recv {
+            conn,
+            buffer: tidelog_io::RecvBuffer {
+                aligned: Some((pool.take(4096), 0)),
+                ..tidelog_io::RecvBuffer::new(1)
+            },
+        },
+    );
     let flood = pool.take_zeroed(8 << 20).freeze();
-    io.submit(tag(5), Op::Send { conn, data: vec![flood.clone(), flood.clone()] });
+    io.submit(tag(5), Op::Send { conn, data: vec![flood.clone(), flood.clone()].into() });
     // slow operations, more than may be in flight
     for at in 0..400u64 {
         let data = vec![pool.take_zeroed(4096).freeze()];

@@ -12,7 +12,7 @@ use crate::state::State;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use tidelog_io::{AlignedBuf, Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output};
+use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output, Pieces, RecvBuffer};
 use tidelog_types::Address;
 
 /// The size of an unfinished frame above which a stream is treated as unframed.
@@ -50,8 +50,7 @@ enum Out {
 #[derive(Debug)]
 struct Receiving {
     tag: IoTag,
-    buffer: AlignedBuf,
-    filled: usize,
+    buffer: RecvBuffer,
 }
 
 #[derive(Debug)]
@@ -304,7 +303,7 @@ impl State {
         }
     }
 
-    pub(crate) fn send(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, data: Vec<Bytes>) {
+    pub(crate) fn send(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, data: Pieces) {
         let refused = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
@@ -322,7 +321,7 @@ impl State {
     }
 
     /// Splits the data into frames, if the stream is framed, and draws the faults of each unit.
-    fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Vec<Bytes>) {
+    fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Pieces) {
         let faults = self.plan.net;
         let (frame_length, keeps_frame) = (self.frame_length, self.keeps_frame);
         let State { nodes, random, counts, .. } = self;
@@ -419,24 +418,16 @@ impl State {
         }
     }
 
-    pub(crate) fn recv(
-        &mut self,
-        at: u64,
-        id: u64,
-        tag: IoTag,
-        conn: ConnId,
-        buffer: AlignedBuf,
-        filled: usize,
-    ) {
+    pub(crate) fn recv(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, buffer: RecvBuffer) {
         let refused = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
-            Some(_) if filled >= buffer.len() => Some((IoErrorKind::Other, "no room in the buffer")),
+            Some(_) if buffer.free() == 0 => Some((IoErrorKind::Other, "no room in the buffer")),
             Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
             Some(end) if end.receiving.is_some() => {
                 Some((IoErrorKind::Other, "a receive is in flight already"))
             }
             Some(end) => {
-                end.receiving = Some(Receiving { tag, buffer, filled });
+                end.receiving = Some(Receiving { tag, buffer });
                 None
             }
         };
@@ -454,22 +445,21 @@ impl State {
         if available == 0 && !end.fin {
             return;
         }
-        let Some(Receiving { tag, mut buffer, filled }) = end.receiving.take() else { return };
-        let mut want = available.min(buffer.len() - filled);
+        let Some(Receiving { tag, mut buffer }) = end.receiving.take() else { return };
+        let mut want = available.min(buffer.free());
         if short && want > 1 {
             want = 1 + usize::try_from(cut % want as u64).unwrap_or(0);
         }
-        let mut to = filled;
-        while to < filled + want {
+        let (mut left, mut crc) = (want, 0);
+        while left > 0 {
             let Some(front) = end.inbox.front_mut() else { break };
-            let piece = front.split_to(front.len().min(filled + want - to));
+            let piece = front.split_to(front.len().min(left));
             if front.is_empty() {
                 end.inbox.pop_front();
             }
-            buffer[to..to + piece.len()].copy_from_slice(&piece);
-            to += piece.len();
+            left -= buffer.put(&piece);
+            crc = crc32c::crc32c_append(crc, &piece);
         }
-        let crc = tidelog_types::checksum(&buffer[filled..to]);
         let (peer, peer_conn) = (end.peer_node, end.peer_conn);
         let done = Completion { tag, result: Ok(Output::Received { buffer, bytes: want }) };
         if let Some(life) = self.life(id) {

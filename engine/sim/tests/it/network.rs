@@ -44,14 +44,14 @@ impl Peer {
 
     fn receive(&mut self) {
         if let (Some(conn), true) = (self.conn, self.reads) {
-            let buffer = self.io.buffers().take(PAGE_BYTES);
-            self.io.submit(RECV, Op::Recv { conn, buffer, filled: 0 });
+            let buffer = tidelog_io::RecvBuffer::new(PAGE_BYTES);
+            self.io.submit(RECV, Op::Recv { conn, buffer });
         }
     }
 
     fn send(&mut self, data: Vec<Bytes>) {
         let conn = self.conn.expect("connected");
-        self.io.submit(SEND, Op::Send { conn, data });
+        self.io.submit(SEND, Op::Send { conn, data: data.into() });
     }
 
     fn turn(&mut self) {
@@ -69,9 +69,9 @@ impl Peer {
                 }
                 Ok(Output::Received { bytes: 0, .. }) => self.ended = true,
                 Ok(Output::Received { buffer, bytes }) => {
-                    self.got.extend_from_slice(&buffer[..bytes]);
+                    self.got.extend_from_slice(&buffer.bytes[..bytes]);
                     if self.echo {
-                        self.send(vec![Bytes::copy_from_slice(&buffer[..bytes])]);
+                        self.send(vec![Bytes::copy_from_slice(&buffer.bytes[..bytes])]);
                     } else {
                         self.receive();
                     }

@@ -67,7 +67,7 @@ impl Worker {
             match self.conn {
                 Some(conn) => {
                     let frame = Bytes::from(vec![9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
-                    self.io.submit(IoTag::net(4), Op::Send { conn, data: vec![frame] });
+                    self.io.submit(IoTag::net(4), Op::Send { conn, data: vec![frame].into() });
                 }
                 None => {
                     let next = self.io.node() % 3 + 1;
@@ -106,8 +106,8 @@ impl Worker {
     }
 
     fn receive(&mut self, conn: ConnId) {
-        let buffer = self.io.buffers().take(PAGE_BYTES);
-        self.io.submit(IoTag::net(5), Op::Recv { conn, buffer, filled: 0 });
+        let buffer = tidelog_io::RecvBuffer::new(PAGE_BYTES);
+        self.io.submit(IoTag::net(5), Op::Recv { conn, buffer });
     }
 }
 
