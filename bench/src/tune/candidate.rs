@@ -36,7 +36,7 @@ impl Candidate {
 /// Returns all candidates. Those that gain most on some device come first, because time may run out.
 ///
 /// Two keys are left out, because they could win here and lose in service. Blocking calls (`io.backend`) stop a shard
-/// from serving its peers. `wal.prepare` acts only until the WAL reuses its segments.
+/// from serving its peers. `wal.allocate_from` acts only until the WAL reuses its segments.
 pub(super) fn all() -> Vec<Candidate> {
     let of = |values: &[(&'static str, &'static str)], helps| Candidate { values: values.to_vec(), helps };
     let (both, closed): (&[Loop], &[Loop]) = (&[Loop::Closed, Loop::Open], &[Loop::Closed]);

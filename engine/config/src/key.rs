@@ -1,7 +1,7 @@
 //! One configuration key: its type and bounds, and how its value is read into a [`Config`] and written back.
 
 use super::unit;
-use super::{BackEnd, Config, InitialMember, PlaceCheck, Prepare, Switch, SyncMethod};
+use super::{BackEnd, Config, InitialMember, PlaceCheck, Switch, SyncMethod};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -86,7 +86,6 @@ pub(super) enum Kind {
     Path(Field<PathBuf>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
-    Prepare(Field<Prepare>),
     Place(Field<PlaceCheck>),
     Switch(Field<Switch>),
     Flag(Field<bool>),
@@ -109,7 +108,6 @@ const CORE_MAX: u16 = 1023;
 
 const BACK_ENDS: [(&str, BackEnd); 3] =
     [("auto", BackEnd::Auto), ("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
-const PREPARATIONS: [(&str, Prepare); 2] = [("zeros", Prepare::Zeros), ("allocate", Prepare::Allocate)];
 const PLACES: [(&str, PlaceCheck); 2] =
     [("checked", PlaceCheck::Checked), ("unchecked", PlaceCheck::Unchecked)];
 const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)];
@@ -143,9 +141,7 @@ impl Key {
             Kind::Zone(_) => "a name, or \"none\"",
             Kind::Path(_) => "a path",
             Kind::Flag(_) => "true or false",
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Prepare(_) | Kind::Place(_) | Kind::Switch(_) => {
-                "a word"
-            }
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
             Kind::InitialMembers(_) => {
                 "a list of { id, address } or { id, addresses = [one for each shard] }"
             }
@@ -172,7 +168,6 @@ impl Key {
             Kind::Path(_) => "not empty".into(),
             Kind::BackEnd(_) => words(&BACK_ENDS),
             Kind::Sync(_) => words(&SYNCS),
-            Kind::Prepare(_) => words(&PREPARATIONS),
             Kind::Place(_) => words(&PLACES),
             Kind::Switch(_) => words(&SWITCHES),
             Kind::Flag(_) => "false, true".into(),
@@ -230,7 +225,6 @@ impl Key {
             Kind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
             Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
             Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
-            Kind::Prepare(field) => quoted(word(&PREPARATIONS, (field.get)(config))),
             Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
             Kind::Flag(field) => (field.get)(config).to_string(),
             Kind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
@@ -353,7 +347,6 @@ impl Key {
             }
             Kind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
             Kind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
-            Kind::Prepare(field) => *(field.set)(config) = chosen(&PREPARATIONS, text)?,
             Kind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
             Kind::Flag(field) => {
                 *(field.set)(config) =

@@ -207,25 +207,14 @@ pub enum SyncMethod {
     Dsync,
 }
 
-/// The way in which a new segment gets its disk space.
-///
-/// The enum is exhaustive on purpose: the engine must know how each value prepares a segment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Prepare {
-    /// The file is filled with zeros.
-    Zeros,
-    /// The space is reserved without being written.
-    Allocate,
-}
-
 /// The WAL of each shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct WalSection {
     /// Bytes of a segment.
     pub segment_size: u64,
-    /// The way in which a new segment gets its disk space.
-    pub prepare: Prepare,
+    /// Mean bytes of a batch from which new segments are not filled with zeros.
+    pub allocate_from: u64,
     /// The way in which writes are made durable.
     pub sync: SyncMethod,
     /// Maximum bytes of one batch.
@@ -633,7 +622,7 @@ impl Config {
             wal: WalSection {
                 segment_size: 0,
                 sync: SyncMethod::Auto,
-                prepare: Prepare::Zeros,
+                allocate_from: 0,
                 batch_max: 0,
                 batch_delay: Duration::ZERO,
                 batch_target: 0,

@@ -76,12 +76,6 @@ pub static PROFILES: &[Profile] = &[
         ],
     },
     Profile {
-        name: "throughput",
-        kind: ProfileKind::Goal,
-        summary: "The most records in a second, with thousands in flight. A growing WAL writes each byte once instead of twice. Small batches are slower until segments are reused.",
-        sets: &[("wal.prepare", "allocate")],
-    },
-    Profile {
         name: "tiny",
         kind: ProfileKind::Goal,
         summary: "For tests. Every bound is as low as is sensible, so that events that are rare elsewhere (a full queue, a new segment, a read from disk) happen all the time.",

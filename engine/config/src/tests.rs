@@ -112,7 +112,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                 assert!(complaint(key, "\"\"").problem.contains("not empty"));
                 vec![]
             }
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Prepare(_) | Kind::Place(_) | Kind::Switch(_) => {
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => {
                 vec!["\"magic\"".into()]
             }
             Kind::Flag(_) => vec!["\"yes\"".into()],
@@ -151,7 +151,7 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "is \"segment_size\" meant?"),
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
-        ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, prepare, sync"),
+        ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, allocate_from, sync"),
         // Nothing implements this section, so accepting it would mislead.
         ("[admin]\nlisten = \"127.0.0.1:9644\"\n", 1, 2, "there are cluster, io"),
         ("[wall]\n", 1, 2, "is [wal] meant?"),

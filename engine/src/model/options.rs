@@ -1,6 +1,6 @@
 //! The settings of a shard, derived from the configuration, in the units that the shard works with.
 
-use crate::config::{Config, PlaceCheck, Prepare, SHARDS_MAX, Switch};
+use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::router;
@@ -50,8 +50,8 @@ pub struct Options {
     pub retention_bytes: Option<u64>,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
-    /// Whether new segments are only allocated, instead of being filled with zeros.
-    pub allocates: bool,
+    /// The mean bytes of a batch from which new segments are only allocated, instead of being filled with zeros.
+    pub allocate_from: u64,
     /// Largest batch.
     pub batch_bytes_max: usize,
     /// The longest time for which a batch waits for writers that were just answered.
@@ -222,7 +222,7 @@ impl From<&Config> for Options {
             retention_age: some(retention.age),
             retention_bytes: (retention.bytes > 0).then_some(retention.bytes),
             segment_bytes: wal.segment_size,
-            allocates: wal.prepare == Prepare::Allocate,
+            allocate_from: wal.allocate_from,
             batch_bytes_max: wal.batch_max,
             batch_delay: wal.batch_delay,
             batch_bytes_target: wal.batch_target,

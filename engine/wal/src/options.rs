@@ -31,8 +31,9 @@ pub struct Options {
     pub cluster_tag: u32,
     /// Length of a new segment. Multiple of the page, at least two of the largest batches.
     pub segment_bytes: u64,
-    /// Whether a new segment's space is only reserved, instead of being filled with zeros. It reads as zeros either way.
-    pub allocates: bool,
+    /// The mean bytes of a batch from which a new segment's space is only reserved, instead of being filled with zeros.
+    /// It reads as zeros either way.
+    pub allocate_from: u64,
     /// Maximum bytes of a batch, and so of what one sync makes durable.
     pub batch_bytes_max: usize,
     /// Maximum batches in flight at once, 1 to [`IN_FLIGHT_LIMIT`]. With more than one, more of the tail is undecidable
@@ -77,7 +78,7 @@ impl Options {
             store,
             cluster_tag: 0,
             segment_bytes: 64 << 20,
-            allocates: false,
+            allocate_from: 512 << 10,
             batch_bytes_max: BATCH_BYTES_MAX,
             in_flight_max: 1,
             spares: 2,

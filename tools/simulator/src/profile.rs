@@ -57,14 +57,17 @@ struct Retention {
 /// The values of the keys that `tidelog tune` varies.
 #[derive(Clone, Copy, Debug)]
 struct Tuning {
-    allocates: bool,
+    allocate_from: u64,
     batch_delay: Duration,
     batch_bytes_target: usize,
 }
 
 impl Tuning {
-    const DEFAULT: Tuning =
-        Tuning { allocates: false, batch_delay: Duration::from_micros(100), batch_bytes_target: 64 << 10 };
+    const DEFAULT: Tuning = Tuning {
+        allocate_from: 512 << 10,
+        batch_delay: Duration::from_micros(100),
+        batch_bytes_target: 64 << 10,
+    };
 }
 
 /// The configuration of a seed's cluster.
@@ -236,7 +239,8 @@ impl Profile {
     pub(crate) fn draw_tuning(&mut self, random: &mut Random) {
         if random.below(4) == 0 {
             self.tuning = Tuning {
-                allocates: random.coin(),
+                // Most batches have 8 to 16 KiB, so the second value mixes both kinds of segments.
+                allocate_from: if random.coin() { 0 } else { 12 << 10 },
                 batch_delay: Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]),
                 batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
             };
@@ -552,7 +556,7 @@ impl Profile {
             retention_age: self.retention.age,
             retention_bytes: self.retention.bytes,
             segment_bytes: self.segment_bytes(),
-            allocates: self.tuning.allocates,
+            allocate_from: self.tuning.allocate_from,
             batch_bytes_max: self.batch_bytes_max(),
             batch_delay: self.tuning.batch_delay,
             batch_bytes_target: self.tuning.batch_bytes_target,

@@ -1,11 +1,12 @@
 //! The preparation and recycling of segments: the next segment and the spares.
 //!
 //! One job with one operation runs at a time, alongside the batches, so that a roll finds the next segment ready. A new
-//! spare is a file of zeros, written in bounded pieces or only allocated, and synced under a temporary name. Both ways
-//! take the space from the file system and read as zeros, so nothing else tells them apart. To become a segment, a spare
-//! is renamed to a temporary name (so that a late write of an earlier process can never reach a file in use), given its
-//! header, synced and renamed to its base, and the directory is synced. So a file with a segment's name always has a
-//! valid header. Files with temporary names are removed when the WAL is opened.
+//! spare is a file of zeros, written in bounded pieces or only allocated ([`super::preparation`]), and synced under a
+//! temporary name. If the zeros are late, the rest is allocated, so that no batch waits for them.
+//!
+//! To become a segment, a spare is renamed to a temporary name (so that a late write of an earlier process can never
+//! reach a file in use), given its header, synced and renamed to its base, and the directory is synced. So a file with a
+//! segment's name always has a valid header. Files with temporary names are removed when the WAL is opened.
 //!
 //! A reclaimed segment is first renamed to a spare, and the directory is synced. Its old bytes stay, which its next
 //! header records; their segment number marks them as stale. While segments are being reclaimed, no new one is
@@ -19,6 +20,7 @@ use crate::error::WalError;
 use crate::format::SegmentHeader;
 use crate::options::Options;
 use crate::segment::name;
+use crate::segment::preparation::{Preparation, Way};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -88,6 +90,7 @@ enum Job {
     Allocate {
         number: u64,
         file: FileId,
+        way: Way,
     },
     Fill {
         number: u64,
@@ -180,8 +183,9 @@ pub(crate) struct SegmentAllocator {
     /// Everything of the epoch before this position is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
     spares: usize,
-    /// Whether new spares are allocated instead of written. It ends if the file system cannot allocate.
-    allocates: bool,
+    preparation: Preparation,
+    /// The middle of the active segment. From there on the next roll has to be possible.
+    middle: Lsn,
     pub(crate) next: Option<Segment>,
     pub(crate) free: VecDeque<Spare>,
     spare_number: u64,
@@ -223,7 +227,8 @@ impl SegmentAllocator {
             upcoming,
             durable: Lsn(0),
             spares: options.spares.max(RESERVED_SEGMENTS),
-            allocates: options.allocates,
+            preparation: Preparation::new(options.allocate_from),
+            middle: Lsn(0),
             next: None,
             free,
             spare_number,
@@ -244,9 +249,10 @@ impl SegmentAllocator {
         }
     }
 
-    /// Records that the epoch is in use and durable up to `durable`, for the next segment header.
+    /// Records that a batch was written, and that the epoch is in use and durable up to `durable`.
     pub(crate) fn note_durable(&mut self, durable: Lsn) {
         self.durable = durable;
+        self.preparation.note_batch();
     }
 
     /// The number of prepared segments: the next one and the spares.
@@ -281,6 +287,16 @@ impl SegmentAllocator {
             1 => 1,
             _ => 3,
         }
+    }
+
+    /// Whether batches would soon have to wait for the spare that is being made.
+    fn is_urgent(&self) -> bool {
+        self.paced && self.durable >= self.middle && (self.next.is_none() || self.ready() < READY_MIN)
+    }
+
+    /// Whether the current job writes zeros.
+    pub(crate) const fn is_filling(&self) -> bool {
+        matches!(self.job, Some(Job::Fill { .. }))
     }
 
     /// The files that are open.
@@ -320,7 +336,10 @@ impl SegmentAllocator {
     /// Takes the next segment, which then has to be replaced.
     pub(crate) fn roll(&mut self) -> Option<Segment> {
         self.rolls = self.rolls.saturating_add(1);
-        self.next.take()
+        let next = self.next.take()?;
+        self.preparation.note_roll(next.header.bytes);
+        self.middle = next.base().plus(next.header.bytes / 2);
+        Some(next)
     }
 
     /// Returns the next operation, if there is work that is due at `now` and no operation is in flight.
@@ -329,10 +348,14 @@ impl SegmentAllocator {
             return None;
         }
         if self.job.is_none() {
-            self.job = self.begin(now);
+            self.job = Some(self.begin(now)?);
         }
-        if matches!(self.job, Some(Job::Fill { .. })) && now < self.fill_at {
-            return None;
+        if let Some(Job::Fill { number, file, .. }) = self.job {
+            match self.preparation.way(self.is_urgent()) {
+                way @ Way::Allocated => self.job = Some(Job::Allocate { number, file, way }),
+                _ if now < self.fill_at => return None,
+                _ => {}
+            }
         }
         let op = self.job.as_ref().map(|job| self.op(job))?;
         (self.running, self.began) = (true, now);
@@ -379,8 +402,9 @@ impl SegmentAllocator {
 
     /// The job that gives the empty `file` its length.
     fn prepare(&mut self, number: u64, file: FileId) -> Job {
-        if self.allocates {
-            return Job::Allocate { number, file };
+        let way = self.preparation.way(self.is_urgent());
+        if way != Way::Filled {
+            return Job::Allocate { number, file, way };
         }
         self.zeros = Some(self.zeros());
         Job::Fill { number, file, written: 0 }
@@ -396,7 +420,9 @@ impl SegmentAllocator {
         let at = |name: String| self.dir.join(name);
         match job {
             Job::Create { number } => Op::Open { path: at(name::filling(*number)), mode: OpenMode::Create },
-            Job::Allocate { file, .. } => Op::Allocate { file: *file, bytes: self.upcoming.bytes },
+            Job::Allocate { file, way, .. } => {
+                Op::Allocate { file: *file, bytes: self.upcoming.bytes, zeroed: *way == Way::Zeroed }
+            }
             Job::Fill { file, written, .. } => {
                 let bytes = FILL_BYTES.min(self.upcoming.bytes - written) as usize;
                 Op::Write { file: *file, offset: *written, data: vec![self.zeros().slice(..bytes)] }
@@ -445,7 +471,7 @@ impl SegmentAllocator {
     fn remains(&self, job: &Job) -> (PathBuf, Option<FileId>) {
         match job {
             Job::Create { number } => (self.dir.join(name::filling(*number)), None),
-            Job::Allocate { number, file }
+            Job::Allocate { number, file, .. }
             | Job::Fill { number, file, .. }
             | Job::Probe { number, file, .. }
             | Job::SyncFilled { number, file }
@@ -485,9 +511,9 @@ impl SegmentAllocator {
                 job => return self.failed(&job, short, now),
             },
             Err(error) => match job {
-                Job::Allocate { number, file } if error.kind == IoErrorKind::Unsupported => {
-                    tracing::warn!(dir = %self.dir.display(), "the file system cannot allocate: writing zeros");
-                    self.allocates = false;
+                Job::Allocate { number, file, way } if error.kind == IoErrorKind::Unsupported => {
+                    tracing::debug!(dir = %self.dir.display(), ?way, "segments cannot be prepared in this way");
+                    self.preparation.note_refused(way);
                     self.job = Some(self.prepare(number, file));
                     return JobOutcome::On;
                 }
@@ -499,7 +525,7 @@ impl SegmentAllocator {
                 Output::Opened { file, .. } => Some(self.prepare(number, file)),
                 _ => None,
             },
-            Job::Allocate { number, file } => Some(Job::SyncFilled { number, file }),
+            Job::Allocate { number, file, .. } => Some(Job::SyncFilled { number, file }),
             Job::Fill { number, file, written } => {
                 self.fill_at = now.after((now.since(self.began) * self.rests()).min(REST_MAX));
                 let written = written + FILL_BYTES.min(self.upcoming.bytes - written);
@@ -597,39 +623,102 @@ mod tests {
     use tidelog_io::Io;
     use tidelog_types::{Incarnation, NodeId, ShardId};
 
-    #[test]
-    fn zeros_are_written_where_the_file_system_cannot_allocate() {
-        let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
-        let options = Options { allocates: true, ..Options::new("wal", node, shard, store) };
-        let header = SegmentHeader {
-            shard,
-            store,
-            node,
-            segment_seq: 1,
-            base: Lsn(0),
-            bytes: FILL_BYTES,
-            epoch: 1,
-            prev_epoch_end: Lsn(0),
-            recycled: false,
-            durable: Lsn(0),
-        };
-        let pool = tidelog_sim::World::new(1).node(1).buffers();
-        let mut allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
-        let (now, mut allocations, mut writes) = (Monotonic::default(), 0, 0);
-        while let Some(op) = allocator.operation(now) {
-            writes += usize::from(matches!(op, Op::Write { .. }));
-            let result = match op {
-                Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 0 }),
-                Op::Allocate { .. } => {
-                    allocations += 1;
-                    let (subject, message) = (String::new(), String::new());
-                    Err(IoError { kind: IoErrorKind::Unsupported, operation: "allocate", subject, message })
-                }
-                _ => Ok(Output::Done),
+    const SEGMENT_BYTES: u64 = 4 * FILL_BYTES;
+
+    /// An allocator on a file system that supports some ways, and the operations that gave files their length.
+    struct Bench {
+        allocator: SegmentAllocator,
+        supported: &'static [Way],
+        ways: Vec<Way>,
+    }
+
+    impl Bench {
+        /// The allocator after an opening, with the segment that is written.
+        fn opened(allocate_from: u64, supported: &'static [Way]) -> (Bench, Segment) {
+            let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
+            let options = Options { allocate_from, ..Options::new("wal", node, shard, store) };
+            let header = SegmentHeader {
+                shard,
+                store,
+                node,
+                segment_seq: 1,
+                base: Lsn(0),
+                bytes: SEGMENT_BYTES,
+                epoch: 1,
+                prev_epoch_end: Lsn(0),
+                recycled: false,
+                durable: Lsn(0),
             };
-            assert!(matches!(allocator.done(result, now), JobOutcome::On));
+            let pool = tidelog_sim::World::new(1).node(1).buffers();
+            let allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
+            let mut bench = Bench { allocator, supported, ways: Vec::new() };
+            bench.run();
+            let active = bench.allocator.roll().unwrap();
+            bench.run();
+            bench.allocator.pace();
+            (bench, active)
         }
-        assert_eq!((allocations, writes, allocator.ready()), (1, 3, 3));
+
+        /// Runs the operations that are due at time 0. Each takes a moment, so paced zeros pause after one write.
+        fn run(&mut self) {
+            while let Some(op) = self.allocator.operation(Monotonic(0)) {
+                let way = match op {
+                    Op::Allocate { zeroed, .. } => Some(if zeroed { Way::Zeroed } else { Way::Allocated }),
+                    Op::Write { .. } => Some(Way::Filled),
+                    _ => None,
+                };
+                self.ways.extend(way);
+                let result = match op {
+                    Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 0 }),
+                    Op::Allocate { .. } if !self.supported.contains(&way.unwrap()) => Err(IoError {
+                        kind: IoErrorKind::Unsupported,
+                        operation: "allocate",
+                        subject: String::new(),
+                        message: String::new(),
+                    }),
+                    _ => Ok(Output::Done),
+                };
+                let now = Monotonic(self.allocator.paced.into());
+                assert!(matches!(self.allocator.done(result, now), JobOutcome::On));
+            }
+        }
+
+        /// Writes `active` in so many batches, and rolls.
+        fn write(&mut self, active: &Segment, batches: u64) -> Segment {
+            (0..batches).for_each(|_| self.allocator.note_durable(active.header.end()));
+            let next = self.allocator.roll().unwrap();
+            self.ways.clear();
+            self.run();
+            next
+        }
+    }
+
+    #[test]
+    fn a_way_that_is_refused_is_tried_once() {
+        let (bench, _) = Bench::opened(0, &[]);
+        assert_eq!(bench.ways, [&[Way::Zeroed, Way::Allocated][..], &[Way::Filled; 16]].concat());
+        assert_eq!(bench.allocator.ready(), 3);
+    }
+
+    #[test]
+    fn no_zeros_are_written_if_the_device_makes_them() {
+        let (bench, _) = Bench::opened(u64::MAX, &[Way::Zeroed]);
+        assert_eq!((bench.ways, bench.allocator.ready()), (vec![Way::Zeroed; 4], 3));
+    }
+
+    #[test]
+    fn large_batches_get_no_zeros_and_small_ones_never_wait_for_them() {
+        let (mut bench, active) = Bench::opened(FILL_BYTES, &[Way::Allocated]);
+        let active = bench.write(&active, 4);
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Allocated][..], 3));
+        let active = bench.write(&active, 5);
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Filled][..], 2));
+        let active = bench.write(&active, 5);
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[][..], 1), "there is still time");
+        bench.allocator.note_durable(active.base().plus(SEGMENT_BYTES / 2));
+        bench.run();
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Allocated][..], 2));
+        assert!(bench.allocator.next.is_some());
     }
 
     /// Seed 5153: the retry stayed due, so the shard never slept.

@@ -2,5 +2,6 @@
 
 pub(crate) mod allocator;
 pub(crate) mod name;
+pub(crate) mod preparation;
 pub(crate) mod table;
 pub(crate) mod usage;

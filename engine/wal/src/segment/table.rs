@@ -148,6 +148,11 @@ impl SegmentTable {
         self.by_base.iter().map(|(base, file)| (*base, file))
     }
 
+    /// Whether any segment before `end` has no live entries.
+    pub(crate) fn has_dead(&self, end: Lsn) -> bool {
+        self.dead.first().is_some_and(|base| *base < end)
+    }
+
     /// The segments before `end` without live entries, ascending.
     pub(crate) fn dead(&self, end: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
         self.dead.range(..end).filter_map(|base| Some((*base, self.by_base.get(base)?)))

@@ -201,6 +201,8 @@ fn every_crash_point_of_rolling() {
 #[test]
 fn every_crash_point_of_rolling_into_allocated_segments() {
     exhaust(&common::allocating(), rolling_script, 1, false);
+    // The first segments get zeros, and those after the first roll do not.
+    exhaust(&Options { allocate_from: 16 << 10, ..tiny() }, rolling_script, 1, false);
 }
 
 #[test]
