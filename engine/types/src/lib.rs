@@ -21,10 +21,11 @@ pub mod memory;
 mod offset;
 mod position;
 pub mod record;
+mod slots;
 
 pub use address::{Address, InvalidAddress};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, framed_bytes};
-pub use checksum::{checksum, copy_and_check};
+pub use checksum::checksum;
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
 pub use conditions::{AppendOptions, Fence, ResourceId};
 pub use coverage::Branch;
@@ -37,3 +38,4 @@ pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings};
 pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
+pub use slots::Slots;

@@ -1,32 +1,35 @@
 //! The indexes of all partitions of a shard, by id.
 //!
-//! Ids are sparse, and partitions come and go. A hash map finds each directly, because with thousands of partitions a
+//! Ids are sparse, and partitions come and go. A table finds each directly, because with thousands of partitions a
 //! search would cost more than the work that follows. Checkpoints and summaries need the order, which a set keeps.
 
 use crate::index::partition::{Holds, PartitionLog};
 use std::collections::BTreeSet;
 use tidelog_io::Processor;
 use tidelog_types::memory::Prefetch;
-use tidelog_types::{FixedMap, PartitionId};
+use tidelog_types::{PartitionId, Slots};
 
 /// The index of each partition, by id.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Partitions {
-    logs: FixedMap<PartitionId, Box<PartitionLog>>,
+    logs: Slots<Box<PartitionLog>>,
     /// The keys of `logs`.
     ids: BTreeSet<PartitionId>,
 }
 
 impl Partitions {
+    #[inline]
     pub(crate) fn get(&self, id: PartitionId) -> Option<&PartitionLog> {
-        self.logs.get(&id).map(|log| &**log)
+        self.logs.get(id).map(|log| &**log)
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut PartitionLog> {
-        self.logs.get_mut(&id).map(|log| &mut **log)
+        self.logs.get_mut(id).map(|log| &mut **log)
     }
 
     /// Prefetches the memory that an append touches: at depth 0 the log's own, at depth 1 its newest span.
+    #[inline]
     pub(crate) fn prefetch(&self, id: PartitionId, depth: usize) {
         match (self.get(id), depth) {
             (Some(log), 0) => Processor::part(log),
@@ -36,11 +39,18 @@ impl Partitions {
     }
 
     /// The log of `id`, which is created if it is missing.
+    #[inline]
     pub(crate) fn of(&mut self, id: PartitionId) -> &mut PartitionLog {
-        self.logs.entry(id).or_insert_with(|| {
-            self.ids.insert(id);
-            Box::default()
-        })
+        if self.logs.get(id).is_none() {
+            self.add(id);
+        }
+        self.get_mut(id).expect("a missing log was just added")
+    }
+
+    #[cold]
+    fn add(&mut self, id: PartitionId) {
+        self.ids.insert(id);
+        self.logs.insert(id, Box::default());
     }
 
     pub(crate) fn insert(&mut self, id: PartitionId, log: PartitionLog) {
@@ -49,7 +59,7 @@ impl Partitions {
 
     /// Removes a partition, and releases its segments.
     pub(crate) fn forget(&mut self, id: PartitionId, holds: &mut impl Holds) {
-        if let Some(mut log) = self.logs.remove(&id) {
+        if let Some(mut log) = self.logs.remove(id) {
             self.ids.remove(&id);
             log.clear(holds);
         }
@@ -74,7 +84,7 @@ impl Partitions {
     ) -> Option<PartitionId> {
         let mut ids = self.ids.range(first..);
         for id in ids.by_ref().take(count) {
-            if let Some(log) = self.logs.get_mut(id) {
+            if let Some(log) = self.logs.get_mut(*id) {
                 change(log);
             }
         }
@@ -120,7 +130,7 @@ mod tests {
             assert_eq!(logs.change_from(first, 2, |_| changed += 1), wanted.get(2).copied());
             assert_eq!(changed, wanted.len().min(2));
         }
-        assert!(logs.logs.capacity() < 16);
+        assert!(logs.logs.hashed_capacity() < 16);
     }
 
     #[test]
@@ -130,7 +140,7 @@ mod tests {
             logs.of(PartitionId(id));
             logs.forget(PartitionId(id - 1000), &mut files);
         }
-        assert_eq!((logs.logs.len(), logs.ids.len()), (1000, 1000));
-        assert!(logs.logs.capacity() <= 4096);
+        assert_eq!((logs.iter_mut().count(), logs.ids.len()), (1000, 1000));
+        assert!(logs.logs.hashed_capacity() <= 4096);
     }
 }

@@ -3,14 +3,15 @@
 //! Ids are never used twice, so they grow without a bound while the number of partitions does not. Only the lowest ids
 //! therefore index a vector. The others are hashed, and take memory only while they are in the table.
 
-use tidelog_types::{FixedMap, PartitionId};
+use crate::{FixedMap, PartitionId};
 
 /// The length of the vector: the consistent core and the lowest ids.
 const DENSE_MAX: u64 = 4096;
 
-/// A map from partitions to values. Only the ids of replicas are inserted, so nobody outside can choose its keys.
-#[derive(Debug)]
-pub(super) struct Slots<T> {
+/// A map from partitions to values. Insert only the ids of partitions that exist, so that nobody outside can choose
+/// its keys.
+#[derive(Clone, Debug)]
+pub struct Slots<T> {
     /// Slot 0 is that of the consistent core, and slot p + 1 that of partition p.
     dense: Vec<Option<T>>,
     sparse: FixedMap<PartitionId, T>,
@@ -29,16 +30,18 @@ fn slot(id: PartitionId) -> usize {
 }
 
 impl<T> Slots<T> {
+    /// The value of a partition.
     #[inline]
-    pub(super) fn get(&self, id: PartitionId) -> Option<&T> {
+    pub fn get(&self, id: PartitionId) -> Option<&T> {
         match self.dense.get(slot(id)) {
             Some(value) => value.as_ref(),
             None => self.get_sparse(id),
         }
     }
 
+    /// The value of a partition, to be changed.
     #[inline]
-    pub(super) fn get_mut(&mut self, id: PartitionId) -> Option<&mut T> {
+    pub fn get_mut(&mut self, id: PartitionId) -> Option<&mut T> {
         match self.dense.get_mut(slot(id)) {
             Some(value) => value.as_mut(),
             None => Self::get_sparse_mut(&mut self.sparse, id),
@@ -47,15 +50,16 @@ impl<T> Slots<T> {
 
     /// Returns the previous value.
     #[inline]
-    pub(super) fn insert(&mut self, id: PartitionId, value: T) -> Option<T> {
+    pub fn insert(&mut self, id: PartitionId, value: T) -> Option<T> {
         match self.dense.get_mut(slot(id)) {
             Some(place) => place.replace(value),
             None => self.insert_beyond(id, value),
         }
     }
 
+    /// Takes the value of a partition out.
     #[inline]
-    pub(super) fn remove(&mut self, id: PartitionId) -> Option<T> {
+    pub fn remove(&mut self, id: PartitionId) -> Option<T> {
         match self.dense.get_mut(slot(id)) {
             Some(value) => value.take(),
             None => self.sparse.remove(&id),
@@ -63,8 +67,13 @@ impl<T> Slots<T> {
     }
 
     /// Iterates in an order that follows from the insertions and removals.
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.dense.iter_mut().flatten().chain(self.sparse.values_mut())
+    }
+
+    /// The number of values for which the hashed part has memory. The vector has a fixed bound.
+    pub fn hashed_capacity(&self) -> usize {
+        self.sparse.capacity()
     }
 
     // The hashing is not inlined, because there are dozens of lookups.
