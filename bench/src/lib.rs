@@ -31,6 +31,7 @@ pub mod results;
 pub mod rounds;
 mod scratch;
 pub mod site;
+pub mod slow;
 pub mod sweep;
 pub mod target;
 pub mod tune;

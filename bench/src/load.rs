@@ -259,6 +259,7 @@ impl Driver {
             let mut now = clock::now();
             phase = match phase {
                 Phase::Warm if now >= warm_end => {
+                    meter.slow.ask();
                     before = meter.read();
                     batches_before = target.batches().or_else(|| meter.batches());
                     now = clock::now();
@@ -267,6 +268,7 @@ impl Driver {
                 }
                 Phase::Measure { start, end } if now >= end => {
                     measured.usage.add(&meter.read().since(&before));
+                    meter.slow.ask();
                     measured.latencies.end(now);
                     let batches = target.batches().or_else(|| meter.batches());
                     if let (Some(before), Some(after)) = (batches_before, batches) {

@@ -21,6 +21,7 @@ const RECORD_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 pub struct OwnLog {
     name: String,
     addresses: Vec<Address>,
+    client: Client,
     cluster: Cluster,
     /// Locked during a creation, so that no creation overtakes the deletion.
     state: Arc<Mutex<State>>,
@@ -40,7 +41,8 @@ impl OwnLog {
     pub fn connect(addresses: Vec<Address>) -> Result<OwnLog, BenchError> {
         someone_listens(&addresses)?;
         let name = format!("bench-{}-{:x}", std::process::id(), clock::wall().as_micros());
-        Ok(OwnLog { name, cluster: connect(&addresses)?, addresses, state: Arc::default() })
+        let client = connect(&addresses)?;
+        Ok(OwnLog { name, cluster: client.cluster(), client, addresses, state: Arc::default() })
     }
 
     /// Returns the log's name.
@@ -51,6 +53,10 @@ impl OwnLog {
     /// Returns the addresses of the cluster.
     pub fn addresses(&self) -> &[Address] {
         &self.addresses
+    }
+
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {
@@ -97,9 +103,9 @@ impl OwnLog {
 }
 
 /// Starts a client that has room for every load.
-pub(crate) fn connect(addresses: &[Address]) -> Result<Cluster, BenchError> {
+pub(crate) fn connect(addresses: &[Address]) -> Result<Client, BenchError> {
     let options = ClientOptions::at(addresses.to_vec()).timeout(TIMEOUT);
-    Ok(Client::connect(options.in_flight_max(1 << 17).in_flight_bytes_max(1 << 30))?.cluster())
+    Ok(Client::connect(options.in_flight_max(1 << 17).in_flight_bytes_max(1 << 30))?)
 }
 
 /// Fails soon if nothing listens at any of the addresses. It waits briefly for a cluster that is starting.

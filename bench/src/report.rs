@@ -20,6 +20,7 @@ use crate::device::DeviceReport;
 use crate::host::Host;
 use crate::latency::{LatencySummary, Percentile, Point};
 use crate::load::Measured;
+use crate::slow::SlowBatches;
 use crate::unacknowledged::Errors;
 use crate::usage::ratio;
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,9 @@ pub struct Report {
     pub batches: Option<u64>,
     /// The mean number of records per batch.
     pub records_per_batch: Option<f64>,
+    /// The slow batches of all nodes in a run of appends, by their likely cause.
+    #[serde(skip_serializing_if = "SlowBatches::is_empty")]
+    pub slow_batches: SlowBatches,
     /// Cores that other processes kept busy meanwhile. Above about half a core, measure again.
     pub other_cores: f64,
     /// The figures of the raw device, measured in the same directory and alternating with the load.

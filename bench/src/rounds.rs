@@ -12,6 +12,7 @@ use crate::progress::{Progress, Silent};
 use crate::report::{Mark, Report, Round, Shape, Workload, number, rounded};
 use crate::results::write_whole;
 use crate::site::{Site, Subject, shards};
+use crate::slow::{SlowBatches, SlowProbe};
 use crate::usage::Meter;
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -133,6 +134,7 @@ impl<'a> Run<'a> {
         let whole = Duration::from_secs_f64(self.seconds);
         let (mut all, mut rounds, mut marks) = (Measured::new(whole), Vec::new(), Vec::new());
         let rolls = workload == Workload::Append && subject.is_some();
+        let mut slow_batches = SlowBatches::default();
         let lacks_roll = |all: &Measured| rolls && !self.fills_a_segment(all, &shape);
         for done in 0..(self.rounds * LONGER_MAX).min(ROUNDS_MAX) {
             if done >= self.rounds && !(self.until_roll && lacks_roll(&all)) {
@@ -141,7 +143,9 @@ impl<'a> Run<'a> {
             // The device has 18 cells.
             let cell = (whole / self.rounds / 40).min(Duration::from_millis(100));
             let sample = device.as_mut().map(|device| device.round(cell)).transpose()?;
-            let span = self.span(subject, &mut round)?;
+            let probe = SlowProbe::new(subject.filter(|_| rolls).map(Subject::nodes).unwrap_or_default());
+            let span = self.span(subject, probe, &mut round)?;
+            slow_batches.add(&span.meter.slow.finish());
             let figures = Round { device: sample, figures: span.figures, ..Round::of(&span.measured) };
             self.progress.step(&summary(&figures));
             rounds.push(figures);
@@ -160,6 +164,7 @@ impl<'a> Run<'a> {
             host: Host::of(self.site.dir()),
             rounds,
             marks,
+            slow_batches,
             ..Report::new(workload, name.to_owned(), shape, &all)
         };
         report.notes = notes(&report, misses_roll);
@@ -175,10 +180,12 @@ impl<'a> Run<'a> {
     fn span(
         &self,
         subject: Option<&Subject>,
+        probe: SlowProbe,
         round: &mut impl FnMut(&mut Span) -> Result<(), BenchError>,
     ) -> Result<Span, BenchError> {
         let whole = Duration::from_secs_f64(self.seconds);
-        let meter = Meter::new(self.site.dir(), subject.map(Subject::servers).unwrap_or_default());
+        let mut meter = Meter::new(self.site.dir(), subject.map(Subject::servers).unwrap_or_default());
+        meter.slow = probe;
         let mut span = Span {
             warm: Duration::from_secs_f64(self.warm_seconds),
             measure: whole / self.rounds,

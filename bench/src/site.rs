@@ -4,6 +4,7 @@
 
 use crate::error::{BenchError, cannot};
 use crate::own_log::OwnLog;
+use crate::slow::Node;
 use crate::workplace::Workplace;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use tidelog::config::{self, Config};
 use tidelog::internal::Options;
 use tidelog::internal::space::Need;
 use tidelog::{Cluster, Engine, LogOptions, Partition};
+use tidelog_net::Client;
 use tidelog_types::{Address, NodeId, PartitionId};
 
 /// The least that a partition keeps. With less, the trimming would be the load.
@@ -149,6 +151,7 @@ impl<'a> Site<'a> {
                     addresses: Vec::new(),
                     replicas: None,
                     servers: Vec::new(),
+                    client: None,
                     engine: Some(engine),
                     processes: None,
                     _workplace: Some(workplace),
@@ -205,6 +208,7 @@ pub(crate) struct Subject {
     /// The replicas of each partition, or `None` for a node in this process.
     pub(crate) replicas: Option<u32>,
     servers: Vec<u32>,
+    client: Option<Client>,
     pub(crate) engine: Option<Engine>,
     pub(crate) processes: Option<Box<dyn Processes>>,
     _workplace: Option<Workplace>,
@@ -219,6 +223,7 @@ impl Subject {
             addresses: own.addresses().to_vec(),
             replicas: Some(log.info().replicas),
             servers: Vec::new(),
+            client: Some(own.client().clone()),
             engine: None,
             processes: None,
             _workplace: None,
@@ -228,6 +233,13 @@ impl Subject {
     /// Returns the ids of the nodes' processes on this host.
     pub(crate) fn servers(&self) -> Vec<u32> {
         self.processes.as_ref().map_or_else(|| self.servers.clone(), |processes| processes.ids())
+    }
+
+    /// Returns the nodes that can be asked for their status.
+    pub(crate) fn nodes(&self) -> Vec<Node> {
+        let remote =
+            |client| Client::nodes(client).into_keys().map(move |id| Node::Remote(Client::clone(client), id));
+        self.client.iter().flat_map(remote).chain(self.engine.clone().map(Node::Embedded)).collect()
     }
 
     /// Stops the nodes of the run, and removes their files.

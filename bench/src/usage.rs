@@ -5,6 +5,7 @@
 //! others were meanwhile.
 
 use crate::clock::{self, Moment};
+use crate::slow::SlowProbe;
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
@@ -17,6 +18,7 @@ pub struct Meter {
     disk: Option<Device>,
     servers: Vec<u32>,
     engine: Option<Engine>,
+    pub(crate) slow: SlowProbe,
 }
 
 /// The counters at one moment.
@@ -52,7 +54,8 @@ impl Meter {
     /// Creates a meter for the device that holds `dir` and for the server processes `servers`. `dir` is `None` if the
     /// data is elsewhere, and `servers` is empty if this process serves it.
     pub fn new(dir: Option<&Path>, servers: Vec<u32>) -> Meter {
-        Meter { disk: dir.and_then(|dir| Storage::of(dir).device), servers, engine: None }
+        let disk = dir.and_then(|dir| Storage::of(dir).device);
+        Meter { disk, servers, engine: None, slow: SlowProbe::default() }
     }
 
     /// Adds the node in this process whose batches are counted.

@@ -1,6 +1,7 @@
 //! A report as a page for people.
 
 use super::{Report, Spread};
+use crate::slow::{Slow, SlowBatches};
 use core::fmt::{self, Display, Formatter};
 
 /// Returns a number with the digits that its size needs.
@@ -16,6 +17,17 @@ pub(crate) fn number(value: f64) -> String {
 impl Display for Spread {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{} ({} to {})", number(self.median), number(self.min), number(self.max)))
+    }
+}
+
+impl Display for SlowBatches {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let mut causes = Vec::from_iter(&self.0);
+        causes.sort_by_key(|(_, slow)| core::cmp::Reverse(slow.lost_us));
+        let text = |(cause, Slow { batches, lost_us }): (&String, &Slow)| {
+            format!("{cause} {batches} ({} ms)", number(*lost_us as f64 / 1e3))
+        };
+        write!(f, "batches by cause (time lost): {}", Vec::from_iter(causes.into_iter().map(text)).join(", "))
     }
 }
 
@@ -80,6 +92,9 @@ impl Report {
                 Some(records) => writeln!(f, ", {records:.1} records a batch")?,
                 None => writeln!(f)?,
             }
+        }
+        if !self.slow_batches.is_empty() {
+            writeln!(f, "  slow       {}", self.slow_batches)?;
         }
         if let (Some(due), Some(late)) = (self.due, self.late) {
             writeln!(

@@ -81,6 +81,7 @@ impl ThreadsTarget {
             let threads: Result<Vec<_>, BenchError> = (0..self.writers).map(start).collect();
             if threads.is_ok() {
                 clock::pause(warm);
+                meter.slow.ask();
                 let (before, batches) = (meter.read(), meter.batches());
                 measured.latencies.begin(clock::now(), clock::wall());
                 phase.store(MEASURE, Ordering::Relaxed);
@@ -88,6 +89,7 @@ impl ThreadsTarget {
                 phase.store(OVER, Ordering::Relaxed);
                 measured.latencies.end(clock::now());
                 measured.usage.add(&meter.read().since(&before));
+                meter.slow.ask();
                 measured.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
             }
             phase.store(OVER, Ordering::Relaxed);

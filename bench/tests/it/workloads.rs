@@ -21,7 +21,7 @@ fn small() -> (TempDir, Config) {
         ("wal.segment_size", "16MiB"),
         ("wal.spare_segments", "1"),
         ("wal.cache", "8MiB"),
-        ("wal.prepare", "allocate"),
+        ("wal.allocate_from", "0B"),
     ] {
         config.set(key, value).unwrap();
     }

@@ -96,6 +96,9 @@ pub struct NodeStatus {
     /// The scrubbing results of each shard that has answered and has an open WAL, since the WAL was opened.
     #[serde(default)]
     pub scrub: Vec<ScrubStatus>,
+    /// The slow batches of all shards since their WALs were opened, by their likely cause.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow_batches: Vec<SlowStatus>,
     /// How full the node's queues are. Only the piece of a status that begins with partition 0 has them.
     #[serde(default)]
     pub bounds: Vec<BoundStatus>,
@@ -162,6 +165,18 @@ pub struct BoundStatus {
     pub used: u64,
     /// Its capacity in one shard.
     pub limit: u64,
+}
+
+/// The batches that took more than three times the usual time, for one likely cause.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SlowStatus {
+    /// The cause, as a word for programs. `docs/tuning.md` lists the causes.
+    pub cause: String,
+    /// The number of batches.
+    pub batches: u64,
+    /// The time that they took beyond the usual time.
+    pub lost_us: u64,
 }
 
 /// Results of scrubbing one shard's WAL.

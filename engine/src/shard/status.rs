@@ -7,12 +7,12 @@ use crate::model::transport::Queue;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
     BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Request, RequestError,
-    Response, ScrubStatus, SnapshotProgress, UnavailableReason, WaitStatus,
+    Response, ScrubStatus, SlowStatus, SnapshotProgress, UnavailableReason, WaitStatus,
 };
 use crate::snapshot::PIECES_WAITING_MAX;
 use tidelog_consensus::{Peer, Replica, Role};
 use tidelog_types::{LogName, NodeId, PartitionId, ShardId, filled};
-use tidelog_wal::ScrubStats;
+use tidelog_wal::{ScrubStats, Slow, SlowCause, Wal};
 
 impl Shard {
     /// The nodes with at least one connected shard.
@@ -134,6 +134,7 @@ impl Shard {
             disk_needed_bytes: Need::of(&self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
+            slow_batches: self.wal().into_iter().flat_map(Wal::slow_batches).map(slow).collect(),
             bounds: if first == PartitionId(0) { self.bounds() } else { Vec::new() },
             scrub: self
                 .state
@@ -339,6 +340,24 @@ fn scrub(shard: ShardId, stats: &ScrubStats) -> ScrubStatus {
     })
 }
 
+fn slow((cause, Slow { batches, lost }): (SlowCause, Slow)) -> SlowStatus {
+    let lost_us = u64::try_from(lost.as_micros()).unwrap_or(u64::MAX);
+    filled!(SlowStatus { cause: cause.name().to_owned(), batches, lost_us })
+}
+
+/// Adds the slow batches of another shard to those of the node.
+fn add_slow(all: &mut Vec<SlowStatus>, part: Vec<SlowStatus>) {
+    for slow in part {
+        match all.iter_mut().find(|known| known.cause == slow.cause) {
+            Some(known) => {
+                known.batches += slow.batches;
+                known.lost_us += slow.lost_us;
+            }
+            None => all.push(slow),
+        }
+    }
+}
+
 /// Merges the bounds of another shard into those of the node. The fullest shard represents all.
 fn add_bounds(all: &mut Vec<BoundStatus>, part: Vec<BoundStatus>) {
     for bound in part {
@@ -368,6 +387,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     if all.disk_trouble.is_empty() {
         all.disk_trouble = part.disk_trouble;
     }
+    add_slow(&mut all.slow_batches, part.slow_batches);
     add_bounds(&mut all.bounds, part.bounds);
     for wait in part.waits {
         // Each shard has a steady clock, but the node reports a wait for the time only once.

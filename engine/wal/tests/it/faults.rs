@@ -5,7 +5,7 @@ use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{DiskFault, Random};
-use tidelog_wal::{BusyWhy, OpenError, Options, Wal};
+use tidelog_wal::{BusyWhy, OpenError, Options, Slow, SlowCause, Wal};
 
 fn script(rig: &mut Rig) {
     for i in 0..18u8 {
@@ -519,4 +519,37 @@ fn allocated_segments_take_their_space_without_being_written() {
     let ((used, written), (reserved, little)) = (opened(tiny()), opened(allocating()));
     assert_eq!(reserved, used);
     assert!(written >= used && little < used / 10, "{written} and {little} bytes written for {used}");
+}
+
+#[test]
+fn a_growing_wal_writes_zeros_only_for_small_batches() {
+    let amplification = |payload_bytes| {
+        let mut rig = Rig::new(4, Options { allocate_from: 32 << 10, ..whole() });
+        rig.open().unwrap();
+        let before = rig.world.disk_written(NODE);
+        while rig.wal().stats().segments < 8 {
+            rig.entry(0, &vec![1; payload_bytes]).unwrap();
+            rig.drain();
+        }
+        assert!(rig.check_all());
+        (rig.world.disk_written(NODE) - before) as f64 / rig.wal().stats().bytes as f64
+    };
+    let (small, large) = (amplification(10_000), amplification(50_000));
+    assert!(small > 1.7 && large < 1.1, "{small} and {large}");
+}
+
+#[test]
+fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
+    let mut rig = Rig::new(4, whole());
+    rig.open().unwrap();
+    for stalls in [false, false, false, true] {
+        rig.entry(0, b"x").unwrap();
+        if stalls {
+            rig.world.fail_next(NODE, DiskFault::Stall(50_000_000));
+        }
+        rig.drain();
+    }
+    let slow: Vec<_> = rig.wal().slow_batches().collect();
+    let [(SlowCause::Device, Slow { batches: 1, lost })] = slow[..] else { panic!("{slow:?}") };
+    assert!(lost > Duration::from_millis(45), "{lost:?}");
 }
