@@ -59,6 +59,7 @@ pub use shard::MachineFactory;
 pub use tidelog_api::public::*;
 pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
+pub use tidelog_io::{AlignedBuf, BufferPool};
 
 pub(crate) use tidelog_protocol as request;
 

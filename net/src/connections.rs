@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog::internal::transport::{Event, REFUSED_CONNECTIONS_MAX};
 use tidelog_connection::{Inbound, Key, Pipe, Slab};
-use tidelog_io::{ConnId, Io};
+use tidelog_io::{ConnId, Io, Pieces};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -96,7 +96,7 @@ impl Connection {
     /// Sends the last frames of a lingering connection, unless they were sent or must wait for an earlier send.
     pub(crate) fn send_farewell(&mut self, io: &mut dyn Io) {
         if let Some(farewell) = self.farewell.take_if(|_| !self.pipe.is_sending()) {
-            self.pipe.send(io, vec![Bytes::from(farewell)]);
+            self.pipe.send(io, [Bytes::from(farewell)].into());
         }
     }
 
@@ -167,7 +167,7 @@ impl Connections {
     pub(crate) fn open(&mut self, io: &mut dyn Io, conn: ConnId, remote: SocketAddr, role: Role) -> Key {
         let now = io.clock().now;
         let (min, max) = if role == Role::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
-        let pipe = Pipe::new(conn, Key(0), Inbound::new(min, max), now);
+        let pipe = Pipe::new(conn, Key(0), Inbound::new(io.buffers(), min, max), now);
         let key =
             self.table.insert(Connection { pipe, remote, role, since: now, dirty: false, farewell: None });
         if let Some(connection) = self.table.get_mut(key) {
@@ -192,8 +192,8 @@ impl Connections {
     }
 
     /// Starts one send on each marked connection. `outgoing` takes the frames from the owner.
-    pub(crate) fn flush(&mut self, io: &mut dyn Io, mut outgoing: impl FnMut(Key, Role) -> Vec<Bytes>) {
-        for key in std::mem::take(&mut self.dirty) {
+    pub(crate) fn flush(&mut self, io: &mut dyn Io, mut outgoing: impl FnMut(Key, Role) -> Pieces) {
+        for key in self.dirty.drain(..) {
             let Some(connection) = self.table.get_mut(key) else { continue };
             connection.dirty = false;
             // The completion of a send in flight marks the connection again.
@@ -206,7 +206,7 @@ impl Connections {
     /// Sends a keepalive on a connection that has no send in flight.
     pub(crate) fn send_keepalive(&mut self, io: &mut dyn Io, key: Key) {
         if let Some(connection) = self.table.get_mut(key) {
-            connection.pipe.send(io, vec![self.keepalive.clone()]);
+            connection.pipe.send(io, [self.keepalive.clone()].into());
         }
     }
 
@@ -314,13 +314,13 @@ mod tests {
         let frame = Bytes::from(frame);
 
         let Some((_, Op::Recv { buffer, .. })) = rig.io.submitted.last() else { panic!("no receive") };
-        let received_at = buffer[wire::HEADER_BYTES..].as_ptr();
+        let received_at = buffer.bytes.as_ptr().wrapping_add(wire::HEADER_BYTES);
         rig.receive(key, &frame);
         let pipe = &mut rig.connections.get_mut(key).unwrap().pipe;
         assert!(pipe.inbound.frame().unwrap().is_some());
         assert_eq!(pipe.inbound.payload().as_ptr(), received_at);
 
-        pipe.send(&mut rig.io, vec![frame.clone()]);
+        pipe.send(&mut rig.io, [frame.clone()].into());
         let Some(Op::Send { data, .. }) = rig.take(NetOp::Send, key) else { panic!("no send") };
         assert_eq!(data[0].as_ptr(), frame.as_ptr());
     }

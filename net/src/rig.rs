@@ -73,10 +73,8 @@ impl Rig {
 
     /// Completes the receive of a connection with `bytes`.
     pub(crate) fn receive(&mut self, key: Key, bytes: &[u8]) {
-        let Some(Op::Recv { mut buffer, filled, .. }) = self.take(NetOp::Recv, key) else {
-            panic!("no receive")
-        };
-        buffer[filled..][..bytes.len()].copy_from_slice(bytes);
+        let Some(Op::Recv { mut buffer, .. }) = self.take(NetOp::Recv, key) else { panic!("no receive") };
+        assert_eq!(buffer.put(bytes), bytes.len(), "one receive takes the bytes");
         let result = Ok(Output::Received { buffer, bytes: bytes.len() });
         let completion = Completion { tag: io_tag(NetOp::Recv, key), result };
         self.connections.get_mut(key).unwrap().pipe.received(&mut self.io, completion).unwrap();

@@ -20,7 +20,7 @@ use tidelog::internal::transport::{
     ClientRef, Event, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
 };
 use tidelog_connection::{Key, NetOp, of_tag};
-use tidelog_io::{Completion, Foreground, Io, IoError, Op};
+use tidelog_io::{Completion, Foreground, Io, IoError, Op, Pieces};
 use tidelog_protocol::Response;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
@@ -309,7 +309,7 @@ impl Transport for NetTransport {
         self.connections.flush(io, |key, role| match role {
             Role::Peer => self.peers.take_outgoing(key),
             Role::Client => self.clients.take_outgoing(key),
-            Role::Unidentified | Role::Lingering { .. } | Role::Closed => Vec::new(),
+            Role::Unidentified | Role::Lingering { .. } | Role::Closed => Pieces::new(),
         });
         self.front_ends.iter_mut().for_each(|front_end| front_end.flush(io));
     }

@@ -10,6 +10,7 @@
 use crate::{Completed, Error};
 use atomic_waker::AtomicWaker;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
+use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
@@ -17,6 +18,14 @@ use tidelog_protocol::{Reply, RequestError, Response};
 use tidelog_types::Monotonic;
 
 type Finished = Result<Reply, Error>;
+
+/// The most places for answers that a thread keeps for its next requests.
+const SPARES_MAX: usize = 1024;
+
+thread_local! {
+    /// Empty places of answers that this thread has taken.
+    static SPARES: RefCell<Vec<Arc<One>>> = const { RefCell::new(Vec::new()) };
+}
 
 /// A back-end's handle for answering one request.
 #[derive(Debug)]
@@ -115,14 +124,15 @@ impl To {
 /// The caller's end for a single request.
 #[derive(Debug)]
 pub struct Answer {
-    one: Arc<One>,
+    /// `None` once the answer was taken and its place was kept for another one.
+    one: Option<Arc<One>>,
 }
 
 /// Creates both ends for one answer.
 #[inline]
 pub fn channel() -> (Responder, Answer) {
-    let one = Arc::<One>::default();
-    (Responder { to: Some(To::One(Arc::clone(&one))) }, Answer { one })
+    let one = SPARES.try_with(|spares| spares.borrow_mut().pop()).ok().flatten().unwrap_or_default();
+    (Responder { to: Some(To::One(Arc::clone(&one))) }, Answer { one: Some(one) })
 }
 
 impl Answer {
@@ -132,23 +142,30 @@ impl Answer {
         if let Some(outcome) = self.take() {
             return Poll::Ready(outcome);
         }
-        self.one.waiting.register(cx.waker());
+        self.one.iter().for_each(|one| one.waiting.register(cx.waker()));
         // The answer may have arrived before the waker was registered.
         self.take().map_or(Poll::Pending, Poll::Ready)
     }
 
     /// Unregisters the waker, so that a late answer wakes nobody.
     pub(crate) fn give_up(&self) {
-        drop(self.one.waiting.take());
+        drop(self.one.as_ref().and_then(|one| one.waiting.take()));
     }
 
     #[inline]
     fn take(&mut self) -> Option<Finished> {
-        match Arc::get_mut(&mut self.one) {
-            // The `Responder` has dropped its reference.
-            Some(one) => one.outcome.take(),
-            None => self.one.outcome.get().cloned(),
-        }
+        let shared = self.one.as_mut().filter(|one| one.outcome.get().is_some())?;
+        // The `Responder` drops its reference a moment after it has stored the outcome.
+        let Some(one) = Arc::get_mut(shared) else { return shared.outcome.get().cloned() };
+        let outcome = std::mem::take(one).outcome.into_inner();
+        // A thread that is ending keeps nothing.
+        _ = SPARES.try_with(|spares| {
+            let mut spares = spares.borrow_mut();
+            if spares.len() < SPARES_MAX {
+                spares.extend(self.one.take());
+            }
+        });
+        outcome
     }
 }
 

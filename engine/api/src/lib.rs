@@ -69,7 +69,7 @@ pub mod public {
     pub use tidelog_protocol::{
         Appended, Batch, BoundStatus, Bounds, BusyReason, Cursor, DamageStatus, Description, FollowerStatus,
         InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome, Page, PartitionStatus, ReadToken,
-        Record, ReplicaRole, RequestError, ScrubStatus, SessionScope, SnapshotProgress, Start,
+        Record, ReplicaRole, RequestError, ScrubStatus, SessionScope, SlowStatus, SnapshotProgress, Start,
         TransferReason, UnavailableReason, WaitStatus,
     };
     pub use tidelog_types::{

@@ -17,19 +17,35 @@ use tidelog_types::{BatchHead, BatchRecords, frame_record};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    head: BatchHead,
+    // The fields of the head lie beside the flag, which keeps a request small enough to be moved in registers.
+    format: u8,
+    count: u32,
+    is_in_place: bool,
     payload: Bytes,
 }
 
 impl Batch {
     /// Returns the batch with this encoding. The encoding is not checked here: [`BatchHead::check`] does that.
     pub const fn from_parts(head: BatchHead, payload: Bytes) -> Batch {
-        Batch { head, payload }
+        Batch { format: head.format, count: head.count, is_in_place: false, payload }
+    }
+
+    /// Lets a node in this process write the batch to its disk and its peers from where it lies, without a copy. The
+    /// node does so if the payload has at least 16 KiB and begins on a page, as a buffer of a `BufferPool` does. It
+    /// then keeps the payload, and with it all of its buffer, for as long as the batch is in its cache (`wal.cache`).
+    #[must_use]
+    pub fn in_place(self) -> Batch {
+        Batch { is_in_place: true, ..self }
+    }
+
+    /// Whether [`Self::in_place`] was called.
+    pub const fn is_in_place(&self) -> bool {
+        self.is_in_place
     }
 
     /// The format and the number of the records.
     pub const fn head(&self) -> BatchHead {
-        self.head
+        BatchHead { format: self.format, count: self.count }
     }
 
     /// The encoded records.
@@ -44,17 +60,17 @@ impl Batch {
 
     /// The number of records.
     pub const fn len(&self) -> usize {
-        self.head.count as usize
+        self.count as usize
     }
 
     /// Whether the batch has no record.
     pub const fn is_empty(&self) -> bool {
-        self.head.count == 0
+        self.count == 0
     }
 
     /// The records, in their order.
     pub fn records(&self) -> BatchRecords<'_> {
-        self.head.records(&self.payload)
+        self.head().records(&self.payload)
     }
 }
 
@@ -70,7 +86,7 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
             let framing = payload.len() - record.len();
             return Bytes::from(payload).slice(framing..).into();
         }
-        Batch { head: BatchHead::framed(count), payload: payload.into() }
+        Batch::from_parts(BatchHead::framed(count), payload.into())
     }
 }
 
@@ -79,7 +95,7 @@ macro_rules! one_record {
         impl From<$record> for Batch {
             #[inline]
             fn from(record: $record) -> Batch {
-                Batch { head: BatchHead::ONE, payload: record.into() }
+                Batch::from_parts(BatchHead::ONE, record.into())
             }
         }
     )*};

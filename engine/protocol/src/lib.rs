@@ -38,5 +38,5 @@ pub use request::{Conditions, Level, Request, Start, Until, WaitPolicy, read_bou
 pub use routes::{Host, Routes, Way};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,
-    SnapshotProgress, WaitStatus,
+    SlowStatus, SnapshotProgress, WaitStatus,
 };

@@ -4,7 +4,7 @@ use crate::{Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, Un
 use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::record::{RecordError, RecordHeader, RecordKind, records};
+use tidelog_types::record::{RecordError, RecordHeader, RecordKind, in_pieces};
 use tidelog_types::{At, Generation, Index, NodeId, Offset, Offsets, Position, ReplicatedMs, SessionId};
 
 /// The answer to a request.
@@ -137,7 +137,7 @@ pub struct Records {
     /// The answer reflects everything that was acknowledged longer ago than this. It is `None` if the node does not
     /// know.
     pub staleness: Option<Duration>,
-    /// The encoded entries back to back, in one or more pieces of whole entries.
+    /// The encoded entries back to back, in one or more pieces. [`in_pieces`] walks over them.
     pub records: Vec<Bytes>,
 }
 
@@ -159,22 +159,21 @@ impl Records {
     /// If the bytes were changed between the node's WAL and here.
     pub fn decode(&self) -> Result<Vec<Record>, DamagedAnswer> {
         let (mut out, mut next) = (Vec::new(), self.offsets.start);
-        for piece in &self.records {
-            for entry in records(piece) {
-                let (_, header, payload) = entry?;
-                let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
-                for (offset, payload) in header.offsets().into_iter().zip(payloads) {
-                    if offset == next && next < self.offsets.end {
-                        let RecordHeader { index, generation, timestamp, .. } = header;
-                        out.push(Record {
-                            offset,
-                            index,
-                            generation,
-                            timestamp,
-                            payload: piece.slice_ref(payload),
-                        });
-                        next = next.next();
-                    }
+        for entry in in_pieces(&self.records) {
+            let (header, piece, payload) = entry?;
+            header.check(payload)?;
+            let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
+            for (offset, payload) in header.offsets().into_iter().zip(payloads) {
+                if offset == next && next < self.offsets.end {
+                    let RecordHeader { index, generation, timestamp, .. } = header;
+                    out.push(Record {
+                        offset,
+                        index,
+                        generation,
+                        timestamp,
+                        payload: piece.slice_ref(payload),
+                    });
+                    next = next.next();
                 }
             }
         }

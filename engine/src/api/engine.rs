@@ -173,7 +173,13 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn status(&self) -> Pending<NodeStatus> {
-        let request = Request::Status { first: PartitionId(0), partitions_max: u32::MAX };
+        self.status_from(PartitionId(0))
+    }
+
+    /// State of this node, with its partitions from `first` on.
+    #[doc(hidden)]
+    pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
+        let request = Request::Status { first, partitions_max: u32::MAX };
         let local = Embedded::new(&self.owner.shared, PartitionId::CORE, false);
         send(&*local, request, &Via::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),

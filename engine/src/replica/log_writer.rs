@@ -8,7 +8,7 @@ use super::Context;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_consensus::{Asserting, LogOpKind, Outgoing};
-use tidelog_types::limits::{PAGE_BYTES, PAGED_PAYLOAD_BYTES, RECORD_ALIGN};
+use tidelog_types::limits::RECORD_ALIGN;
 use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
@@ -16,8 +16,16 @@ use tidelog_wal::Wal;
 /// The source of the bytes for a step's `Append`.
 pub(super) enum Source<'a> {
     None,
-    Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
-    Message { records: &'a Bytes, metas: &'a [EntryMeta] },
+    /// `in_place` says that the WAL may keep the payload instead of a copy.
+    Proposal {
+        meta: &'a EntryMeta,
+        payload: &'a Bytes,
+        in_place: bool,
+    },
+    Message {
+        records: &'a Bytes,
+        metas: &'a [EntryMeta],
+    },
 }
 
 /// One durable step. It owns its data, so that it can wait for room.
@@ -111,13 +119,17 @@ impl LogWriter {
                 },
                 payload: Bytes::copy_from_slice(payload),
             },
-            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload }) => {
+            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload, in_place }) => {
                 assert!(*first == meta.position.index && first == last, "a proposal is one entry");
                 let header = RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
                     ..RecordHeader::of_meta(meta, id, cx.cluster)
                 };
-                if self.unwritten.is_empty() && cx.wal.append_entry(ticket, header, payload).is_ok() {
+                let mut append = || match in_place {
+                    true => cx.wal.append_entry_in_place(ticket, header, payload),
+                    false => cx.wal.append_entry(ticket, header, payload),
+                };
+                if self.unwritten.is_empty() && append().is_ok() {
                     return;
                 }
                 return self.wait_for_room(
@@ -260,7 +272,7 @@ fn part_of<'m>(
     last: Index,
 ) -> (Bytes, &'m [EntryMeta]) {
     let from = metas.iter().position(|m| m.position.index == first);
-    let to = metas.iter().position(|m| m.position.index == last);
+    let to = metas.iter().rposition(|m| m.position.index == last);
     let (Some(from), Some(to)) = (from, to) else {
         panic!("the replica writes entries {first}..={last} that its message did not carry");
     };
@@ -275,9 +287,8 @@ pub(super) fn fitting(metas: &[EntryMeta], room: usize) -> (usize, usize) {
     let (mut bytes, mut cost) = (0, 0);
     for (count, meta) in metas.iter().enumerate() {
         let record = meta.record_bytes as usize;
-        // A large payload is moved to a page of its own, a change of generation takes a span in the footer.
-        cost += record + if record >= PAGED_PAYLOAD_BYTES { PAGE_BYTES + RECORD_ALIGN } else { 0 };
-        cost += if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
+        // A change of generation takes a span in the footer.
+        cost += record + if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
         if cost > room {
             return (count, bytes);
         }

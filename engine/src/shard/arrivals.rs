@@ -5,15 +5,15 @@
 //! sends them again later, at growing intervals. Messages without records (heartbeats, votes, answers) never
 //! wait.
 //!
-//! Waiting records are copied out of the receive buffer, which other messages share and which may be much
-//! larger. So the bytes that are counted are the bytes that are held.
+//! A small message is copied out of the receive buffer, which other messages share and which may be much
+//! larger. A large one has a buffer of its own. So the bytes that are counted are the bytes that are held.
 
 use crate::model::transport::{PeerMessage, PeerShard};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::BufferPool;
 use tidelog_types::NodeId;
-use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES};
 
 /// The approximate memory of a message without its records.
 const MESSAGE_BYTES: usize = 256;
@@ -59,11 +59,14 @@ impl Arrivals {
             self.dropped += 1;
             return;
         }
-        message.records = vec![if pooled {
-            in_pool(pool, &message.records, records)
-        } else {
-            on_heap(&message.records, records)
-        }];
+        if records < LARGE_PAYLOAD_BYTES {
+            let copy = if pooled {
+                in_pool(pool, &message.records, records)
+            } else {
+                on_heap(&message.records, records)
+            };
+            message.records = [copy].into();
+        }
         self.bytes += held;
         self.queue.push_back((from, message, held));
     }

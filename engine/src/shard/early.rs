@@ -153,7 +153,7 @@ mod tests {
             partition: P,
             ends: Ends::default(),
             message: PeerBody::Command,
-            records: Vec::new(),
+            records: Default::default(),
         };
         early.hold_message(NodeId(2), message);
         let refused = (0..=WAITING_MAX).filter_map(|_| early.hold(P, Origin::Node, Request::Raise));

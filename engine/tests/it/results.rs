@@ -211,3 +211,24 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     assert!(taken.len() >= 13);
     engine.close().unwrap();
 }
+
+#[test]
+fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
+    let echo = Echo::default();
+    let machine = echo.clone();
+    let machines =
+        Box::new(move |_: &PartitionName| Some(Box::new(machine.clone()) as Box<dyn StateMachine>));
+    let mut node = Turned::open_with(World::new(1), turned::options(), machines);
+    let mut buffer = tidelog::BufferPool::new(0).take(20_001);
+    buffer.truncate(20_001);
+    buffer.fill(7);
+    let (payload, log) = (buffer.freeze(), node.log());
+    let batch = tidelog::Batch::from(payload.clone());
+    for pending in [batch.clone().in_place(), "small".into(), batch].map(|batch| log.append(batch)) {
+        node.run(pending).unwrap();
+    }
+    assert!(*echo.taken.lock().unwrap() == [&payload[..], b"small", &payload[..]]);
+    let records = node.run(log.read(..).all()).unwrap();
+    let places: Vec<_> = records.iter().map(|record| record.payload.as_ptr() == payload.as_ptr()).collect();
+    assert_eq!(places, [true, false, false], "memory is kept only with the program's consent");
+}

@@ -14,8 +14,8 @@ pub const CURSORS_MAX: usize = 64;
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
 /// Largest batch, header and footer included. One sync makes at most this much durable.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Payloads of this size and more start on a page of their own.
-pub const PAGED_PAYLOAD_BYTES: usize = 64 << 10;
+/// Payloads of this size and more are received into aligned buffers of their own, and are written from there.
+pub const LARGE_PAYLOAD_BYTES: usize = 16 << 10;
 /// Smallest segment.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// Largest segment.
@@ -36,4 +36,4 @@ const _: () =
     assert!(APPEND_BYTES_MAX + 256 * 1024 <= BATCH_BYTES_MAX, "any append message fits an empty batch");
 const _: () = assert!(BATCH_BYTES_MAX as u64 * 4 <= SEGMENT_BYTES_MIN, "a segment holds several batches");
 const _: () = assert!(PAGE_BYTES.is_multiple_of(RECORD_ALIGN));
-const _: () = assert!(PAGED_PAYLOAD_BYTES.is_multiple_of(PAGE_BYTES));
+const _: () = assert!(LARGE_PAYLOAD_BYTES.is_multiple_of(PAGE_BYTES));

@@ -507,7 +507,7 @@ impl RecordHeader {
         if self.flags() & FLAG_PREVIOUS != 0 {
             put(out, 120, &self.prev_generation.0.to_le_bytes());
         }
-        let crc = crc32c::crc32c(&out[4..head]);
+        let crc = crate::checksum(&out[4..head]);
         put(out, 0, &crc.to_le_bytes());
     }
 
@@ -523,7 +523,7 @@ impl RecordHeader {
         let extended = flags & (FLAG_EXTENDED | FLAG_PREVIOUS) != 0;
         let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
         let covered = bytes.get(4..head).ok_or(short(head))?;
-        let (found, computed) = (u32_at(h, 0), crc32c::crc32c(covered));
+        let (found, computed) = (u32_at(h, 0), crate::checksum(covered));
         if found != computed {
             return Err(RecordError::HeaderChecksum { found, computed });
         }
@@ -580,14 +580,19 @@ impl RecordHeader {
         let need = header.record_bytes();
         let record = bytes.get(..need).ok_or(RecordError::Short { have: bytes.len(), need })?;
         let (payload, padding) = record[header.head_bytes()..].split_at(header.payload_len as usize);
-        let computed = crate::checksum(payload);
-        if computed != header.payload_crc {
-            return Err(RecordError::PayloadChecksum { found: header.payload_crc, computed });
-        }
-        if padding.iter().any(|b| *b != 0) {
-            return Err(RecordError::Reserved);
-        }
+        header.check(payload)?;
+        check_padding(padding)?;
         Ok((header, payload))
+    }
+
+    /// Verifies the payload of this record.
+    ///
+    /// # Errors
+    /// If its checksum does not match.
+    #[inline]
+    pub fn check(&self, payload: &[u8]) -> Result<(), RecordError> {
+        let (found, computed) = (self.payload_crc, crate::checksum(payload));
+        if found == computed { Ok(()) } else { Err(RecordError::PayloadChecksum { found, computed }) }
     }
 
     /// Position of an entry.
@@ -666,6 +671,59 @@ impl RecordHeader {
             extension,
             ..RecordHeader::new(meta.kind, partition)
         }
+    }
+}
+
+fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
+    if padding.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(RecordError::Reserved) }
+}
+
+/// Walks the records that lie back to back in `pieces`, and yields each header, the piece with its payload, and the
+/// payload. A piece may end between two records, and before and after a payload. The walk ends after the first error.
+///
+/// Payloads are not verified: [`RecordHeader::check`] does that.
+pub fn in_pieces<P: AsRef<[u8]>>(
+    pieces: &[P],
+) -> impl Iterator<Item = Result<(RecordHeader, &P, &[u8]), RecordError>> {
+    let mut cursor = pieces.split_first().map(|(piece, later)| Cursor { piece, rest: piece.as_ref(), later });
+    core::iter::from_fn(move || {
+        let record = cursor.as_mut().and_then(|cursor| cursor.has_more().then(|| cursor.record()))?;
+        Some(record.inspect_err(|_| cursor = None))
+    })
+}
+
+/// A place in a list of pieces.
+struct Cursor<'a, P> {
+    piece: &'a P,
+    /// The bytes of `piece` that were not taken yet.
+    rest: &'a [u8],
+    later: &'a [P],
+}
+
+impl<'a, P: AsRef<[u8]>> Cursor<'a, P> {
+    /// Moves to a piece that has bytes left. Returns whether there is one.
+    fn has_more(&mut self) -> bool {
+        while self.rest.is_empty()
+            && let Some((piece, later)) = self.later.split_first()
+        {
+            *self = Cursor { piece, rest: piece.as_ref(), later };
+        }
+        !self.rest.is_empty()
+    }
+
+    /// Takes bytes that lie in one piece.
+    fn take(&mut self, need: usize) -> Result<&'a [u8], RecordError> {
+        self.has_more();
+        let short = RecordError::Short { have: self.rest.len(), need };
+        self.rest.split_off(..need).ok_or(short)
+    }
+
+    fn record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
+        let header = RecordHeader::decode(self.rest)?;
+        self.take(header.head_bytes())?;
+        let (payload, piece) = (self.take(header.payload_len as usize)?, self.piece);
+        check_padding(self.take(header.record_bytes() - header.head_bytes() - payload.len())?)?;
+        Ok((header, piece, payload))
     }
 }
 

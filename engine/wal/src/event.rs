@@ -2,8 +2,8 @@
 
 use crate::error::{ReadError, WalError};
 use bytes::Bytes;
-use tidelog_io::Completion;
-use tidelog_types::{Generation, Index, PartitionId, Ticket};
+use tidelog_io::{Completion, Pieces};
+use tidelog_types::{Generation, Index, PartitionId, RecordHeader, Ticket, record};
 
 /// The caller's id for a read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -18,13 +18,22 @@ pub struct Run {
     pub last: Index,
     /// Generation of the entry before the first.
     pub prev_generation: Generation,
-    /// The records back to back. Each piece holds whole records.
-    pub pieces: Vec<Bytes>,
+    /// The records back to back. A payload may be a piece of its own, so walk over them with [`record::in_pieces`].
+    pub pieces: Pieces,
     /// Total length of the pieces.
     pub bytes: usize,
     /// Bytes read from the disk for this run, or 0 if it was in memory. They are whole pages, including other
     /// partitions' records and the ends of batches.
     pub read_bytes: usize,
+}
+
+impl Run {
+    /// The records with their bytes, each in one piece.
+    pub(crate) fn whole_records(&self) -> Vec<(RecordHeader, Bytes)> {
+        let bytes = Bytes::from(self.pieces.concat());
+        let records = record::records(&bytes).map_while(Result::ok);
+        records.map(|(at, header, _)| (header, bytes.slice(at..at + header.record_bytes()))).collect()
+    }
 }
 
 /// An event that the WAL reports.
@@ -102,7 +111,7 @@ pub struct Stats {
     pub bytes: u64,
     /// Payload bytes in submitted batches.
     pub payload_bytes: u64,
-    /// Payload bytes copied into batches. Divided by `payload_bytes`: copies per payload byte.
+    /// Payload bytes that were copied into batches, and not borrowed.
     pub copied_bytes: u64,
     /// Segments in use.
     pub segments: usize,

@@ -138,4 +138,4 @@ pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, S
 pub use recovery::open::RecoveryReport;
 pub use scan::salvage::Lost;
 pub use state::replay::Replay;
-pub use wal::{ScrubStats, Wal};
+pub use wal::{ScrubStats, Slow, SlowCause, Wal};

@@ -182,7 +182,13 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn status(&self, target: Target) -> Pending<NodeStatus> {
-        self.pending(ClientRequest::status(target), |reply| match reply {
+        self.status_from(target, PartitionId(0))
+    }
+
+    /// The state of a node and of its partitions from `first` on.
+    #[doc(hidden)]
+    pub fn status_from(&self, target: Target, first: PartitionId) -> Pending<NodeStatus> {
+        self.pending(ClientRequest::status_from(target, first), |reply| match reply {
             Reply::Status(status) => Ok(*status),
             _ => Err(Error::mismatched()),
         })

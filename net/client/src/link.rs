@@ -3,7 +3,7 @@
 use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::VecDeque;
-use tidelog_connection::{Key, Pipe};
+use tidelog_connection::{Gather, Key, Pipe};
 use tidelog_types::Monotonic;
 
 /// The state of a connection.
@@ -27,6 +27,7 @@ pub(super) struct Link {
     pub(super) state: State,
     pub(super) since: Monotonic,
     pub(super) pipe: Option<Pipe>,
+    pub(super) gather: Gather,
     /// Requests that wait to be sent.
     pub(super) queue: VecDeque<Key>,
     /// Reads that were sent, and whose cancellation waits to be sent.
@@ -54,6 +55,7 @@ impl Link {
             state: State::Idle,
             since: now,
             pipe: None,
+            gather: Gather::new(),
             queue: VecDeque::new(),
             cancelled: Vec::new(),
             in_flight: 0,

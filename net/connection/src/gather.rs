@@ -1,15 +1,17 @@
 //! Vectored sends of many frames. Headers and small payloads are copied together; large payloads are sent in place.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use tidelog_io::Pieces;
 use tidelog_protocol::frame::{FrameKind, padded, put_frame, put_frame_head};
 
 /// Payloads up to this size are copied behind their header. That is cheaper than a piece of their own.
 const COPY_BYTES_MAX: usize = 4096;
 
-/// Frames for one send. Heads and small frames share one allocation; payloads are not copied.
+/// Frames for the next send of a connection. Heads and small frames share one buffer, which serves again
+/// when its send has ended. Payloads are not copied.
 #[derive(Debug, Default)]
 pub struct Gather {
-    small: Vec<u8>,
+    small: BytesMut,
     /// Pieces, each with the offset in `small` at which it is inserted.
     pieces: Vec<(usize, Bytes)>,
     bytes: usize,
@@ -36,15 +38,9 @@ impl Gather {
         2 * self.pieces.len() + 1
     }
 
-    /// The buffer of small frames, for encoders that append to it.
-    pub fn small(&mut self) -> &mut Vec<u8> {
-        &mut self.small
-    }
-
-    /// Reserves space for `frames` more frames, each with a head of `head_bytes` and a payload in one piece.
-    pub fn reserve(&mut self, frames: usize, head_bytes: usize) {
-        self.small.reserve(frames * head_bytes);
-        self.pieces.reserve(frames);
+    /// Adds frames that are encoded already.
+    pub fn encoded(&mut self, frames: &[u8]) {
+        self.small.extend_from_slice(frames);
     }
 
     /// Adds a frame without payload.
@@ -63,16 +59,10 @@ impl Gather {
         self.pad(len);
     }
 
-    /// Adds a frame without metadata. Its payload is copied if it is small.
-    pub fn frame_copying(&mut self, kind: FrameKind, fields: [u64; 5], payload: &Bytes) {
-        self.frame_led(kind, fields, &[], payload);
-    }
-
-    /// Adds a frame without metadata, whose payload is `lead` followed by `payload`. A small `payload` is copied.
-    pub fn frame_led(&mut self, kind: FrameKind, fields: [u64; 5], lead: &[u8], payload: &Bytes) {
-        let len = lead.len() + payload.len();
-        put_frame_head(&mut self.small, kind, fields, &[], len);
-        self.small.extend_from_slice(lead);
+    /// Adds a frame whose payload is copied if it is small.
+    pub fn frame_copying(&mut self, kind: FrameKind, fields: [u64; 5], meta: &[u8], payload: &Bytes) {
+        let len = payload.len();
+        put_frame_head(&mut self.small, kind, fields, meta, len);
         if payload.len() > COPY_BYTES_MAX {
             self.pieces.push((self.small.len(), payload.clone()));
             self.bytes += payload.len();
@@ -87,12 +77,18 @@ impl Gather {
         self.small.resize(self.small.len() + zeros, 0);
     }
 
-    /// The bytes to send, in order.
-    pub fn finish(self) -> Vec<Bytes> {
-        let small = Bytes::from(self.small);
-        let mut out = Vec::with_capacity(2 * self.pieces.len() + 1);
-        let mut at = 0;
-        for (end, piece) in self.pieces {
+    /// Takes the bytes to send, in order.
+    pub fn finish(&mut self) -> Pieces {
+        if self.small.is_empty() {
+            return Pieces::new();
+        }
+        let small = self.small.split().freeze();
+        if self.pieces.is_empty() {
+            return Pieces::from_buf([small]);
+        }
+        let (mut out, mut at) = (Pieces::with_capacity(self.pieces()), 0);
+        self.bytes = 0;
+        for (end, piece) in self.pieces.drain(..) {
             if end > at {
                 out.push(small.slice(at..end));
                 at = end;
@@ -117,7 +113,7 @@ mod tests {
         let (a, b) = (Bytes::from(vec![1u8; 100]), Bytes::from(vec![2u8; 28]));
         gather.frame(FrameKind::Keepalive, [0; 5], &[]);
         gather.frame_with(FrameKind::Append, [0; 5], &[7; 64], &[a, b]);
-        gather.frame_copying(FrameKind::AppendRequest, [0; 5], &Bytes::from_static(b"xyz"));
+        gather.frame_copying(FrameKind::AppendRequest, [0; 5], &[], &Bytes::from_static(b"xyz"));
         assert_eq!(gather.bytes(), 64 + 128 + 128 + 128);
         let pieces = gather.finish();
         assert_eq!(pieces.len(), 4, "the two payload pieces are not copied");

@@ -1,44 +1,61 @@
-//! Framing: frames are cut out of the aligned buffers that a connection receives into.
+//! Framing: frames are cut out of the buffers that a connection receives into.
 //!
-//! Bytes are received into a buffer of the pool and decoded where they lie. The payload of a frame is a slice
-//! of that buffer, and the buffer lives until the last slice is dropped. Only the incomplete frame at the end
-//! of a buffer is copied, once, to the start of the next buffer.
+//! **Small frames** share a buffer, and their payloads are slices of it. Two such buffers take turns, so a connection
+//! allocates nothing while each payload is dropped before the receive after the next. Only the incomplete frame at the
+//! end of a buffer is copied, to the start of the other one.
 //!
-//! A frame that is larger than a buffer gets larger ones as it arrives, so that an announced frame that does
-//! not arrive costs no memory. At most one buffer is owned at a time. Its size is at most the largest of
-//! three: the configured bound, the frame, and [`GROWTH`] times the part of the frame that has arrived.
+//! **A large payload** ([`LARGE_PAYLOAD_BYTES`] or more) gets an aligned buffer of its own, from which the WAL can write
+//! it. The part that has arrived among small frames is copied there. After a large frame, each receive ends where the
+//! next payload would begin, so that nothing is copied.
+//!
+//! A frame that is announced and does not arrive costs no memory. A buffer is at most [`GROWTH`] times the largest of
+//! three: the configured bound, the part of the frame that has arrived, and the largest payload that has arrived before.
 
-use bytes::Bytes;
-use tidelog_io::{AlignedBuf, BufferPool};
+use bytes::{Buf, Bytes, BytesMut};
+use std::mem::{replace, take};
+use tidelog_io::{AlignedBuf, BufferPool, RecvBuffer};
 use tidelog_protocol::frame::{FrameHeader, HEADER_BYTES, WireError, padded};
+use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// The buffer is halved after this many consecutive receives that left most of it empty.
 const QUIET_MAX: u32 = 16;
+/// Each large frame makes this many later frames be received one by one, up to the maximum.
+const SINGLY: u8 = 4;
+const SINGLY_MAX: u8 = 16;
 
-/// The largest ratio of a large frame's next buffer to the part of the frame that has arrived.
+/// The largest ratio of a large frame's next buffer to the bytes that have arrived.
 pub const GROWTH: usize = 4;
 
-#[derive(Debug)]
-enum Buffer {
-    /// There is no buffer, or the back-end has it.
-    None,
-    Owned(AlignedBuf),
-    Shared(Bytes),
+/// The part of a frame that has not arrived completely.
+#[derive(Clone, Copy, Debug)]
+enum Awaits {
+    Header,
+    Meta(FrameHeader),
+    Payload(FrameHeader),
+    Nothing(FrameHeader),
 }
 
-/// Receive buffer and framing of one connection.
+/// Receive buffers and framing of one connection.
 #[derive(Debug)]
 pub struct Inbound {
-    buffer: Buffer,
-    /// First byte that was not taken yet; a multiple of 64.
-    start: usize,
-    /// End of the received bytes.
-    filled: usize,
-    /// The frame at `start`, once its header is complete and valid.
-    header: Option<FrameHeader>,
-    /// Whether the frame at `start` is complete and valid.
-    complete: bool,
-    /// Size of the buffer lent last.
+    pool: BufferPool,
+    awaits: Awaits,
+    /// The bytes from the awaited part on, or from the end of `aligned` on.
+    bytes: BytesMut,
+    /// The other buffer for small frames. It is empty, and its memory may still be in use.
+    spare: BytesMut,
+    /// The buffer of the large payload that is arriving, and the number of bytes in it.
+    aligned: Option<(AlignedBuf, usize)>,
+    /// The parts of the current frame that have arrived, without padding.
+    meta: BytesMut,
+    payload: Bytes,
+    /// The number of frames that are still to be received one by one.
+    singly: u8,
+    /// The bytes before the payload in the last large frame.
+    last_head: usize,
+    /// The bytes of the largest payload that has arrived.
+    largest: usize,
+    /// Size of the largest buffer that was lent last.
     lent: usize,
     size: usize,
     size_min: usize,
@@ -48,15 +65,25 @@ pub struct Inbound {
     frames: u64,
 }
 
+const fn is_large(header: &FrameHeader) -> bool {
+    header.payload_len as usize >= LARGE_PAYLOAD_BYTES
+}
+
 impl Inbound {
-    /// Buffers begin with `size_min` bytes and grow with the traffic up to `size_max`.
-    pub fn new(size_min: usize, size_max: usize) -> Inbound {
+    /// The buffers for small frames begin with `size_min` bytes and grow with the traffic up to `size_max`. Those of
+    /// large payloads come from `pool`.
+    pub fn new(pool: BufferPool, size_min: usize, size_max: usize) -> Inbound {
         Inbound {
-            buffer: Buffer::None,
-            start: 0,
-            filled: 0,
-            header: None,
-            complete: false,
+            pool,
+            awaits: Awaits::Header,
+            bytes: BytesMut::new(),
+            spare: BytesMut::new(),
+            aligned: None,
+            meta: BytesMut::new(),
+            payload: Bytes::new(),
+            singly: 0,
+            last_head: HEADER_BYTES,
+            largest: 0,
             lent: 0,
             size: size_min,
             size_min,
@@ -72,22 +99,20 @@ impl Inbound {
         self.size = self.size.clamp(size_min, size_max);
     }
 
+    // --- frames ------------------------------------------------------------------------------------------
+
     /// Frames taken so far.
     pub(crate) fn frames(&self) -> u64 {
         self.frames
     }
 
-    fn bytes(&self) -> &[u8] {
-        match &self.buffer {
-            Buffer::None => &[],
-            Buffer::Owned(buffer) => buffer,
-            Buffer::Shared(bytes) => bytes,
-        }
-    }
-
     /// Whether a part of a frame has arrived, and not all of it.
     pub(crate) fn is_partial(&self) -> bool {
-        self.filled > self.start && !self.complete
+        match self.awaits {
+            Awaits::Header => !self.bytes.is_empty(),
+            Awaits::Meta(_) | Awaits::Payload(_) => true,
+            Awaits::Nothing(_) => false,
+        }
     }
 
     /// Returns the header of the next frame, or `None` if the frame is incomplete.
@@ -95,144 +120,203 @@ impl Inbound {
     /// # Errors
     /// If the bytes are not a valid frame. The connection is then of no more use.
     pub fn frame(&mut self) -> Result<Option<FrameHeader>, WireError> {
-        if self.complete {
-            return Ok(self.header);
-        }
-        let received = self.bytes().get(self.start..self.filled).unwrap_or_default();
-        let header = match self.header {
-            Some(header) => header,
-            None => match FrameHeader::decode(received)? {
-                Some(header) => header,
-                None => return Ok(None),
-            },
-        };
-        let frame = received.get(..header.frame_bytes());
-        let complete = match frame {
-            Some(frame) => {
-                let (meta, payload) = frame.split_at(HEADER_BYTES + header.meta_padded());
-                header.check_meta(meta.get(HEADER_BYTES..).unwrap_or_default())?;
-                if payload.iter().skip(header.payload_len as usize).any(|b| *b != 0) {
-                    return Err(WireError::Field("padding of the payload"));
-                }
-                true
+        if let Awaits::Header = self.awaits {
+            let Some(header) = FrameHeader::decode(&self.bytes)? else { return Ok(None) };
+            self.bytes.advance(HEADER_BYTES);
+            self.awaits = Awaits::Meta(header);
+            if is_large(&header) {
+                self.singly = (self.singly + SINGLY).min(SINGLY_MAX);
+                self.last_head = HEADER_BYTES + header.meta_padded();
+            } else {
+                self.singly = self.singly.saturating_sub(1);
             }
-            None => false,
+        }
+        if let Awaits::Meta(header) = self.awaits {
+            let Some(meta) = self.bytes.get(..header.meta_padded()) else { return Ok(None) };
+            if !meta.is_empty() {
+                header.check_meta(meta)?;
+                self.meta = self.bytes.split_to(header.meta_padded());
+                self.meta.truncate(header.meta_len as usize);
+            }
+            self.awaits = Awaits::Payload(header);
+        }
+        if let Awaits::Payload(header) = self.awaits {
+            if self.arrived() < self.awaited() {
+                return Ok(None);
+            }
+            if header.payload_len > 0 {
+                self.cut_payload(&header)?;
+            }
+            self.awaits = Awaits::Nothing(header);
+        }
+        Ok(if let Awaits::Nothing(header) = self.awaits { Some(header) } else { None })
+    }
+
+    /// Takes a payload that has arrived out of the buffers.
+    fn cut_payload(&mut self, header: &FrameHeader) -> Result<(), WireError> {
+        let whole = self.awaited();
+        self.payload = if is_large(header) {
+            self.largest = self.largest.max(whole);
+            self.align(whole).0.freeze()
+        } else {
+            self.bytes.split_to(whole).freeze()
         };
-        self.header = Some(header);
-        self.complete = complete;
-        Ok(complete.then_some(header))
+        let len = header.payload_len as usize;
+        if self.payload.iter().skip(len).any(|byte| *byte != 0) {
+            return Err(WireError::Field("padding of the payload"));
+        }
+        self.payload.truncate(len);
+        Ok(())
     }
 
     /// Returns the metadata of the current frame, without padding.
     pub fn meta(&self) -> &[u8] {
-        let len = self.header.map_or(0, |h| h.meta_len as usize);
-        let at = self.start + HEADER_BYTES;
-        self.bytes().get(at..at + len).unwrap_or_default()
+        &self.meta
     }
 
-    /// Returns the payload of the current frame, without padding, as a slice of the receive buffer.
+    /// Takes the payload of the current frame, without padding. A large one begins on a page.
     pub fn payload(&mut self) -> Bytes {
-        let Some(header) = self.header.filter(|h| self.complete && h.payload_len > 0) else {
-            return Bytes::new();
-        };
-        self.buffer = match std::mem::replace(&mut self.buffer, Buffer::None) {
-            Buffer::Owned(mut buffer) => {
-                buffer.truncate(self.filled);
-                Buffer::Shared(buffer.freeze())
-            }
-            shared => shared,
-        };
-        let at = self.start + HEADER_BYTES + header.meta_padded();
-        match &self.buffer {
-            Buffer::Shared(bytes) => bytes.slice(at..at + header.payload_len as usize),
-            Buffer::Owned(_) | Buffer::None => Bytes::new(),
+        take(&mut self.payload)
+    }
+
+    /// Advances to the next frame, if the current one is complete.
+    pub fn advance(&mut self) {
+        if let Awaits::Nothing(_) = self.awaits {
+            self.frames += 1;
+            self.forget_frame();
         }
     }
 
-    /// Advances to the next frame.
-    pub fn advance(&mut self) {
-        if let Some(header) = self.header.take().filter(|_| self.complete) {
-            self.start += header.frame_bytes();
-            self.frames += 1;
+    fn forget_frame(&mut self) {
+        self.awaits = Awaits::Header;
+        if !self.meta.is_empty() {
+            self.meta = BytesMut::new();
         }
-        self.complete = false;
+        if !self.payload.is_empty() {
+            self.payload = Bytes::new();
+        }
     }
 
     /// Drops all received bytes.
     pub fn discard(&mut self) {
-        self.start = self.filled;
-        self.header = None;
-        self.complete = false;
+        self.forget_frame();
+        self.bytes.clear();
+        (self.aligned, self.singly) = (None, 0);
     }
 
-    /// A buffer to receive into, and the number of bytes in use at its front. All complete frames must have
-    /// been taken.
-    pub fn lend(&mut self, pool: &BufferPool) -> (AlignedBuf, usize) {
-        let (rest, wants) = (self.filled - self.start, self.wants());
-        let buffer = match std::mem::replace(&mut self.buffer, Buffer::None) {
-            Buffer::Owned(buffer) if rest == 0 && (wants..=2 * wants).contains(&buffer.len()) => {
-                (self.start, self.filled) = (0, 0);
-                buffer
-            }
-            Buffer::Owned(buffer) if self.fits_on(buffer.len()) => buffer,
-            Buffer::Owned(mut buffer) if rest > 0 && buffer.len() >= wants => {
-                buffer.copy_within(self.start..self.filled, 0);
-                (self.start, self.filled) = (0, rest);
-                buffer
-            }
-            old => {
-                let mut buffer = pool.take(wants);
-                let prefix = match &old {
-                    Buffer::None => &[],
-                    Buffer::Owned(old) => &old[self.start..self.filled],
-                    Buffer::Shared(old) => &old[self.start..self.filled],
-                };
-                buffer[..rest].copy_from_slice(prefix);
-                (self.start, self.filled) = (0, rest);
-                buffer
+    // --- buffers -----------------------------------------------------------------------------------------
+
+    /// The length of the awaited part, with its padding.
+    fn awaited(&self) -> usize {
+        match &self.awaits {
+            Awaits::Header | Awaits::Nothing(_) => HEADER_BYTES,
+            Awaits::Meta(header) => header.meta_padded(),
+            Awaits::Payload(header) => padded(header.payload_len as usize),
+        }
+    }
+
+    /// The bytes that have arrived from the awaited part on.
+    fn arrived(&self) -> usize {
+        self.aligned.as_ref().map_or(0, |(_, filled)| *filled) + self.bytes.len()
+    }
+
+    fn awaits_large(&self) -> bool {
+        matches!(&self.awaits, Awaits::Payload(header) if is_large(header))
+    }
+
+    /// Size of the largest buffer that the next [`Self::lend`] gives.
+    pub fn lends(&self) -> usize {
+        let arrived = self.arrived();
+        let bounded = |credit: usize| self.awaited().min(GROWTH * credit.max(arrived).max(self.size));
+        match &self.aligned {
+            Some((buffer, _)) if buffer.len() > arrived => buffer.len(),
+            _ if self.awaits_large() => bounded(self.largest),
+            _ if self.fits_on() => self.bytes.capacity(),
+            _ => bounded(0).max(self.size),
+        }
+    }
+
+    /// Size of the largest buffer that was lent last.
+    pub fn holds(&self) -> usize {
+        self.lent
+    }
+
+    /// Whether the awaited part has begun, and can go on in its buffer: it fits, or the buffer has grown for it.
+    fn fits_on(&self) -> bool {
+        let (len, capacity) = (self.bytes.len(), self.bytes.capacity());
+        0 < len && len < capacity && (capacity >= self.awaited() || capacity > self.size)
+    }
+
+    /// Returns the buffers for the next receive. All complete frames must have been taken.
+    pub fn lend(&mut self) -> RecvBuffer {
+        self.lent = self.lends();
+        let room = self.room();
+        let aligned = self.awaits_large().then(|| self.align(self.lent));
+        if !self.fits_on() {
+            self.renew(if aligned.is_some() { self.size } else { self.lent });
+        }
+        RecvBuffer { aligned, bytes: take(&mut self.bytes), room }
+    }
+
+    /// The most bytes for the buffer of small frames that cannot belong to a large payload, if one is expected.
+    fn room(&self) -> usize {
+        let end = match &self.awaits {
+            _ if self.singly == 0 => return usize::MAX,
+            Awaits::Payload(header) if is_large(header) => return self.last_head,
+            Awaits::Meta(header) if is_large(header) => header.meta_padded(),
+            Awaits::Meta(header) => header.frame_bytes() - HEADER_BYTES + self.last_head,
+            Awaits::Payload(_) => self.awaited() + self.last_head,
+            Awaits::Header | Awaits::Nothing(_) => self.last_head,
+        };
+        end.saturating_sub(self.bytes.len())
+    }
+
+    /// Returns an aligned buffer of `len` bytes with the part of the large payload that has arrived, and the length of
+    /// that part.
+    fn align(&mut self, len: usize) -> (AlignedBuf, usize) {
+        let (mut buffer, filled) = match self.aligned.take() {
+            Some((buffer, filled)) if buffer.len() == len => (buffer, filled),
+            smaller => {
+                let arrived = smaller.as_ref().map_or(&[][..], |(buffer, filled)| &buffer[..*filled]);
+                let mut buffer = self.pool.take(len);
+                buffer.truncate(len);
+                buffer[..arrived.len()].copy_from_slice(arrived);
+                (buffer, arrived.len())
             }
         };
-        self.lent = buffer.len();
-        (buffer, self.filled)
+        let more = self.bytes.len().min(len - filled);
+        self.bytes.copy_to_slice(&mut buffer[filled..filled + more]);
+        (buffer, filled + more)
     }
 
-    /// Whether the incomplete frame can keep arriving in its current buffer of `len` bytes.
-    fn fits_on(&self, len: usize) -> bool {
-        let rest = self.filled - self.start;
-        let frame = self.header.map_or(HEADER_BYTES, |h| h.frame_bytes());
-        rest > 0 && (len - self.start >= frame || self.start == 0 && len > rest)
-    }
-
-    /// Returns the size for a new buffer: that of the frame, bounded by a multiple of the part that has arrived.
-    fn wants(&self) -> usize {
-        let rest = self.filled - self.start;
-        let frame = self.header.map_or(HEADER_BYTES, |h| h.frame_bytes());
-        frame.min(GROWTH * rest.max(self.size)).max(self.size).max(rest + 1)
-    }
-
-    /// Takes the lent buffer back, with `bytes` more bytes in use.
-    ///
-    /// # Panics
-    /// If the buffer is smaller than that: the back-end returns the buffer that it was given.
-    pub fn give_back(&mut self, buffer: AlignedBuf, bytes: usize) {
-        self.filled += bytes;
-        assert!(self.filled <= buffer.len(), "the seam receives into the buffer that it was given");
-        self.adapt(bytes, self.filled == buffer.len());
-        self.buffer = Buffer::Owned(buffer);
-    }
-
-    /// Takes the lent buffer back, and appends the bytes that a layer has decoded. They may need a larger buffer, because
-    /// a layer releases a whole record when its last byte arrives.
-    pub(crate) fn give_back_decoded(&mut self, pool: &BufferPool, mut buffer: AlignedBuf, decoded: &[u8]) {
-        if self.filled + decoded.len() > buffer.len() {
-            let rest = self.filled - self.start;
-            let mut larger = pool.take(self.wants().max(rest + decoded.len()));
-            larger[..rest].copy_from_slice(&buffer[self.start..self.filled]);
-            (self.start, self.filled, buffer) = (0, rest, larger);
+    /// Gives `bytes` a capacity of at least `len` and not much more, in memory that no payload uses.
+    fn renew(&mut self, len: usize) {
+        let reclaim =
+            |bytes: &mut BytesMut| bytes.try_reclaim(len - bytes.len()) && bytes.capacity() <= 2 * len;
+        if reclaim(&mut self.bytes) {
+            return;
         }
-        buffer[self.filled..][..decoded.len()].copy_from_slice(decoded);
-        self.filled += decoded.len();
-        self.buffer = Buffer::Owned(buffer);
+        let mut next = take(&mut self.spare);
+        if !reclaim(&mut next) {
+            next = BytesMut::with_capacity(len);
+        }
+        next.extend_from_slice(&self.bytes);
+        self.spare = replace(&mut self.bytes, next);
+        self.spare.clear();
+    }
+
+    /// Takes the lent buffers back, into which `bytes` bytes were received.
+    pub fn give_back(&mut self, buffer: RecvBuffer, bytes: usize) {
+        self.adapt(bytes, buffer.free() == 0 && self.singly == 0);
+        (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);
+    }
+
+    /// Takes the lent buffers back, and appends the bytes that a layer has decoded. They may be more than the buffers
+    /// have room for, because a layer releases a whole record when its last byte arrives.
+    pub(crate) fn give_back_decoded(&mut self, mut buffer: RecvBuffer, decoded: &[u8]) {
+        let taken = buffer.put(decoded);
+        buffer.bytes.extend_from_slice(&decoded[taken..]);
+        (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);
     }
 
     /// Adapts the size of the next buffers to a receive of `bytes`, which may have filled its buffer.
@@ -251,23 +335,6 @@ impl Inbound {
             self.quiet = 0;
         }
     }
-
-    /// Size of the buffer that the next [`Self::lend`] gives.
-    pub fn lends(&self) -> usize {
-        match &self.buffer {
-            Buffer::Owned(buffer) if self.fits_on(buffer.len()) => buffer.len(),
-            _ => padded(self.wants()),
-        }
-    }
-
-    /// Size of the present buffer.
-    pub fn holds(&self) -> usize {
-        match &self.buffer {
-            Buffer::None => self.lent,
-            Buffer::Owned(buffer) => buffer.len(),
-            Buffer::Shared(bytes) => bytes.len(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -275,117 +342,156 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use tidelog_protocol::frame::{FrameKind, put_frame, put_frame_head};
+    use tidelog_types::limits::PAGE_BYTES;
 
-    fn stream(frames: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
+    type Frame = (Vec<u8>, Vec<u8>);
+
+    fn inbound(size_max: usize) -> Inbound {
+        Inbound::new(BufferPool::new(0), 4096, size_max)
+    }
+
+    /// A frame with so many bytes of metadata and payload.
+    fn frame(meta: usize, payload: usize) -> Frame {
+        let noise = |len| (0..len).map(|at| ((at + len) % 251) as u8).collect();
+        (noise(if payload > 0 { meta % 129 } else { meta }), noise(payload))
+    }
+
+    fn stream(frames: &[Frame]) -> Vec<u8> {
         let mut out = Vec::new();
         for (meta, payload) in frames {
-            if payload.is_empty() {
-                put_frame(&mut out, FrameKind::Hello, [1, 2, 3, 4, 5], meta);
-            } else {
-                put_frame_head(&mut out, FrameKind::AppendRequest, [0; 5], &[], payload.len());
-                out.extend_from_slice(payload);
-                out.resize(padded(out.len()), 0);
-            }
+            let kind = if payload.is_empty() { FrameKind::Hello } else { FrameKind::Append };
+            put_frame_head(&mut out, kind, [1, 2, 3, 4, 5], meta, payload.len());
+            out.extend_from_slice(payload);
+            out.resize(padded(out.len()), 0);
         }
         out
+    }
+
+    /// Receives up to `most` bytes from the front of `rest`.
+    fn receive(inbound: &mut Inbound, rest: &mut &[u8], most: usize) {
+        let mut buffer = inbound.lend();
+        let bytes = buffer.put(&rest[..most.min(rest.len())]);
+        assert!(bytes > 0, "there is room");
+        rest.advance(bytes);
+        inbound.give_back(buffer, bytes);
+    }
+
+    fn complete_frames(inbound: &mut Inbound) -> Vec<(Vec<u8>, Bytes)> {
+        let next = || {
+            inbound.frame().unwrap()?;
+            let frame = (inbound.meta().to_vec(), inbound.payload());
+            inbound.advance();
+            Some(frame)
+        };
+        std::iter::from_fn(next).collect()
     }
 
     proptest! {
         #[test]
         fn frames_come_out_whole_however_the_stream_is_cut(
-            frames in prop::collection::vec(
-                (prop::collection::vec(any::<u8>(), 0..300), prop::collection::vec(any::<u8>(), 0..20_000)), 1..20),
-            cuts in prop::collection::vec(1usize..9000, 1..50),
+            sizes in prop::collection::vec(
+                (prop_oneof![0usize..300, 0usize..40_000], prop_oneof![0usize..2, 0usize..20_000, 16_000usize..90_000]),
+                1..12,
+            ),
+            cuts in prop::collection::vec((prop_oneof![1usize..200, 1usize..90_000], 0u8..8), 1..50),
         ) {
-            let pool = BufferPool::new(1 << 20);
-            let mut inbound = Inbound::new(4096, 16384);
-            let bytes = stream(&frames);
-            let (mut rest, mut cuts, mut got, mut held) = (&bytes[..], cuts.iter().cycle(), Vec::new(), Vec::new());
+            let frames: Vec<Frame> = sizes.into_iter().map(|(meta, payload)| frame(meta, payload)).collect();
+            let (mut inbound, bytes) = (inbound(32 << 10), stream(&frames));
+            let (mut rest, mut cuts, mut got) = (&bytes[..], cuts.iter().cycle(), Vec::new());
             while !rest.is_empty() {
-                let (mut buffer, filled) = inbound.lend(&pool);
-                prop_assert!(filled < buffer.len());
-                let n = (*cuts.next().unwrap()).min(rest.len()).min(buffer.len() - filled);
-                buffer[filled..filled + n].copy_from_slice(&rest[..n]);
-                rest = &rest[n..];
-                inbound.give_back(buffer, n);
-                while inbound.frame().unwrap().is_some() {
-                    let meta = inbound.meta().to_vec();
-                    let payload = inbound.payload();
-                    prop_assert_eq!(payload.as_ptr() as usize % 64 * payload.len().min(1), 0, "aligned");
-                    got.push((meta, payload.to_vec()));
-                    held.push(payload);
-                    inbound.advance();
+                match *cuts.next().unwrap() {
+                    (most, 0) => {
+                        let buffer = inbound.lend();
+                        inbound.give_back_decoded(buffer, rest.split_off(..most.min(rest.len())).unwrap());
+                    }
+                    (most, _) => receive(&mut inbound, &mut rest, most),
                 }
+                got.extend(complete_frames(&mut inbound));
             }
-            let want: Vec<_> =
-                frames.into_iter().map(|(m, p)| (if p.is_empty() { m } else { vec![] }, p)).collect();
-            prop_assert_eq!(got.len(), want.len());
-            prop_assert!(got == want);
-            for (payload, (_, want)) in held.iter().zip(&want) {
-                prop_assert!(payload == want, "later receives leave what was handed up alone");
+            prop_assert!(got.len() == frames.len() && !inbound.is_partial());
+            // Later receives have left the payloads alone.
+            for ((meta, payload), sent) in got.iter().zip(&frames) {
+                prop_assert!(*meta == sent.0 && *payload == sent.1);
+                prop_assert!(payload.len() < LARGE_PAYLOAD_BYTES || payload.as_ptr().addr() % PAGE_BYTES == 0);
             }
         }
 
         #[test]
         fn garbage_is_an_error_and_nothing_else(bytes in prop::collection::vec(any::<u8>(), 64..400)) {
-            let pool = BufferPool::new(1 << 20);
-            let mut inbound = Inbound::new(4096, 4096);
-            let (mut buffer, _) = inbound.lend(&pool);
-            buffer[..bytes.len()].copy_from_slice(&bytes);
-            inbound.give_back(buffer, bytes.len());
+            let mut inbound = inbound(4096);
+            receive(&mut inbound, &mut &bytes[..], usize::MAX);
             prop_assert!(inbound.frame().is_err());
         }
     }
 
     #[test]
-    fn a_frame_that_was_announced_and_does_not_come_costs_nothing() {
-        let pool = BufferPool::new(8 << 20);
-        let mut inbound = Inbound::new(4096, 65536);
-        let mut frame = Vec::new();
-        put_frame_head(&mut frame, FrameKind::AppendRequest, [0; 5], &[], 2 << 20);
-        frame.resize(frame.len() + (2 << 20), 1);
-        let (mut at, mut most) = (0, 0);
-        while at < frame.len() {
-            let (mut buffer, filled) = inbound.lend(&pool);
-            most = most.max(inbound.holds());
-            // The pool rounds up.
-            assert!(inbound.holds() <= 2 * GROWTH * at.max(4096), "{} for {at}", inbound.holds());
-            let n = 10_000.min(frame.len() - at).min(buffer.len() - filled);
-            buffer[filled..filled + n].copy_from_slice(&frame[at..at + n]);
-            at += n;
-            inbound.give_back(buffer, n);
-            let _ = inbound.frame().unwrap();
+    fn large_payloads_after_the_first_stay_where_they_were_received() {
+        let (large, small) = (|bytes| frame(64, bytes), frame(64, 0));
+        let frames = [large(20_000), large(16_384), small.clone(), small, large(60_000), large(200_000)];
+        let (mut inbound, bytes) = (inbound(65536), stream(&frames));
+        let (mut rest, mut copied, mut got) = (&bytes[..], 0, Vec::new());
+        while !rest.is_empty() {
+            let mut buffer = inbound.lend();
+            let received_at = buffer.aligned.as_ref().map(|(aligned, _)| aligned.as_ptr());
+            if !got.is_empty() {
+                copied += buffer.aligned.as_ref().map_or(0, |(_, filled)| *filled);
+            }
+            let bytes = buffer.put(rest);
+            rest.advance(bytes);
+            inbound.give_back(buffer, bytes);
+            for (_, payload) in complete_frames(&mut inbound) {
+                assert!(payload.is_empty() || Some(payload.as_ptr()) == received_at);
+                got.push(payload);
+            }
         }
-        assert_eq!(inbound.payload().len(), 2 << 20);
-        assert!(most >= 2 << 20);
+        assert_eq!((got.len(), copied), (frames.len(), 0));
+    }
+
+    #[test]
+    fn two_buffers_take_turns() {
+        let (mut inbound, bytes) = (inbound(65536), stream(&[frame(0, 1024)]));
+        let (mut places, mut buffer) = (std::collections::BTreeSet::new(), inbound.lend());
+        // These would take the place of any buffer that is freed.
+        let mut others = Vec::new();
+        for _ in 0..20 {
+            buffer.put(&bytes);
+            inbound.give_back(buffer, bytes.len());
+            let frames = complete_frames(&mut inbound);
+            // A server begins its next receive before it has used the payload.
+            buffer = inbound.lend();
+            places.insert(frames[0].1.as_ptr());
+            drop(frames);
+            others.push(Vec::<u8>::with_capacity(4096));
+        }
+        assert_eq!(places.len(), 2);
+    }
+
+    #[test]
+    fn a_frame_that_was_announced_and_does_not_come_costs_nothing() {
+        let (mut inbound, bytes) = (inbound(65536), stream(&[frame(0, 2 << 20)]));
+        let (mut rest, mut got) = (&bytes[..], Vec::new());
+        while !rest.is_empty() {
+            let (arrived, lends) = (bytes.len() - rest.len(), inbound.lends());
+            receive(&mut inbound, &mut rest, 10_000);
+            assert!(inbound.holds() == lends && lends <= GROWTH * arrived.max(8192), "{lends} for {arrived}");
+            got.extend(complete_frames(&mut inbound));
+        }
+        assert_eq!((got[0].1.len(), inbound.holds()), (2 << 20, 2 << 20));
     }
 
     #[test]
     fn buffers_follow_the_traffic() {
-        let pool = BufferPool::new(1 << 20);
-        let mut inbound = Inbound::new(4096, 65536);
-        let mut frame = Vec::new();
-        put_frame(&mut frame, FrameKind::Keepalive, [0; 5], &[]);
-        for _ in 0..8 {
-            let (mut buffer, filled) = inbound.lend(&pool);
-            let n = buffer.len() - filled;
-            for chunk in buffer[filled..].chunks_mut(64) {
-                chunk.copy_from_slice(&frame);
+        let (mut inbound, mut frames) = (inbound(65536), Vec::new());
+        (0..1024).for_each(|_| put_frame(&mut frames, FrameKind::Keepalive, [0; 5], &[]));
+        let mut size_after = |receives, bytes| {
+            for _ in 0..receives {
+                receive(&mut inbound, &mut &frames[..], bytes);
+                complete_frames(&mut inbound);
             }
-            inbound.give_back(buffer, n);
-            while inbound.frame().unwrap().is_some() {
-                inbound.advance();
-            }
-        }
-        assert_eq!(inbound.lends(), 65536, "grown to the bound");
-        for _ in 0..200 {
-            let (mut buffer, filled) = inbound.lend(&pool);
-            buffer[filled..filled + 64].copy_from_slice(&frame);
-            inbound.give_back(buffer, 64);
-            while inbound.frame().unwrap().is_some() {
-                inbound.advance();
-            }
-        }
-        assert_eq!(inbound.lends(), 4096, "shrunk again");
+            inbound.lends()
+        };
+        assert_eq!(size_after(8, usize::MAX), 65536, "grown to the bound");
+        assert_eq!(size_after(200, 64), 4096, "shrunk again");
+        assert!(inbound.lend().free() <= 2 * 4096);
     }
 }

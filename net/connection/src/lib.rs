@@ -1,6 +1,6 @@
 //! A framed connection over the I/O interface of `tidelog-io`. Nodes and clients both use it.
 //!
-//! A [`Pipe`] receives into aligned buffers, and its [`Inbound`] cuts frames out of them without copying
+//! A [`Pipe`] receives into the buffers of its [`Inbound`], which cuts frames out of them without copying
 //! payloads. [`Gather`] puts many frames into one send. An optional [`ByteLayer`] stands between the socket's bytes and
 //! the frames.
 //!
@@ -21,10 +21,10 @@
 //! gather.frame(FrameKind::ClientHello, [0; 5], b"orders");
 //! let sent = gather.finish().concat();
 //!
-//! let mut inbound = Inbound::new(4096, 4096);
-//! let (mut buffer, filled) = inbound.lend(&BufferPool::new(0));
-//! buffer[filled..filled + sent.len()].copy_from_slice(&sent);
-//! inbound.give_back(buffer, sent.len());
+//! let mut inbound = Inbound::new(BufferPool::new(0), 4096, 4096);
+//! let mut buffer = inbound.lend();
+//! let bytes = buffer.put(&sent);
+//! inbound.give_back(buffer, bytes);
 //! assert_eq!(inbound.frame()?.map(|header| header.kind), Some(FrameKind::Keepalive));
 //! inbound.advance();
 //! assert_eq!(inbound.frame()?.map(|header| header.kind), Some(FrameKind::ClientHello));

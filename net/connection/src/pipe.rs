@@ -5,7 +5,7 @@
 
 use crate::{ByteLayer, Inbound, KEY_BITS, Key};
 use bytes::Bytes;
-use tidelog_io::{AlignedBuf, Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output};
+use tidelog_io::{Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, Pieces, RecvBuffer};
 use tidelog_types::Monotonic;
 
 /// Most bytes of one send, unless a single frame is larger. An urgent message waits for no more than this.
@@ -85,7 +85,7 @@ struct Layered {
     /// Whether a send is in flight on the socket.
     writing: bool,
     /// The frame buffer, while the socket receives into a buffer of its own.
-    lent: Option<AlignedBuf>,
+    lent: Option<RecvBuffer>,
 }
 
 impl Pipe {
@@ -148,21 +148,20 @@ impl Pipe {
         if self.receiving || self.closing {
             return;
         }
-        let (mut buffer, mut filled) = self.inbound.lend(&io.buffers());
+        let mut buffer = self.inbound.lend();
         if let Some(layered) = &mut self.layered {
             // The rest of the frame buffer may be a few bytes, while the layer needs a whole record.
-            let own = io.buffers().take(buffer.len());
-            (layered.lent, filled) = (Some(std::mem::replace(&mut buffer, own)), 0);
+            layered.lent = Some(std::mem::replace(&mut buffer, RecvBuffer::new(self.inbound.holds())));
         }
         self.receiving = true;
-        io.submit(io_tag(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer, filled });
+        io.submit(io_tag(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer });
     }
 
     /// Sends frames.
     ///
     /// # Panics
     /// If a send is in flight.
-    pub fn send(&mut self, io: &mut dyn Io, data: Vec<Bytes>) {
+    pub fn send(&mut self, io: &mut dyn Io, data: Pieces) {
         assert!(!self.sending, "one send in flight on a connection");
         if self.closing || data.is_empty() {
             return;
@@ -172,7 +171,7 @@ impl Pipe {
         match &mut self.layered {
             None => io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
             Some(layered) => {
-                layered.waiting = data;
+                layered.waiting = data.into_vec();
                 self.send_layered(io);
             }
         }
@@ -185,7 +184,7 @@ impl Pipe {
         };
         let frames =
             if layered.layer.is_established() { std::mem::take(&mut layered.waiting) } else { Vec::new() };
-        let data = layered.layer.encode(frames);
+        let data = Pieces::from(layered.layer.encode(frames));
         if !data.is_empty() {
             layered.writing = true;
             io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
@@ -215,7 +214,7 @@ impl Pipe {
                 if self.layered.is_none() {
                     self.inbound.give_back(buffer, bytes);
                 } else {
-                    self.received_layered(io, &buffer, bytes)?;
+                    self.received_layered(io, &buffer)?;
                 }
                 if self.closing {
                     self.inbound.discard();
@@ -226,15 +225,15 @@ impl Pipe {
         }
     }
 
-    /// Decodes the first `bytes` of `buffer` into the frame buffer, and sends the layer's answer.
+    /// Decodes the bytes of `buffer` into the frame buffer, and sends the layer's answer.
     #[inline(never)] // the plain path does not pay for its stack frame
-    fn received_layered(&mut self, io: &mut dyn Io, buffer: &[u8], bytes: usize) -> Result<(), IoError> {
+    fn received_layered(&mut self, io: &mut dyn Io, buffer: &RecvBuffer) -> Result<(), IoError> {
         let Some(layered) = &mut self.layered else { return Ok(()) };
         let lent = layered.lent.take().expect("each receive sets the frame buffer aside");
         let mut frames = Vec::new();
-        let decoded = layered.layer.decode(&buffer[..bytes], &mut frames);
-        self.inbound.adapt(bytes, bytes == buffer.len());
-        self.inbound.give_back_decoded(&io.buffers(), lent, &frames);
+        let decoded = layered.layer.decode(&buffer.bytes, &mut frames);
+        self.inbound.adapt(buffer.bytes.len(), buffer.free() == 0);
+        self.inbound.give_back_decoded(lent, &frames);
         if decoded.is_err() {
             // A failed layer gets no frames. It may still tell the other end the reason.
             layered.waiting.clear();

@@ -13,12 +13,15 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
+use tidelog_io::Pieces;
 use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, UnavailableReason, Until};
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
 /// The most sessions that a connection remembers, unless the limit of one partition is higher.
 const OPENED_MAX: usize = 4096;
+/// The largest send whose buffer is used again.
+const KEPT_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
 struct Asked {
@@ -56,6 +59,7 @@ pub(crate) struct ClientConnection {
     small: Vec<u8>,
     ends: VecDeque<usize>,
     large: VecDeque<Large>,
+    gather: Gather,
     /// Answers queued or being sent, and their bytes.
     answers: usize,
     answer_bytes: usize,
@@ -80,6 +84,7 @@ impl ClientConnection {
             small: Vec::new(),
             ends: VecDeque::new(),
             large: VecDeque::new(),
+            gather: Gather::new(),
             answers: 0,
             answer_bytes: 0,
             sending: 0,
@@ -295,8 +300,8 @@ impl ClientConnection {
     }
 
     /// The bytes of the next send. Call [`Self::sent`] when it has ended.
-    pub(crate) fn take(&mut self) -> Vec<Bytes> {
-        let mut gather = Gather::new();
+    pub(crate) fn take(&mut self) -> Pieces {
+        let gather = &mut self.gather;
         let mut from = 0;
         while !self.ends.is_empty() && gather.bytes() < SEND_BYTES_MAX {
             let mut to = from;
@@ -335,7 +340,8 @@ impl ClientConnection {
                 }
             }
         }
-        gather.finish()
+        // The budget does not count the buffer of a connection that is idle, so only a small one is kept.
+        if gather.bytes() > KEPT_BYTES_MAX { std::mem::take(gather).finish() } else { gather.finish() }
     }
 
     /// Releases the answers of the completed send.
@@ -366,12 +372,12 @@ mod tests {
         ClientCall { number, request }
     }
 
-    fn receive(send: Vec<Bytes>) -> (Vec<FrameKind>, Vec<Answer>) {
-        let (all, pool) = (send.concat(), BufferPool::new(0));
-        let mut inbound = Inbound::new(all.len().max(1), all.len().max(1));
-        let (mut buffer, _) = inbound.lend(&pool);
-        buffer[..all.len()].copy_from_slice(&all);
-        inbound.give_back(buffer, all.len());
+    fn receive(send: Pieces) -> (Vec<FrameKind>, Vec<Answer>) {
+        let all = send.concat();
+        let mut inbound = Inbound::new(BufferPool::new(0), all.len().max(64), all.len().max(64));
+        let mut buffer = inbound.lend();
+        let bytes = buffer.put(&all);
+        inbound.give_back(buffer, bytes);
         let (mut kinds, mut out) = (Vec::new(), Vec::new());
         while let Some(header) = inbound.frame().unwrap() {
             kinds.push(header.kind);

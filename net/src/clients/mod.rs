@@ -10,7 +10,7 @@ mod connection;
 
 use crate::connections::{CLIENT_BUFFER, Connections, Context};
 use crate::options::Limits;
-use crate::wire::{self, FrameKind, RefusalCode, ServerHello, WireError};
+use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
 use budget::{Budget, Held, Share, cost};
 use bytes::Bytes;
 use connection::ClientConnection;
@@ -19,6 +19,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
+use tidelog_io::Pieces;
 use tidelog_protocol::{Operation, Request, RequestError, Response, SessionScope};
 use tidelog_types::{Address, Monotonic};
 
@@ -142,7 +143,7 @@ impl ClientServer {
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_client();
         // This is the first send of the connection.
-        connection.pipe.send(cx.io, vec![Bytes::from(answer)]);
+        connection.pipe.send(cx.io, [Bytes::from(answer)].into());
         let requests = ClientConnection::new(cx.io.clock().now);
         let client =
             Client { requests, hold: Hold::No, reads_wait: false, charged: Held::default(), upload: None };
@@ -230,12 +231,15 @@ impl ClientServer {
                 self.receive(cx, key);
                 break;
             };
+            // The next large request of this client takes its turn behind those of the others.
+            if let Some(upload) = client.upload.take() {
+                self.uploads.remove(&upload);
+            }
             client.charge(&mut self.budget, pipe);
             match cost(&header) {
                 // The read is put aside and the connection goes on, so that later appends do not wait for the read.
                 (Share::Reads, bytes) if client.read_waits(&self.budget, bytes) => {
-                    client.requests.put_aside(wire::decode_request(&header, pipe.inbound.payload())?, now);
-                    pipe.inbound.advance();
+                    client.requests.put_aside(take_request(&header, pipe)?, now);
                     self.queue_reader(cx, key);
                     continue;
                 }
@@ -263,8 +267,7 @@ impl ClientServer {
             if !is_request(header.kind) {
                 return Err(WireError::Unexpected(header.kind));
             }
-            let call = wire::decode_request(&header, pipe.inbound.payload())?;
-            pipe.inbound.advance();
+            let call = take_request(&header, pipe)?;
             let request = client.requests.ask(&call, now);
             if let Request::OpenSession { partition, key: name }
             | Request::Operate { partition, operation: Operation::TakeOver { key: name, .. } } =
@@ -329,8 +332,8 @@ impl ClientServer {
     }
 
     /// Takes the frames of a client's next send.
-    pub(crate) fn take_outgoing(&mut self, key: Key) -> Vec<Bytes> {
-        self.clients.get_mut(key).map_or_else(Vec::new, |client| client.requests.take())
+    pub(crate) fn take_outgoing(&mut self, key: Key) -> Pieces {
+        self.clients.get_mut(key).map_or_else(Pieces::new, |client| client.requests.take())
     }
 
     /// Releases the answers of a completed send, and resumes the client if it waited for that.
@@ -461,6 +464,14 @@ impl ClientServer {
         }
         None
     }
+}
+
+/// Decodes the current frame of a pipe, and advances to the next one.
+fn take_request(header: &FrameHeader, pipe: &mut Pipe) -> Result<ClientCall, WireError> {
+    let payload = pipe.inbound.payload();
+    let call = wire::decode_request(header, pipe.inbound.meta(), payload);
+    pipe.inbound.advance();
+    call
 }
 
 fn is_request(kind: FrameKind) -> bool {

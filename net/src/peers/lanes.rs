@@ -12,6 +12,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
+use tidelog_io::Pieces;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::QUEUE_KEPT;
 
@@ -48,7 +49,7 @@ enum Urgent {
 struct BulkFrame {
     kind: FrameKind,
     meta: Slots,
-    records: Vec<Bytes>,
+    records: Pieces,
     bytes: usize,
 }
 
@@ -60,6 +61,9 @@ pub(crate) struct Lanes {
     /// The number of shard heartbeats in `urgent`.
     shard_heartbeats: usize,
     bulk: VecDeque<BulkFrame>,
+    gather: Gather,
+    /// The messages of the frame that is being encoded.
+    meta: Vec<u8>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
     /// The part of `bulk_bytes` that is being sent.
@@ -77,6 +81,8 @@ impl Lanes {
             urgent: VecDeque::new(),
             shard_heartbeats: 0,
             bulk: VecDeque::new(),
+            gather: Gather::new(),
+            meta: Vec::new(),
             bulk_bytes: 0,
             sending: 0,
             sends: 0,
@@ -144,15 +150,17 @@ impl Lanes {
 
     /// Returns the bytes of the next send; call [`Self::sent`] when it completes. `durable` is the epoch of this node's
     /// WAL and its last durable batch.
-    pub(crate) fn take(&mut self, established: bool, durable: [u64; 2]) -> Vec<Bytes> {
+    pub(crate) fn take(&mut self, established: bool, durable: [u64; 2]) -> Pieces {
         let fields = [durable[0], durable[1], 0, 0, 0];
-        let mut gather = Gather::new();
-        gather.small().append(&mut self.control);
+        let (gather, meta) = (&mut self.gather, &mut self.meta);
+        if !self.control.is_empty() {
+            gather.encoded(&std::mem::take(&mut self.control));
+        }
         if !established {
             return gather.finish();
         }
         while gather.bytes() < SEND_BYTES_MAX {
-            let mut meta = Vec::new();
+            meta.clear();
             let mut count = 0;
             while count < FRAME_MESSAGES_MAX
                 && let Some(Urgent::Message(slots)) =
@@ -162,7 +170,7 @@ impl Lanes {
                 count += 1;
             }
             if count > 0 {
-                gather.frame(FrameKind::Messages, fields, &meta);
+                gather.frame(FrameKind::Messages, fields, meta);
             } else if let Some(Urgent::ShardHeartbeat(shard_heartbeat)) = self.urgent.pop_front() {
                 self.shard_heartbeats -= 1;
                 gather.frame(
@@ -175,7 +183,6 @@ impl Lanes {
             }
         }
         let urgent = gather.bytes();
-        gather.reserve(self.bulk.len().min(SEND_PIECES_MAX / 2), HEADER_BYTES + SLOT_BYTES);
         while let Some(frame) = self.bulk.front() {
             let first = gather.bytes() == urgent;
             let fits = gather.bytes() + frame.bytes <= SEND_BYTES_MAX
@@ -221,7 +228,7 @@ mod tests {
             partition: PartitionId(partition),
             ends: Default::default(),
             message: PeerBody::Raft(Message::Free(Free::Append(append))),
-            records: vec![Bytes::from(vec![0u8; bytes])],
+            records: [Bytes::from(vec![0u8; bytes])].into(),
         }
     }
 
@@ -234,7 +241,7 @@ mod tests {
                 high_water: Index(0),
                 round: 0,
             })),
-            records: vec![],
+            records: Pieces::new(),
         }
     }
 

@@ -13,7 +13,6 @@ mod searches;
 use crate::connections::{Connection, Connections, Context, Role};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
 use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Refusal, RefusalCode, WireError};
-use bytes::Bytes;
 use core::time::Duration;
 use peer::{At, CHECKS_MAX, Channel, Peer};
 use searches::{AGAIN, AGAIN_CONNECTED, Search, Searches, not_found};
@@ -27,7 +26,7 @@ use tidelog::internal::transport::{
     share_partition,
 };
 use tidelog_connection::{Key, KeyMap, NetOp, close_stray, io_tag};
-use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
+use tidelog_io::{Io, IoError, IoErrorKind, Op, Output, Pieces};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 
 /// Most shards of other nodes that a shard knows.
@@ -172,8 +171,8 @@ impl PeerNetwork {
     }
 
     /// Takes the frames of a connection's next send.
-    pub(crate) fn take_outgoing(&mut self, key: Key) -> Vec<Bytes> {
-        let Some(channel) = self.channels.get_mut(key) else { return Vec::new() };
+    pub(crate) fn take_outgoing(&mut self, key: Key) -> Pieces {
+        let Some(channel) = self.channels.get_mut(key) else { return Pieces::new() };
         channel.lanes.take(channel.established, self.durable)
     }
 
@@ -222,7 +221,7 @@ impl PeerNetwork {
                         for message in wire::decode_messages(inbound.meta()) {
                             let (partition, ends, message) = message?;
                             channel.speaks_as(partition, ends)?;
-                            let message = PeerMessage { partition, ends, message, records: Vec::new() };
+                            let message = PeerMessage { partition, ends, message, records: Pieces::new() };
                             cx.events.push(Event::Peer { from, message });
                         }
                     }
@@ -242,7 +241,7 @@ impl PeerNetwork {
                     channel.speaks_as(partition, ends)?;
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
-                        let records = vec![inbound.payload()];
+                        let records = [inbound.payload()].into();
                         let message = PeerMessage { partition, ends, message, records };
                         cx.events.push(Event::Peer { from, message });
                     }
@@ -591,7 +590,7 @@ impl PeerNetwork {
         // A hello that names no process of this node may be a replay, so it must not change durable state.
         if present {
             self.note_host(cx, &heard.hello);
-            cx.events.push(Event::Hello { hello: heard.hello, dialled, admitted: heard.admitted });
+            cx.events.push(Event::Hello { hello: Box::new(heard.hello), dialled, admitted: heard.admitted });
             self.judged(cx, key, node, &verdict);
             if verdict == Verdict::Established {
                 self.note_leads(cx, heard.known);

@@ -43,7 +43,7 @@ fn messages_arrive_whole_and_in_their_lane_s_order() {
     for (round, message) in appends.iter().enumerate() {
         assert_eq!(message.records.len(), 1, "received in one piece");
         assert_eq!(message.records[0], append(round as u64, 64 * (1 + round * 37)).records[0]);
-        assert_eq!(message.records[0].as_ptr() as usize % 64, 0, "aligned");
+        assert!(crate::common::is_aligned_if_large(&message.records[0]));
     }
     assert_eq!(cluster.nodes[&1].rounds(), (0..100).collect::<Vec<_>>());
 }

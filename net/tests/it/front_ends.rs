@@ -33,11 +33,11 @@ impl FrontEnd for OneAppend {
         match completion.result.unwrap() {
             Output::Connected { conn, .. } => {
                 self.conns.insert(number, conn);
-                let buffer = io.buffers().take(4096);
-                io.submit(class.tag(number), Op::Recv { conn, buffer, filled: 0 });
+                let buffer = tidelog_io::RecvBuffer::new(4096);
+                io.submit(class.tag(number), Op::Recv { conn, buffer });
             }
             Output::Received { buffer, bytes } => {
-                let payload = Bytes::copy_from_slice(&buffer[..bytes]);
+                let payload = Bytes::copy_from_slice(&buffer.bytes[..bytes]);
                 let (partition, payload_crc) = (PartitionId(0), crc32c::crc32c(&payload));
                 let request = Request::Append {
                     partition,
@@ -66,7 +66,7 @@ impl FrontEnd for OneAppend {
 
     fn flush(&mut self, io: &mut dyn Io) {
         for (number, text) in self.answers.drain(..) {
-            let send = Op::Send { conn: self.conns[&number], data: vec![text.into()] };
+            let send = Op::Send { conn: self.conns[&number], data: vec![text.into()].into() };
             io.submit(self.class.unwrap().tag(number), send);
         }
     }

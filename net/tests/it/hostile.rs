@@ -241,9 +241,7 @@ fn the_client_that_is_idle_longest_makes_place_for_a_newcomer() {
     cluster.run(1500 * MS);
     let keepalive = FrameHeader::new(FrameKind::Keepalive, [0; 5]).encode();
     let status =
-        wire::encode_request(1, &Request::Status { first: tidelog_types::PartitionId(0), partitions_max: 1 })
-            .0
-            .encode();
+        wire::encode_request(1, &Request::Status { first: tidelog_types::PartitionId(0), partitions_max: 1 });
     cluster.stranger_mut(STRANGER).say(1, &status);
     cluster.stranger_mut(STRANGER).say(2, &keepalive);
     works(&mut cluster);
@@ -290,7 +288,7 @@ fn a_client_that_goes_away_while_its_reads_wait_is_noticed_at_once() {
     };
     let mut cluster = cluster_with(8, limits);
     cluster.node(1).reads_hang = true;
-    let read = wire::encode_request(1, &READ).0.encode();
+    let read = wire::encode_request(1, &READ);
     for said in [&client_hello()[..], &read] {
         (1..=8).for_each(|n| cluster.stranger_mut(STRANGER).say(n, said));
         cluster.run(100 * MS);
@@ -363,7 +361,7 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
         level: Default::default(),
         wait_policy: Default::default(),
     };
-    let reads: Vec<u8> = (0..100).flat_map(|number| wire::encode_request(number, &read).0.encode()).collect();
+    let reads: Vec<u8> = (0..100).flat_map(|number| wire::encode_request(number, &read)).collect();
     for n in 1..=12 {
         cluster.stranger_mut(STRANGER).say(n, &[client_hello(), reads.clone()].concat());
     }
@@ -393,7 +391,7 @@ fn reads_that_wait_hold_up_nothing_behind_them() {
         let mut cluster = cluster_with(others, limits.clone());
         cluster.node(1).reads_hang = true;
         for n in 1..=others {
-            let read = wire::encode_request(n, &READ).0.encode();
+            let read = wire::encode_request(n, &READ);
             cluster.stranger_mut(STRANGER).say(n, &[client_hello(), read.to_vec()].concat());
         }
         cluster.run(SECOND);
@@ -469,7 +467,7 @@ fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
             level: Default::default(),
             wait_policy: Default::default(),
         };
-        requests.extend_from_slice(&wire::encode_request(number, &request).0.encode());
+        requests.extend_from_slice(&wire::encode_request(number, &request));
     }
     cluster.stranger_mut(STRANGER).say(1, &requests);
     for _ in 0..20 {

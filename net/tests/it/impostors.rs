@@ -134,7 +134,7 @@ fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() 
 
     let mut stream = TcpStream::connect(node.ready().address.unwrap()).unwrap();
     let status = Request::Status { first: PartitionId(0), partitions_max: 0 };
-    let status = wire::encode_request(1, &status).0.encode();
+    let status = wire::encode_request(1, &status);
     stream.write_all(&[client_hello(), status.to_vec()].concat()).unwrap();
     let mut heard = Vec::new();
     for kind in [FrameKind::ServerHello, FrameKind::StatusAnswer] {

@@ -152,9 +152,14 @@ fn greet(cluster: &mut Cluster, layer: Toy) -> Result<Option<(FrameKind, String)
         for completion in completions {
             let Some(pipe) = &mut pipe else {
                 let Output::Connected { conn, .. } = completion.result? else { panic!("not a connect") };
-                let pipe = pipe.insert(Pipe::new(conn, Key(0), Inbound::new(4096, 4096), io.clock().now));
+                let pipe = pipe.insert(Pipe::new(
+                    conn,
+                    Key(0),
+                    Inbound::new(io.buffers(), 4096, 4096),
+                    io.clock().now,
+                ));
                 pipe.set_layer(&mut io, Box::new(layer.take().unwrap()));
-                pipe.send(&mut io, vec![client_hello().into()]);
+                pipe.send(&mut io, [client_hello().into()].into());
                 pipe.receive(&mut io);
                 assert_eq!(pipe.peer_name(), None);
                 continue;
@@ -202,7 +207,7 @@ fn messages_of_any_size_arrive_whole_through_a_layer() {
         );
         for ((_, heard), sent) in cluster.nodes[&2].heard.iter().zip(&appends) {
             assert!(heard.records == sent.records, "seed {seed}");
-            assert_eq!(heard.records[0].as_ptr() as usize % 64, 0, "aligned");
+            assert!(crate::common::is_aligned_if_large(&heard.records[0]));
         }
     }
 }

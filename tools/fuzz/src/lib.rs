@@ -53,7 +53,7 @@ pub fn frame(data: &[u8]) {
         let _ = header.check_meta(meta_padded);
         let meta = meta_padded.get(..header.meta_len as usize).unwrap_or(meta_padded);
         let payload = Bytes::copy_from_slice(rest.get(header.meta_padded()..).unwrap_or_default());
-        let _ = wire::decode_request(&header, payload.clone());
+        let _ = wire::decode_request(&header, meta, payload.clone());
         let _ = wire::decode_records(&header, meta, payload.clone());
         let _ = wire::decode_status(&header, meta);
         let _ = wire::decode_append(meta);

@@ -23,6 +23,7 @@ use tails::Tails;
 use tidelog::internal::engine::Handles;
 use tidelog::{Appended, Batch, Completed, Error, Level, Page, Partition, Pending, RequestQueue};
 use tidelog_sim::Random;
+use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position};
 
 /// An embedder's client id in payloads is this factor times the node id, plus the process number.
@@ -36,6 +37,14 @@ const CURSOR_MAX_MS: u64 = 2_000;
 /// The mean time between two operations.
 const INTERVAL_NS: u64 = 20_000_000;
 const PAYLOAD_MAX: u64 = 4096;
+
+/// A copy of a batch that the node may write from where it lies.
+fn in_place(batch: &Batch) -> Batch {
+    let mut buffer = tidelog::BufferPool::new(0).take(batch.payload().len());
+    buffer.truncate(batch.payload().len());
+    buffer.copy_from_slice(batch.payload());
+    Batch::from_parts(batch.head(), buffer.freeze()).in_place()
+}
 /// The longest staleness that a read allows.
 const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
@@ -279,7 +288,11 @@ impl Embedder {
         self.number += 1;
         let ident = Ident { client: self.id, number: self.number, random: self.random.bits() };
         let len = usize::try_from(self.random.between((0, PAYLOAD_MAX))).unwrap_or(0);
-        (Appending::plain(partition, ident, &checkers.history), ident.batch(len))
+        let batch = match ident.random % 16 {
+            0 => in_place(&ident.batch(LARGE_PAYLOAD_BYTES + len)),
+            _ => ident.batch(len),
+        };
+        (Appending::plain(partition, ident, &checkers.history), batch)
     }
 
     fn take_answers(&mut self, shard: &Replicas<'_>, checkers: &mut Checkers) -> Verdict {

@@ -106,7 +106,8 @@ impl TapIo {
             }
             Op::Sync { file } => (0, of_wal && self.logs.contains(file)),
             Op::Send { data, .. } => (data.iter().map(|piece| piece.len() as u64).sum(), false),
-            Op::Read { buffer, .. } | Op::Recv { buffer, .. } => (buffer.len() as u64, false),
+            Op::Read { buffer, .. } => (buffer.len() as u64, false),
+            Op::Recv { buffer, .. } => (buffer.free() as u64, false),
             _ => (0, false),
         };
         self.bytes_in_flight += bytes;
@@ -282,7 +283,7 @@ impl Transport for TapTransport {
     }
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
         self.late.sent(&message);
-        let told = PeerMessage { records: Vec::new(), ..message.clone() };
+        let told = PeerMessage { records: Default::default(), ..message.clone() };
         let taken = self.inner.send(to, message);
         if taken {
             self.sent.borrow_mut().push((to, told));

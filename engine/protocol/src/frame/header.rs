@@ -2,8 +2,9 @@
 
 use super::WireError;
 use super::request::WAIT_POLICY_BYTES;
+use bytes::BufMut;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
-use tidelog_types::{u32_at, u64_at};
+use tidelog_types::{checksum, u32_at, u64_at};
 
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
@@ -12,8 +13,8 @@ pub const VERSION: u8 = 2;
 const MAGIC: [u8; 4] = *b"TIDW";
 const FIELDS_AT: usize = 24;
 
-/// Bytes of the conditions in front of the batch in an *AppendIf* frame.
-pub(super) const CONDITIONS_BYTES: usize = 64;
+/// Bytes of the conditions, which are the metadata of an *AppendIf* frame.
+pub(super) const CONDITIONS_BYTES: usize = 48;
 /// The metadata limit, in bytes, of most kinds of frame.
 pub const META_BYTES_MAX: u32 = 64 << 10;
 /// Most bytes of a status.
@@ -155,7 +156,7 @@ impl FrameKind {
             | K::PrepareRecovery => (0, 0),
             K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
-            K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
+            K::AppendIf => (CONDITIONS_BYTES as u32, PAYLOAD_BYTES_MAX as u32),
             K::Operate | K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
             K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
@@ -223,7 +224,7 @@ impl FrameHeader {
         for (i, field) in self.fields.iter().enumerate() {
             put(FIELDS_AT + 8 * i, &field.to_le_bytes());
         }
-        let crc = crc32c::crc32c(&out[4..]);
+        let crc = checksum(&out[4..]);
         out[..4].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -242,7 +243,7 @@ impl FrameHeader {
         if *version != VERSION {
             return Err(WireError::Version(*version));
         }
-        let (found, computed) = (u32_at(h, 0), crc32c::crc32c(h.get(4..).unwrap_or_default()));
+        let (found, computed) = (u32_at(h, 0), checksum(h.get(4..).unwrap_or_default()));
         if found != computed {
             return Err(WireError::Checksum { what: "header", found, computed });
         }
@@ -275,7 +276,7 @@ impl FrameHeader {
     /// # Errors
     /// If its checksum does not match.
     pub fn check_meta(&self, meta_padded: &[u8]) -> Result<(), WireError> {
-        let computed = if self.meta_len == 0 { 0 } else { crc32c::crc32c(meta_padded) };
+        let computed = if self.meta_len == 0 { 0 } else { checksum(meta_padded) };
         if computed != self.meta_crc {
             return Err(WireError::Checksum { what: "metadata", found: self.meta_crc, computed });
         }
@@ -287,7 +288,7 @@ impl FrameHeader {
 ///
 /// # Panics
 /// If the metadata is over the kind's limit.
-pub fn put_frame(out: &mut Vec<u8>, kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
+pub fn put_frame(out: &mut impl BufMut, kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
     put_frame_head(out, kind, fields, meta, 0);
 }
 
@@ -295,20 +296,26 @@ pub fn put_frame(out: &mut Vec<u8>, kind: FrameKind, fields: [u64; 5], meta: &[u
 ///
 /// # Panics
 /// If a length is over the kind's limit.
-pub fn put_frame_head(out: &mut Vec<u8>, kind: FrameKind, fields: [u64; 5], meta: &[u8], payload_len: usize) {
-    let at = out.len();
-    out.resize(at + HEADER_BYTES, 0);
-    out.extend_from_slice(meta);
-    out.resize(at + HEADER_BYTES + padded(meta.len()), 0);
-    let (head, meta_padded) = out[at..].split_at_mut(HEADER_BYTES);
+pub fn put_frame_head(
+    out: &mut impl BufMut,
+    kind: FrameKind,
+    fields: [u64; 5],
+    meta: &[u8],
+    payload_len: usize,
+) {
+    let zeros = &[0; HEADER_BYTES][..padded(meta.len()) - meta.len()];
     let header = FrameHeader {
         kind,
         meta_len: u32::try_from(meta.len()).unwrap_or(u32::MAX),
-        meta_crc: if meta.is_empty() { 0 } else { crc32c::crc32c(meta_padded) },
+        meta_crc: if meta.is_empty() { 0 } else { crc32c::crc32c_append(checksum(meta), zeros) },
         payload_len: u32::try_from(payload_len).unwrap_or(u32::MAX),
         fields,
     };
-    head.copy_from_slice(&header.encode());
+    out.put_slice(&header.encode());
+    if !meta.is_empty() {
+        out.put_slice(meta);
+        out.put_slice(zeros);
+    }
 }
 
 /// Length of the frame at the start of `bytes`; none if its header is incomplete or invalid.

@@ -10,10 +10,9 @@
 //! use tidelog_protocol::Request;
 //! use tidelog_protocol::frame::{FrameHeader, decode_request, encode_request};
 //! use tidelog_types::PartitionId;
-//! let (header, payload) = encode_request(7, &Request::Snapshot { partition: PartitionId(3) });
-//! let bytes = header.encode();
+//! let bytes = encode_request(7, &Request::Snapshot { partition: PartitionId(3) });
 //! let header = FrameHeader::decode(&bytes)?.expect("a whole header");
-//! let call = decode_request(&header, payload)?;
+//! let call = decode_request(&header, &[], Default::default())?;
 //! assert_eq!((call.number, call.request.partition()), (7, Some(PartitionId(3))));
 //! # Ok::<(), tidelog_protocol::frame::WireError>(())
 //! ```
@@ -39,7 +38,7 @@ pub use hello::{
 };
 pub use reader::{Reader, put_address};
 pub use request::{
-    ClientCall, decode_request, encode_conditions, encode_request, is_patient, request_head, request_payload,
+    ClientCall, decode_request, encode_request, is_patient, request_head, request_meta, request_payload,
     waits_long,
 };
 

@@ -2,7 +2,7 @@
 
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
-use super::{FrameHeader, FrameKind, WireError};
+use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
 use crate::{Batch, Conditions, Level, Operation, ReadToken, Request, Start, Until, WaitPolicy};
 use bytes::Bytes;
 use core::time::Duration;
@@ -99,10 +99,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
 /// The payload of a request, as its frame carries it.
 pub fn request_payload(request: &Request) -> Bytes {
     match request {
-        Request::Append { conditions: None, batch, .. } => batch.payload().clone(),
-        Request::Append { conditions: Some(conditions), batch, .. } => {
-            [&encode_conditions(conditions)[..], batch.payload()].concat().into()
-        }
+        Request::Append { batch, .. } => batch.payload().clone(),
         Request::Operate { operation, .. } => operation_bytes(operation).into(),
         Request::Command { command } => command.clone(),
         Request::Reconfigure { voters, learners, force, .. } => {
@@ -125,8 +122,15 @@ fn operation_bytes(operation: &Operation) -> Vec<u8> {
     postcard::to_allocvec(operation).expect("an operation has only numbers and names")
 }
 
-/// The bytes in front of the batch in an *AppendIf* frame.
-pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
+/// The metadata of a request's frame, if it has any.
+pub fn request_meta(request: &Request) -> Option<[u8; CONDITIONS_BYTES]> {
+    match request {
+        Request::Append { conditions, .. } => conditions.as_ref().map(encode_conditions),
+        _ => None,
+    }
+}
+
+fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
     let expected = conditions.expected.map_or([0; 3], |end| match end.era {
         None => [1, end.offset.0, 0],
         Some(era) => [2, end.offset.0, era.0],
@@ -139,20 +143,14 @@ pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
     for (to, number) in out.as_chunks_mut::<8>().0.iter_mut().zip(expected.into_iter().chain(fence)) {
         *to = number.to_le_bytes();
     }
-    let (checked, crc) = out.split_at_mut(CONDITIONS_BYTES - 8);
-    crc.copy_from_slice(&u64::from(tidelog_types::checksum(checked)).to_le_bytes());
     out
 }
 
 fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
     const WRONG: WireError = WireError::Field("conditions of an append");
-    let numbers: &[[u8; 8]; 8] = bytes.as_chunks::<8>().0.try_into().map_err(|_| WRONG)?;
-    let [expects, offset, era, low, high, token, 0, crc] = numbers.map(u64::from_le_bytes) else {
-        return Err(WRONG);
-    };
-    if u64::from(tidelog_types::checksum(numbers[..7].as_flattened())) != crc {
-        return Err(WRONG);
-    }
+    let (&[expects, offset, era, low, high, token], []) = bytes.as_chunks::<8>() else { return Err(WRONG) };
+    let [expects, offset, era, low, high, token] =
+        [expects, offset, era, low, high, token].map(u64::from_le_bytes);
     let expected = match (expects, offset, era) {
         (0, 0, 0) => None,
         (1, offset, 0) => Some(Offset(offset).into()),
@@ -287,7 +285,7 @@ fn decode_address(payload: &[u8], crc: u64) -> Result<Address, WireError> {
 ///
 /// # Errors
 /// If the frame is not a valid request.
-pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, WireError> {
+pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Result<ClientCall, WireError> {
     let [number, partition, a, b, c] = header.fields;
     let partition = PartitionId(partition);
     let request = match header.kind {
@@ -297,11 +295,8 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
                 (1.., 1..) => Some(SessionRef { session: SessionId(a), sequence: Sequence(b) }),
                 _ => return Err(WireError::Field("session or sequence")),
             };
-            let (conditions, payload) = match (header.kind, payload.get(..CONDITIONS_BYTES)) {
-                (FrameKind::AppendRequest, _) => (None, payload),
-                (_, Some(bytes)) => (Some(decode_conditions(bytes)?), payload.slice(CONDITIONS_BYTES..)),
-                (_, None) => return Err(WireError::Field("conditions of an append")),
-            };
+            let conditions =
+                (header.kind == FrameKind::AppendIf).then(|| decode_conditions(meta)).transpose()?;
             // The truncations are intended: the field has three parts.
             let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
             let batch = Batch::from_parts(head, payload);
@@ -401,12 +396,15 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
     Ok(ClientCall { number, request })
 }
 
-/// The header and the payload of the frame that carries `request`, for programs that send frames themselves.
+/// The frame that carries `request`, for programs that send frames themselves.
 ///
-/// [`FrameHeader::encode`] panics if the payload is over the limit.
-pub fn encode_request(number: u64, request: &Request) -> (FrameHeader, Bytes) {
-    let (kind, fields) = request_head(number, request);
-    let payload = request_payload(request);
-    let payload_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-    (FrameHeader { payload_len, ..FrameHeader::new(kind, fields) }, payload)
+/// # Panics
+/// If the payload is over the limit.
+pub fn encode_request(number: u64, request: &Request) -> Vec<u8> {
+    let ((kind, fields), meta) = (request_head(number, request), request_meta(request));
+    let (payload, mut frame) = (request_payload(request), Vec::new());
+    put_frame_head(&mut frame, kind, fields, meta.as_slice().as_flattened(), payload.len());
+    frame.extend_from_slice(&payload);
+    frame.resize(padded(frame.len()), 0);
+    frame
 }

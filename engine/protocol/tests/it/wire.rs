@@ -66,7 +66,7 @@ fn the_documented_append_request() {
     // The same by the product's decoder.
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
-    let call = wire::decode_request(&header, Bytes::from_static(b"abc")).unwrap();
+    let call = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
     assert_eq!(call.number, 7);
     let Request::Append { partition: PartitionId(5), session: None, conditions: None, batch, payload_crc } =
         call.request
@@ -396,10 +396,12 @@ proptest! {
 
     #[test]
     fn requests_round_trip(number in any::<u64>(), request in request()) {
-        let (header, payload) = wire::encode_request(number, &request);
-        let encoded = header.encode();
+        let encoded = Bytes::from(wire::encode_request(number, &request));
         let header = FrameHeader::decode(&encoded).unwrap().unwrap();
-        let call = wire::decode_request(&header, payload).unwrap();
+        let (meta, payload) = encoded[wire::HEADER_BYTES..].split_at(header.meta_padded());
+        header.check_meta(meta).unwrap();
+        let payload = encoded.slice_ref(&payload[..header.payload_len as usize]);
+        let call = wire::decode_request(&header, &meta[..header.meta_len as usize], payload).unwrap();
         prop_assert_eq!(call.number, number);
         prop_assert_eq!(format!("{:?}", call.request), format!("{request:?}"));
     }
@@ -444,7 +446,7 @@ proptest! {
             let _ = Refusal::decode(&header, &bytes);
             let _ = wire::decode_client_hello(&header, &bytes);
             let _ = wire::decode_status(&header, &bytes);
-            let _ = wire::decode_request(&header, Bytes::from(bytes.clone()));
+            let _ = wire::decode_request(&header, &bytes, Bytes::from(bytes.clone()));
             let _ = wire::decode_records(&header, &bytes, Bytes::from(bytes.clone()));
         }
     }
@@ -516,12 +518,12 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
 fn a_status_without_a_count_or_with_a_large_one_is_bounded() {
     for (count, most) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
         let header = FrameHeader::new(FrameKind::Status, [7, 1000, count, 0, 0]);
-        let call = wire::decode_request(&header, Bytes::new()).unwrap();
+        let call = wire::decode_request(&header, &[], Bytes::new()).unwrap();
         let Request::Status { first, partitions_max } = call.request else { panic!("{call:?}") };
         assert_eq!((call.number, first, partitions_max), (7, PartitionId(1000), most));
     }
     let header = FrameHeader::new(FrameKind::Status, [7, 0, 0, 1, 0]);
-    assert!(wire::decode_request(&header, Bytes::new()).is_err());
+    assert!(wire::decode_request(&header, &[], Bytes::new()).is_err());
 }
 
 /// Older nodes do not name a reason, and later ones may name others.

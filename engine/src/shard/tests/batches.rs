@@ -22,7 +22,7 @@ const ROUND_TRIP: Duration = Duration::from_micros(300);
 /// Returns the operations of a slow disk and the simulated time that `load` takes with these keys.
 fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     let mut config = Config::single("/data");
-    for (key, value) in [("wal.segment_size", "32MiB"), ("wal.prepare", "allocate")].iter().chain(keys) {
+    for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(keys) {
         config.set(key, value).unwrap();
     }
     let world = World::new(1);

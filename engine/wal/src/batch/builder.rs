@@ -1,20 +1,23 @@
 //! The growing batch, to which records are added.
 //!
-//! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. A record never crosses
-//! two chunks. If one does not fit, a padding record fills the chunk up to the next page boundary, where it ends. The
-//! first chunk is as large as recent batches were, and later ones double. `spans` has the lists for the footer.
+//! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. Large ones are borrowed
+//! instead (`chunk`). A record never crosses two chunks. If one does not fit, a padding record fills the chunk up to
+//! the next page boundary, where it ends. The first chunk is as large as recent batches were, and later ones double.
+//! `spans` has the lists for the footer.
 
-use crate::batch::frozen::{Frozen, Identity, Link};
+use crate::batch::chunk::Chunk;
+use crate::batch::frozen::{Frozen, Identity, Link, OffsetPieces};
 use crate::batch::layout::{Class, Shape, measure};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
 use crate::format::{
     BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN, Footer, SPAN_BYTES, footer_bytes,
 };
 use crate::index::partition::PartitionLog;
-use tidelog_io::{AlignedBuf, BufferPool};
-use tidelog_types::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES};
+use bytes::Bytes;
+use tidelog_io::BufferPool;
+use tidelog_types::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
-use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, copy_and_check};
+use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, checksum};
 
 /// Maximum bytes of a batch that are reserved for control records.
 const CONTROL_BYTES_MAX: usize = 256 << 10;
@@ -26,18 +29,6 @@ const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 pub(crate) struct Plan {
     /// The minimum size of a new chunk that must be added first, if any.
     chunk: Option<usize>,
-}
-
-#[derive(Debug)]
-struct Chunk {
-    start: usize,
-    buffer: AlignedBuf,
-}
-
-impl Chunk {
-    fn end(&self) -> usize {
-        self.start + self.buffer.len()
-    }
 }
 
 /// The batch that is being filled.
@@ -61,8 +52,12 @@ pub(crate) struct Growing {
     /// Empty ticket lists of earlier batches, kept for reuse.
     ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
     footer: Vec<u8>,
+    /// The size of the next first chunk.
     predicted: usize,
+    /// Bytes of memory that the batch holds.
     held: usize,
+    /// Bytes of the batch that are borrowed.
+    borrowed: usize,
 }
 
 impl Growing {
@@ -84,6 +79,7 @@ impl Growing {
             footer: Vec::new(),
             predicted: 2 * PAGE_BYTES,
             held: 0,
+            borrowed: 0,
         }
     }
 
@@ -118,21 +114,18 @@ impl Growing {
     /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
     pub(crate) fn plan(
         &self,
-        shapes: impl Iterator<Item = Shape> + Clone,
+        shapes: impl Iterator<Item = Shape>,
         spans: usize,
         class: Class,
     ) -> Option<Plan> {
         let at = self.at.max(BATCH_HEADER_BYTES);
-        let end = measure(at, shapes.clone());
-        match self.chunks.last() {
-            None => self.fits(end, spans, class).then_some(Plan { chunk: Some(end) }),
-            Some(chunk) if end <= chunk.end() => self.fits(end, spans, class).then_some(Plan { chunk: None }),
-            Some(_) => {
-                let start = at.next_multiple_of(PAGE_BYTES);
-                let end = measure(start, shapes);
-                self.fits(end, spans, class).then_some(Plan { chunk: Some(end - start) })
-            }
-        }
+        let (bytes, borrowed) = measure(shapes);
+        let (end, chunk) = match self.chunks.last() {
+            None => (at + bytes, Some(at + bytes - borrowed)),
+            Some(chunk) if at + bytes - borrowed <= chunk.end() => (at + bytes, None),
+            Some(_) => (at.next_multiple_of(PAGE_BYTES) + bytes, Some(bytes - borrowed)),
+        };
+        self.fits(end, spans, class).then_some(Plan { chunk })
     }
 
     /// The payload size of one record that is guaranteed to fit.
@@ -173,7 +166,7 @@ impl Growing {
             let start = self.at.next_multiple_of(PAGE_BYTES);
             self.pad(start - self.at);
             self.close_chunk();
-            self.add_chunk(start, need.max(start.min(CHUNK_DOUBLING_MAX)));
+            self.add_chunk(start, need.max((start - self.borrowed).min(CHUNK_DOUBLING_MAX)));
         }
     }
 
@@ -181,15 +174,13 @@ impl Growing {
         // Use a whole size class of the pool, which would allocate that much anyway.
         let buffer = self.pool.take(bytes.next_power_of_two());
         self.held += buffer.len();
-        self.chunks.push(Chunk { start, buffer });
+        self.chunks.push(Chunk::new(start, buffer));
     }
 
     /// Ends the last chunk at the page that `at` has reached.
     fn close_chunk(&mut self) {
-        let at = self.at;
         if let Some(chunk) = self.chunks.last_mut() {
-            assert!(at.is_multiple_of(PAGE_BYTES) && at <= chunk.end(), "chunks end at pages");
-            chunk.buffer.truncate(at - chunk.start);
+            chunk.close(self.at);
         }
     }
 
@@ -197,13 +188,14 @@ impl Growing {
     fn next(&mut self, bytes: usize) -> &mut [u8] {
         let at = self.at;
         self.at += bytes;
-        let chunk = self.chunks.last_mut().expect("a plan made a chunk");
-        &mut chunk.buffer[at - chunk.start..at - chunk.start + bytes]
+        self.chunks.last_mut().expect("a plan made a chunk").slot(at, bytes)
     }
 
-    fn count(&mut self, header: [u8; HEADER_BYTES]) {
+    /// Counts a record that was put, by its encoded header and the bytes of its payload.
+    pub(crate) fn count(&mut self, record: &[u8], payload: usize) {
         self.records += 1;
-        self.records_crc = crc32c::crc32c_append(self.records_crc, &header);
+        self.records_crc = crc32c::crc32c_append(self.records_crc, &record[..HEADER_BYTES]);
+        self.payload_bytes += payload as u64;
     }
 
     fn pad(&mut self, bytes: usize) {
@@ -213,49 +205,80 @@ impl Growing {
         let zeros = &ZEROS[..bytes - HEADER_BYTES];
         let header = RecordHeader {
             payload_len: zeros.len() as u32, // below a page
-            payload_crc: crc32c::crc32c(zeros),
+            payload_crc: checksum(zeros),
             ..RecordHeader::new(RecordKind::Pad, PartitionId(0))
         };
-        let mut head = [0; HEADER_BYTES];
-        header.encode(&mut head);
-        let out = self.next(bytes);
-        let (out_head, out_payload) = out.split_at_mut(HEADER_BYTES);
-        out_head.copy_from_slice(&head);
-        out_payload.fill(0);
-        self.count(head);
+        self.put_head(&header);
+        self.next(zeros.len()).fill(0);
+        self.not_the_clients(zeros.len());
     }
 
-    /// Encodes a record into the batch and returns its offset. The payload's checksum is verified during the copy.
-    pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
-        let shape = Shape::of(header);
-        self.pad(shape.gap(self.at));
+    /// Pads the batch until the offset `ahead` bytes further has the place in its page that `bytes` have in memory.
+    fn pad_for(&mut self, bytes: &Bytes, ahead: usize) {
+        self.pad(bytes.as_ptr().addr().wrapping_sub(self.at + ahead) % PAGE_BYTES);
+    }
+
+    fn borrow(&mut self, bytes: &Bytes, pages: usize) {
+        self.chunks.last_mut().expect("a plan made a chunk").borrow(self.at, bytes);
+        self.at += bytes.len();
+        self.borrowed += pages;
+        // The size class of a buffer of the pool.
+        self.held += bytes.len().next_power_of_two();
+    }
+
+    /// Encodes a record's header, and returns its offset.
+    fn put_head(&mut self, header: &RecordHeader) -> usize {
         let offset = self.at;
-        let mut head = [0; 2 * HEADER_BYTES];
-        header.encode(&mut head[..shape.head]);
-        let out = self.next(shape.bytes());
-        out[..shape.head].copy_from_slice(&head[..shape.head]);
-        let (copy, zeros) = out[shape.head..].split_at_mut(shape.payload);
-        zeros.fill(0);
-        assert_eq!(
-            copy_and_check(copy, payload),
-            header.payload_crc,
-            "a payload changed between its check and the WAL: nothing wrong may become durable as right"
-        );
-        let (first, _) = head.split_first_chunk().expect("it is two headers long");
-        self.count(*first);
-        self.payload_bytes += shape.payload as u64;
+        let head = self.next(header.head_bytes());
+        header.encode(head);
+        let first: [u8; HEADER_BYTES] = *head.first_chunk().expect("a record has a header");
+        self.count(&first, header.payload_len as usize);
+        offset
+    }
+
+    /// Ends the record whose payload was put last.
+    fn put_zeros(&mut self) {
+        let zeros = self.at.wrapping_neg() % RECORD_ALIGN;
+        if zeros > 0 {
+            self.next(zeros).fill(0);
+        }
+    }
+
+    /// Encodes a record into the batch and returns its offset.
+    pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
+        let offset = self.put_head(header);
+        self.next(payload.len()).copy_from_slice(payload);
+        self.put_zeros();
+        offset
+    }
+
+    /// Like [`Self::put`], for a shape that borrows its payload. The payload must begin at a multiple of 64 in memory.
+    pub(crate) fn put_borrowing(&mut self, header: &RecordHeader, payload: &Bytes, shape: Shape) -> usize {
+        self.pad_for(payload, shape.head);
+        let offset = self.put_head(header);
+        self.borrow(payload, shape.borrowed);
+        self.put_zeros();
         offset
     }
 
     /// Copies an already encoded record and returns its offset.
     pub(crate) fn put_encoded(&mut self, record: &[u8], shape: Shape) -> usize {
-        self.pad(shape.gap(self.at));
         let offset = self.at;
         self.next(record.len()).copy_from_slice(record);
-        let (first, _) = record.split_first_chunk().expect("a record has a header");
-        self.count(*first);
-        self.payload_bytes += shape.payload as u64;
+        self.count(record, shape.payload);
         offset
+    }
+
+    /// Copies or borrows encoded records, as `shape` says, and returns their offset. The caller must [count](Self::count)
+    /// each of them. Borrowed records must begin at a multiple of 64 in memory.
+    pub(crate) fn put_run(&mut self, records: &Bytes, shape: Shape) -> usize {
+        if shape.borrowed > 0 {
+            self.pad_for(records, 0);
+            self.borrow(records, shape.borrowed);
+        } else {
+            self.next(records.len()).copy_from_slice(records);
+        }
+        self.at - records.len()
     }
 
     /// Adds an entry to the footer.
@@ -366,7 +389,10 @@ impl Growing {
         self.next(total - footer_offset - footer_len).fill(0);
         self.close_chunk();
         let first = self.chunks.first_mut().expect("begun above");
-        first.buffer[..BATCH_HEADER_BYTES].copy_from_slice(&head);
+        first.front(BATCH_HEADER_BYTES).copy_from_slice(&head);
+        let count = self.chunks.iter().map(Chunk::pieces_max).sum();
+        let (mut pages, mut pieces) = (Vec::with_capacity(count), OffsetPieces::with_capacity(count));
+        self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut pieces));
 
         let frozen = Frozen {
             link: Link { lsn: self.lsn, crc, seq: self.seq },
@@ -374,10 +400,11 @@ impl Growing {
             held: self.held,
             payload_bytes: self.payload_bytes,
             records: self.records,
-            pieces: self.chunks.drain(..).map(|c| (c.start, c.buffer.freeze())).collect(),
+            pages,
+            pieces,
             tickets: std::mem::replace(&mut self.tickets, self.ticket_lists.pop().unwrap_or_default()),
         };
-        self.predicted = total.max(self.predicted - self.predicted / 8);
+        self.predicted = (total - self.borrowed).max(self.predicted - self.predicted / 8);
         self.spans.next_batch(self.seq);
         self.lsn = frozen.end();
         self.seq += 1;
@@ -386,7 +413,7 @@ impl Growing {
         self.records = 0;
         self.records_crc = 0;
         self.payload_bytes = 0;
-        self.held = 0;
+        (self.held, self.borrowed) = (0, 0);
         frozen
     }
 
@@ -412,8 +439,9 @@ const _: () = assert!(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::batch::layout::whole_pages;
     use proptest::prelude::*;
-    use tidelog_types::limits::PAGED_PAYLOAD_BYTES;
+    use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
     use tidelog_types::record::Extension;
     use tidelog_types::{Generation, Incarnation, Index, NodeId, Offset, ReplicatedMs, WallMs};
 
@@ -453,11 +481,53 @@ mod tests {
     }
 
     fn put(growing: &mut Growing, log: &mut PartitionLog, header: &RecordHeader, payload: &[u8]) -> bool {
-        let Some(plan) = growing.plan(std::iter::once(Shape::of(header)), 1, Class::Bulk) else {
-            return false;
+        put_as(growing, log, header, Shape::of(header), |growing| growing.put(header, payload))
+    }
+
+    /// A copy of `bytes` that begins `at` bytes behind the start of a page.
+    fn placed(bytes: &[u8], at: usize) -> Bytes {
+        let mut buffer = BufferPool::new(0).take(at + bytes.len());
+        buffer[at..][..bytes.len()].copy_from_slice(bytes);
+        buffer.freeze().slice(at..at + bytes.len())
+    }
+
+    /// Borrows a payload as a leader does, or the whole record as a follower does. Its memory begins `at` in a page.
+    fn borrow(
+        growing: &mut Growing,
+        log: &mut PartitionLog,
+        header: &RecordHeader,
+        payload: &[u8],
+        at: Option<usize>,
+    ) -> bool {
+        let Some(at) = at else {
+            let payload = placed(payload, 0);
+            let shape = Shape { borrowed: whole_pages(&payload).len(), ..Shape::of(header) };
+            return put_as(growing, log, header, shape, |growing| {
+                growing.put_borrowing(header, &payload, shape)
+            });
         };
+        let mut record = vec![0; header.record_bytes()];
+        header.encode(&mut record);
+        record[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
+        let record = placed(&record, at);
+        let shape = Shape { head: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
+        put_as(growing, log, header, shape, |growing| {
+            let offset = growing.put_run(&record, shape);
+            growing.count(&record, payload.len());
+            offset
+        })
+    }
+
+    fn put_as(
+        growing: &mut Growing,
+        log: &mut PartitionLog,
+        header: &RecordHeader,
+        shape: Shape,
+        put: impl FnOnce(&mut Growing) -> usize,
+    ) -> bool {
+        let Some(plan) = growing.plan(std::iter::once(shape), 1, Class::Bulk) else { return false };
         growing.begin(plan);
-        let offset = growing.put(header, payload);
+        let offset = put(growing);
         let span = EntrySpan {
             partition: header.partition,
             generation: header.generation,
@@ -473,9 +543,10 @@ mod tests {
         let mut all = Vec::new();
         for (start, piece) in &frozen.pieces {
             assert_eq!(*start, all.len());
-            assert!(start.is_multiple_of(PAGE_BYTES));
             all.extend_from_slice(piece);
         }
+        assert!(frozen.pages.iter().all(|pages| !pages.is_empty() && whole_pages(pages) == (0..pages.len())));
+        assert!(frozen.pages.concat() == all, "the disk and the readers get the same bytes");
         assert_eq!(all.len() as u64, frozen.bytes);
         all
     }
@@ -536,22 +607,27 @@ mod tests {
     }
 
     proptest! {
-        /// Records come out whole and in order, large payloads are page-aligned, and the batch keeps its limit.
+        /// Records come out whole and in order, whether copied or borrowed, and the batch keeps its limit.
         #[test]
         fn batches_are_what_was_put(
-            lens in proptest::collection::vec((0usize..3000, 0u8..20, any::<bool>()), 1..60),
+            lens in proptest::collection::vec((prop_oneof![Just(0), 0usize..5000], 0usize..400, any::<bool>()), 1..60),
             limit in 16usize..256,
         ) {
             let limit = limit * PAGE_BYTES;
             let mut growing = growing(8192, 1, limit);
             let mut log = PartitionLog::default();
             let mut put_in = Vec::new();
-            for (i, (len, large, extended)) in lens.iter().enumerate() {
-                let len = if *large == 0 { len + PAGED_PAYLOAD_BYTES } else { *len };
-                let payload = vec![i as u8; len];
+            for (i, (len, way, extended)) in lens.iter().enumerate() {
+                let len = if *way < 150 { len + LARGE_PAYLOAD_BYTES } else { *len };
+                let payload: Vec<u8> = (i..i + len).map(|at| (at % 251) as u8).collect();
                 let header = entry(i as u64 + 1, 1, 1, &payload, *extended);
                 let room = growing.room();
-                if put(&mut growing, &mut log, &header, &payload) {
+                let fits = match *way {
+                    0..64 => borrow(&mut growing, &mut log, &header, &payload, Some(way * RECORD_ALIGN)),
+                    64..128 => borrow(&mut growing, &mut log, &header, &payload, None),
+                    _ => put(&mut growing, &mut log, &header, &payload),
+                };
+                if fits {
                     put_in.push((header, payload));
                 } else {
                     prop_assert!(room < len, "room {} for {}", room, len);
@@ -564,11 +640,8 @@ mod tests {
             let header = BatchHeader::decode(&all).unwrap();
             prop_assert_eq!(crate::scan::scanner::check_records(&all, &header), Ok(()));
             let mut out = Vec::new();
-            for (offset, record, payload, _) in crate::scan::scanner::records_of(&all, &header) {
+            for (_, record, payload, _) in crate::scan::scanner::records_of(&all, &header) {
                 if record.kind == RecordKind::Pad { continue }
-                if payload.len() >= PAGED_PAYLOAD_BYTES {
-                    prop_assert!((offset + record.head_bytes()).is_multiple_of(PAGE_BYTES));
-                }
                 out.push((record, payload.to_vec()));
             }
             prop_assert_eq!(&out, &put_in);

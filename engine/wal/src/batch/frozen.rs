@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use tidelog_types::{Incarnation, Lsn, PartitionId, Ticket, WallMs};
 
+/// Consecutive pieces of a batch, each with its offset in the batch.
+pub(crate) type OffsetPieces = smallvec::SmallVec<[(usize, Bytes); 1]>;
+
 /// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Link {
@@ -24,7 +27,7 @@ pub(crate) struct Identity {
 }
 
 /// A finished batch, ready for the disk.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Frozen {
     pub(crate) link: Link,
     pub(crate) bytes: u64,
@@ -32,8 +35,10 @@ pub(crate) struct Frozen {
     pub(crate) held: usize,
     pub(crate) payload_bytes: u64,
     pub(crate) records: u32,
-    /// The consecutive pieces, as (offset in the batch, bytes).
-    pub(crate) pieces: Vec<(usize, Bytes)>,
+    /// The batch in aligned pieces, for the disk.
+    pub(crate) pages: Vec<Bytes>,
+    /// The batch for readers. A piece ends between records, or before or after a payload.
+    pub(crate) pieces: OffsetPieces,
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }
 

@@ -2,32 +2,37 @@
 //!
 //! This is arithmetic only; it does not look at a batch.
 
+use core::ops::Range;
 use tidelog_types::RecordHeader;
-use tidelog_types::limits::{PAGE_BYTES, PAGED_PAYLOAD_BYTES, RECORD_ALIGN};
+use tidelog_types::limits::{PAGE_BYTES, RECORD_ALIGN};
 
-/// The sizes that determine a record's placement.
+/// The sizes that determine the placement of a record, or of encoded records that lie back to back.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     /// Bytes of the header and its extension.
     pub(crate) head: usize,
     pub(crate) payload: usize,
+    /// Bytes of the payload that stay in their own memory. They are whole pages.
+    pub(crate) borrowed: usize,
 }
 
 impl Shape {
     pub(crate) const fn of(header: &RecordHeader) -> Shape {
-        Shape { head: header.head_bytes(), payload: header.payload_len as usize }
+        Shape { head: header.head_bytes(), payload: header.payload_len as usize, borrowed: 0 }
     }
     pub(crate) const fn bytes(self) -> usize {
         (self.head + self.payload).next_multiple_of(RECORD_ALIGN)
     }
-    /// Bytes of padding before the record at offset `at`, so that a large payload starts on a page.
-    pub(crate) const fn gap(self, at: usize) -> usize {
-        if self.payload < PAGED_PAYLOAD_BYTES {
-            return 0;
-        }
-        let payload_at = at + self.head;
-        payload_at.next_multiple_of(PAGE_BYTES) - payload_at
+    /// The most bytes that it takes in a batch. Padding moves borrowed pages to pages of the batch.
+    const fn bytes_max(self) -> usize {
+        self.bytes() + if self.borrowed > 0 { PAGE_BYTES } else { 0 }
     }
+}
+
+/// The range of `bytes` that consists of whole pages of memory.
+pub(crate) fn whole_pages(bytes: &[u8]) -> Range<usize> {
+    let start = (bytes.as_ptr().addr().wrapping_neg() % PAGE_BYTES).min(bytes.len());
+    start..bytes.len() - (bytes.len() - start) % PAGE_BYTES
 }
 
 /// The class of a record, which decides whether it may use reserved space.
@@ -42,7 +47,7 @@ pub(crate) enum Class {
     Control,
 }
 
-/// The end offset of `shapes` when they begin at `at`.
-pub(crate) fn measure(at: usize, shapes: impl Iterator<Item = Shape>) -> usize {
-    shapes.fold(at, |at, shape| at + shape.gap(at) + shape.bytes())
+/// The most bytes that `shapes` take in a batch, and how many of them are borrowed.
+pub(crate) fn measure(shapes: impl Iterator<Item = Shape>) -> (usize, usize) {
+    shapes.fold((0, 0), |(bytes, borrowed), shape| (bytes + shape.bytes_max(), borrowed + shape.borrowed))
 }

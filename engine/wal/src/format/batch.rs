@@ -1,6 +1,7 @@
 //! The batch header. `docs/formats/batch.md`.
 
 use super::{Fields, FormatError, check};
+use bytes::BufMut;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::{Incarnation, Lsn, WallMs};
 
@@ -65,12 +66,12 @@ pub struct BatchHeader {
 impl BatchHeader {
     /// Encodes the header and returns its checksum. The field `crc` is ignored.
     pub fn encode(&self, out: &mut [u8; BATCH_HEADER_BYTES]) -> u32 {
-        let mut b = Vec::with_capacity(BATCH_HEADER_BYTES);
-        b.extend_from_slice(&BATCH_MAGIC);
-        b.extend_from_slice(&[0; 4]);
-        b.extend_from_slice(&BATCH_VERSION.to_le_bytes());
-        b.extend_from_slice(&(BATCH_HEADER_BYTES as u16).to_le_bytes());
-        b.extend_from_slice(&self.flags.to_le_bytes());
+        let mut b = &mut out[..];
+        b.put_slice(&BATCH_MAGIC);
+        b.put_slice(&[0; 4]);
+        b.put_slice(&BATCH_VERSION.to_le_bytes());
+        b.put_slice(&(BATCH_HEADER_BYTES as u16).to_le_bytes());
+        b.put_slice(&self.flags.to_le_bytes());
         for field in [
             self.store.0,
             self.segment_seq,
@@ -81,17 +82,16 @@ impl BatchHeader {
             self.durable.0,
             self.checkpoint.0,
         ] {
-            b.extend_from_slice(&field.to_le_bytes());
+            b.put_slice(&field.to_le_bytes());
         }
         for field in
             [self.total_len, self.footer_offset, self.record_count, self.records_crc, self.prev_crc, 0]
         {
-            b.extend_from_slice(&field.to_le_bytes());
+            b.put_slice(&field.to_le_bytes());
         }
-        b.extend_from_slice(&self.wall.0.to_le_bytes());
-        b.extend_from_slice(&self.older_checkpoint.0.to_le_bytes());
-        b.extend_from_slice(&[0; 8]);
-        out.copy_from_slice(&b);
+        b.put_slice(&self.wall.0.to_le_bytes());
+        b.put_slice(&self.older_checkpoint.0.to_le_bytes());
+        b.put_slice(&[0; 8]);
         let crc = crc32c::crc32c(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         crc

@@ -2,7 +2,8 @@
 //!
 //! The assertions here keep a caller's bug from becoming wrong data on disk, so they stay on in release builds.
 
-use crate::batch::layout::{Class, Shape};
+use crate::batch::builder::Growing;
+use crate::batch::layout::{Class, Shape, whole_pages};
 use crate::batch::spans::EntrySpan;
 use crate::error::Busy;
 use crate::format::Boundary;
@@ -10,40 +11,81 @@ use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
 use crate::wal::wal_core::records_in;
-use tidelog_types::limits::PAGE_BYTES;
+use bytes::Bytes;
+use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,
 };
 
+/// A leader's message of this size is borrowed even if its records are small. A smaller one is copied faster than the
+/// disk writes the padding before it.
+const BORROWED_RUN_BYTES_MIN: usize = 256 << 10;
+
 impl Wal {
-    /// Puts one entry that this node leads into the growing batch: encodes it, copies the payload, and
-    /// verifies `header.payload_crc` in the copy.
+    /// Puts one entry that this node leads into the growing batch: encodes it, and copies the payload. The caller must
+    /// have verified `header.payload_crc`.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
-    /// ticket does not rise, or the payload does not match `header`. Each would make wrong data durable. The caller
-    /// must verify the payload's checksum before it assigns the index.
+    /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
     pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
+        self.append_entry_as(ticket, &header, payload, Shape::of(&header), |growing| {
+            growing.put(&header, payload)
+        })
+    }
+
+    /// Like [`Self::append_entry`], but a payload of at least [`LARGE_PAYLOAD_BYTES`] that begins on a page is borrowed.
+    /// Only its last page is copied, if it is not full. The WAL keeps the payload while its batch is in the tail cache.
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    ///
+    /// # Panics
+    /// As [`Self::append_entry`].
+    pub fn append_entry_in_place(
+        &mut self,
+        ticket: Ticket,
+        header: RecordHeader,
+        payload: &Bytes,
+    ) -> Result<(), Busy> {
+        if payload.len() < LARGE_PAYLOAD_BYTES || whole_pages(payload).start > 0 {
+            return self.append_entry(ticket, header, payload);
+        }
+        let shape = Shape { borrowed: whole_pages(payload).len(), ..Shape::of(&header) };
+        self.append_entry_as(ticket, &header, payload, shape, |growing| {
+            growing.put_borrowing(&header, payload, shape)
+        })
+    }
+
+    /// Appends an entry that `put` encodes.
+    fn append_entry_as(
+        &mut self,
+        ticket: Ticket,
+        header: &RecordHeader,
+        payload: &[u8],
+        shape: Shape,
+        put: impl FnOnce(&mut Growing) -> usize,
+    ) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
+        debug_assert_eq!(header.check(payload), Ok(()), "the caller has verified the payload");
         assert_eq!(header.payload_len as usize, payload.len(), "the header is the payload's");
         let class = class_of(header.kind, payload.len());
         core.admit(class)?;
-        let shape = Shape::of(&header);
         let plan = core.place(std::iter::once(shape), 1, class)?;
         let log = core.partitions.of(header.partition);
         follows(log, header.position(), header.prev_generation);
         core.growing.begin(plan);
-        let offset = core.growing.put(&header, payload);
+        let offset = put(&mut core.growing);
         let lsn = core.growing.lsn;
         let place = lsn.plus(offset as u64);
         log.note(
             header.position(),
-            Boundary::before(&header),
+            Boundary::before(header),
             place,
             shape.bytes() as u32,
             lsn,
@@ -58,12 +100,13 @@ impl Wal {
         };
         core.growing.span_entry(log, &span);
         core.growing.ticket(header.partition, log, ticket);
-        core.stats.copied_bytes += payload.len() as u64;
+        core.stats.copied_bytes += (payload.len() - shape.borrowed) as u64;
         Ok(())
     }
 
     /// Puts entries received from a leader into the growing batch unchanged, either all or none. `records` holds them
-    /// back to back, each verified by [`RecordHeader::decode_record`], and `metas` describes them.
+    /// back to back, each verified by [`RecordHeader::decode_record`], and `metas` describes them. Large or many
+    /// entries are borrowed if they begin at a multiple of 64 in memory, as in [`Self::append_entry_in_place`].
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
@@ -75,7 +118,7 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
-        records: &[u8],
+        records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
         self.append_records_as(ticket, partition, records, metas, Class::Bulk)
@@ -93,7 +136,7 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
-        records: &[u8],
+        records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
         self.append_records_as(ticket, partition, records, metas, self.core.class_of_moves())
@@ -103,7 +146,7 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
-        records: &[u8],
+        records: &Bytes,
         metas: &[EntryMeta],
         class: Class,
     ) -> Result<(), Busy> {
@@ -120,12 +163,19 @@ impl Wal {
         for pair in metas.windows(2) {
             runs += usize::from(pair[0].position.generation != pair[1].position.generation);
         }
-        let plan = core.place(Raw(records).map(|r| r.shape), runs, class)?;
+        let is_large = |meta: &EntryMeta| meta.record_bytes as usize > LARGE_PAYLOAD_BYTES;
+        let borrows = (records.len() >= BORROWED_RUN_BYTES_MIN || metas.iter().any(is_large))
+            && records.as_ptr().addr().is_multiple_of(RECORD_ALIGN);
+        let pages = if borrows { whole_pages(records) } else { 0..0 };
+        let shape = Shape { head: 0, payload: records.len(), borrowed: pages.len() };
+        let plan = core.place(std::iter::once(shape), runs, class)?;
         let log = core.partitions.of(partition);
         core.growing.begin(plan);
         let lsn = core.growing.lsn;
+        let start = core.growing.put_run(records, shape);
         let mut raw = Raw(records);
         for meta in metas {
+            let at = records.len() - raw.0.len();
             let record = raw.next().expect("there are as many records as metas");
             assert!(
                 record.partition == partition.0
@@ -134,14 +184,17 @@ impl Wal {
                 "the metas are the records'"
             );
             follows(log, meta.position, meta.prev_generation);
-            let offset = core.growing.put_encoded(record.bytes, record.shape);
+            core.growing.count(record.bytes, record.shape.payload);
+            let offset = start + at;
             let place = lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
             log.note(meta.position, before, place, record.bytes.len() as u32, lsn, &mut core.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
             core.growing.span_entry(log, &span);
-            core.stats.copied_bytes += record.shape.payload as u64;
+            let payload = at + record.shape.head..at + record.shape.head + record.shape.payload;
+            let borrowed = payload.end.min(pages.end).saturating_sub(payload.start.max(pages.start));
+            core.stats.copied_bytes += (payload.len() - borrowed) as u64;
         }
         assert!(raw.0.is_empty(), "there are as many metas as records");
         core.growing.ticket(partition, log, ticket);
@@ -596,6 +649,7 @@ impl Wal {
     }
 
     /// Prefetches the memory that an append to `partition` touches. Depth 1 follows the pointers that depth 0 fetches.
+    #[inline]
     pub fn prefetch(&self, partition: PartitionId, depth: usize) {
         self.core.partitions.prefetch(partition, depth);
     }
@@ -661,7 +715,7 @@ impl<'a> Iterator for Raw<'a> {
         let payload = u32::from_le_bytes(*self.0.get(8..)?.first_chunk()?) as usize;
         let extended = *self.0.get(14)? != 0; // every flag needs the extension
         let head = HEADER_BYTES * if extended { 2 } else { 1 };
-        let shape = Shape { head, payload };
+        let shape = Shape { head, payload, borrowed: 0 };
         let (partition, index, generation) = (self.u64(16)?, self.u64(24)?, self.u64(32)?);
         let (bytes, rest) = self.0.split_at_checked(shape.bytes())?;
         self.0 = rest;

@@ -15,11 +15,13 @@ pub(crate) mod hints;
 pub(crate) mod operations;
 pub(crate) mod read;
 pub(crate) mod scrub;
+pub(crate) mod slow;
 pub(crate) mod space;
 pub(crate) mod wal_core;
 pub(crate) mod writes;
 
 pub use scrub::ScrubStats;
+pub use slow::{Slow, SlowCause};
 
 use crate::batch::builder::Growing;
 use crate::batch::frozen::{Frozen, Link};
@@ -131,6 +133,9 @@ impl Wal {
         if !self.core.growing.is_empty() {
             self.core.writes.note_growing(self.core.clock.now);
         }
+        if !self.core.is_idle() {
+            self.core.slow.note_turn(io.moment().since(self.core.clock.now));
+        }
         self.weigh_space();
         self.summaries.release_spans(&mut self.core);
         self.checkpoints.verify(&mut self.core, io);
@@ -148,6 +153,7 @@ impl Wal {
     }
 
     /// The partition's last index in a submitted batch. Entries up to it may be sent to peers.
+    #[inline]
     pub fn sequenced(&self, partition: PartitionId) -> Index {
         self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)
     }
@@ -223,6 +229,11 @@ impl Wal {
         }
     }
 
+    /// The slow batches since this opening, by their likely cause.
+    pub fn slow_batches(&self) -> impl Iterator<Item = (SlowCause, Slow)> {
+        self.core.slow.counts()
+    }
+
     /// The findings of scrubbing.
     pub fn scrubbed(&self) -> &ScrubStats {
         self.scrubber.stats()
@@ -233,6 +244,7 @@ impl Wal {
         self.core.clock = io.clock();
         let result = completion.result;
         if let Some(pending) = self.core.operations.end(completion.tag.value) {
+            self.core.note_work(&pending);
             match pending {
                 Pending::Batch(seq) => self.written(seq, result.map(|_| ()), events),
                 Pending::Making => self.made(io, result),
@@ -292,10 +304,14 @@ impl Wal {
         let marker = (idle && !self.proven).then_some(self.marker_at);
         let hints = (idle && !self.hints.is_empty()).then_some(self.hints.next_at().max(self.marker_at));
         let scrub = self.scrubber.next_at(core, self.reader.is_busy());
-        [marker, hints, moves, core.segments.retry_at(), scrub, core.space.doubt_ends(now)]
-            .into_iter()
-            .flatten()
-            .min()
+        Monotonic::earliest([
+            marker,
+            hints,
+            moves,
+            core.segments.retry_at(),
+            scrub,
+            core.space.doubt_ends(now),
+        ])
     }
 
     /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this, so that it
@@ -413,9 +429,9 @@ impl Wal {
     /// Finishes the growing batch; returns it with its write.
     pub(crate) fn freeze(&mut self, flags: u32) -> (Frozen, Op) {
         let named = self.checkpoints.named();
-        let (frozen, op) = self.core.freeze(named, flags);
+        let (mut frozen, op) = self.core.freeze(named, flags);
         self.checkpoints.note_named(named, frozen.link, &self.core.active);
-        self.reader.keep(&frozen, self.core.durable, self.core.clock.now);
+        self.reader.keep(&mut frozen, self.core.durable, self.core.clock.now);
         (frozen, op)
     }
 
@@ -502,6 +518,7 @@ impl Wal {
             assert!(batch.end > core.durable, "batches become durable in order");
             core.durable = batch.end;
             core.durable_seq = batch.seq;
+            core.slow.end(batch.begun, core.clock.now);
             if !batch.tickets.is_empty() {
                 core.reported_seq = batch.seq;
             }
@@ -511,6 +528,9 @@ impl Wal {
             core.growing.recycle(batch.tickets);
         }
         core.segments.note_durable(core.durable);
+        if !core.has_place(Class::Bulk) && !core.is_tight() {
+            core.slow.note_no_segment();
+        }
         if self.summaries.settle(core) {
             self.scrubber.note_rewritten();
         }

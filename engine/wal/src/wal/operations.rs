@@ -1,6 +1,7 @@
 //! The WAL's operations in flight.
 
-use super::read::job::ReadJob;
+use super::read::job::{Purpose, ReadJob};
+use super::slow::SlowCause;
 use std::collections::BTreeMap;
 use tidelog_io::IoTag;
 
@@ -23,6 +24,23 @@ pub(super) enum Pending {
 }
 
 impl Pending {
+    /// The cause of a batch that is slow beside this operation. `filling` says whether a spare gets zeros.
+    pub(super) const fn cause(&self, filling: bool) -> Option<SlowCause> {
+        Some(match self {
+            Pending::Batch(_) | Pending::Closing => return None,
+            Pending::Making if filling => SlowCause::ZeroFill,
+            Pending::Making => SlowCause::Roll,
+            Pending::Verify => SlowCause::Checkpoint,
+            Pending::OpenHeader | Pending::WriteHeader => SlowCause::Scrub,
+            Pending::Read(job) | Pending::OpenForRead(job) => match job.purpose {
+                Purpose::Caller => SlowCause::Read,
+                Purpose::Move | Purpose::Measure => SlowCause::Compaction,
+                Purpose::Scrub => SlowCause::Scrub,
+                Purpose::Summary => SlowCause::Checkpoint,
+            },
+        })
+    }
+
     /// Whether it changes nothing on the disk.
     const fn is_read(&self) -> bool {
         matches!(self, Pending::Read(_) | Pending::OpenForRead(_) | Pending::Verify)

@@ -96,21 +96,30 @@ impl WalCore {
         if ready > RESERVED_SEGMENTS {
             self.space.no_space = false;
         }
+        let doubted = self.clock.now < self.space.doubted_until;
+        let full = doubted || self.space.no_space && !self.goes_on(checkpoint_bytes);
+        if full != self.space.full {
+            self.set_full(full);
+        }
+    }
+
+    /// Whether entries are taken although no further segment can be created.
+    fn goes_on(&self, checkpoint_bytes: u64) -> bool {
         // The rest of the active segment must hold a batch of any size, and then the work that frees space: two
         // checkpoints, and moves.
         let left = self.active.header.end().0 - self.growing.lsn.0;
         let batch = self.options.batch_bytes_max as u64;
         let own = (2 * checkpoint_bytes).max(self.options.segment_bytes / OWN_PART).max(2 * batch);
-        let goes_on = left >= batch + own && ready >= RESERVED_SEGMENTS;
-        let doubted = self.clock.now < self.space.doubted_until;
-        if doubted || (self.space.no_space && !goes_on) {
-            if !self.space.full {
-                self.space.full = true;
-                self.events.push(WalEvent::Full);
-                tracing::warn!(dir = %self.options.dir.display(), "disk full: entries are refused");
-            }
-        } else if self.space.full {
-            self.space.full = false;
+        left >= batch + own && self.segments.ready() >= RESERVED_SEGMENTS
+    }
+
+    #[cold]
+    fn set_full(&mut self, full: bool) {
+        self.space.full = full;
+        if full {
+            self.events.push(WalEvent::Full);
+            tracing::warn!(dir = %self.options.dir.display(), "disk full: entries are refused");
+        } else {
             self.events.push(WalEvent::SpaceBack);
             tracing::info!(dir = %self.options.dir.display(), "there is space again");
         }

@@ -6,6 +6,7 @@
 //! the core does not know them.
 
 use super::operations::{Operations, Pending};
+use super::slow::SlowBatches;
 use super::space::SpaceLevel;
 use super::writes::Writes;
 use crate::batch::builder::{Growing, Plan};
@@ -56,6 +57,7 @@ pub(crate) struct WalCore {
     pub(super) failed: bool,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
+    pub(super) slow: SlowBatches,
 }
 
 /// The arbitration between background work and traffic for the next batch.
@@ -112,6 +114,7 @@ impl WalCore {
             failed: false,
             events: Vec::new(),
             stats: Stats::default(),
+            slow: SlowBatches::default(),
         };
         core.activate(first);
         core
@@ -123,8 +126,16 @@ impl WalCore {
     }
 
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: Pending, op: Op) {
+        self.note_work(&pending);
         let tag = self.operations.begin(pending);
         io.submit(tag, op);
+    }
+
+    /// Notes an operation that begins or ends, because it may delay a batch.
+    pub(super) fn note_work(&mut self, pending: &Pending) {
+        if let Some(cause) = pending.cause(self.segments.is_filling()) {
+            self.slow.note(cause);
+        }
     }
 
     pub(super) fn admit(&self, class: Class) -> Result<(), Busy> {
@@ -256,7 +267,7 @@ impl WalCore {
                 log.sequenced = log.last.index;
             }
         }
-        let frozen = self.growing.freeze(&identity, self.link, flags);
+        let mut frozen = self.growing.freeze(&identity, self.link, flags);
         self.turns.begun(false);
         self.link = frozen.link;
         self.files.set_written(frozen.end());
@@ -268,7 +279,7 @@ impl WalCore {
         let op = Op::WriteDurable {
             file: self.active.file,
             offset: frozen.link.lsn.0 - self.active.base().0,
-            data: frozen.pieces.iter().map(|p| p.1.clone()).collect(),
+            data: std::mem::take(&mut frozen.pages),
         };
         self.retarget();
         (frozen, op)

@@ -15,7 +15,7 @@ pub(super) struct Write {
     pub(super) tickets: Vec<(PartitionId, Ticket)>,
     submitted: Monotonic,
     /// The time since which its first record has waited.
-    begun: Monotonic,
+    pub(super) begun: Monotonic,
     done: bool,
 }
 

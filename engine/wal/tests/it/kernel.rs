@@ -54,11 +54,11 @@ fn options(dir: &Path) -> Options {
     }
 }
 
-fn write_and_read_back(kind: BackEnd, allocates: bool) {
+fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     let dir = tempfile::tempdir().unwrap();
     let mut io = open_back_end(kind, &IoOptions::small()).unwrap();
     let io = io.as_mut();
-    let first = Options { allocates, ..options(dir.path()) };
+    let first = Options { allocate_from, ..options(dir.path()) };
     let (mut wal, report, _) = Wal::open(io, first, &mut Entries::default()).unwrap();
     assert!(report.fresh);
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
@@ -110,12 +110,12 @@ fn write_and_read_back(kind: BackEnd, allocates: bool) {
 
 #[test]
 fn over_io_uring() {
-    write_and_read_back(BackEnd::Uring, false);
-    write_and_read_back(BackEnd::Uring, true);
+    write_and_read_back(BackEnd::Uring, u64::MAX);
+    write_and_read_back(BackEnd::Uring, 0);
 }
 
 #[test]
 fn over_blocking_calls() {
-    write_and_read_back(BackEnd::Blocking, false);
-    write_and_read_back(BackEnd::Blocking, true);
+    write_and_read_back(BackEnd::Blocking, u64::MAX);
+    write_and_read_back(BackEnd::Blocking, 0);
 }

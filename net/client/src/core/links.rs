@@ -41,11 +41,11 @@ impl ClientCore {
         let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == State::Dialling);
         match (result, link, key) {
             (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
-                let inbound = Inbound::new(BUFFER.0, BUFFER.1);
+                let inbound = Inbound::new(io.buffers(), BUFFER.0, BUFFER.1);
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
                 let mut hello = Vec::new();
                 frame::put_client_hello(&mut hello, &self.options.cluster);
-                pipe.send(io, vec![Bytes::from(hello)]);
+                pipe.send(io, [Bytes::from(hello)].into());
                 pipe.receive(io);
                 link.pipe = Some(pipe);
                 link.state = State::Greeting;
@@ -84,16 +84,17 @@ impl ClientCore {
 
     /// Handles the complete frames of a connection, then receives more. Answers before an invalid frame are kept.
     fn read(&mut self, io: &mut dyn Io, key: Key) -> Result<(), String> {
-        let mut answers = Vec::new();
+        let mut answers = std::mem::take(&mut self.answers);
         let outcome = self.frames(key, &mut answers);
         if outcome.is_ok()
             && let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut())
         {
             pipe.receive(io);
         }
-        for answer in answers {
+        for answer in answers.drain(..) {
             self.answered(io, key, answer);
         }
+        self.answers = answers;
         self.mark(key);
         outcome
     }
@@ -261,7 +262,7 @@ impl ClientCore {
                     {
                         let mut keepalive = Vec::new();
                         frame::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
-                        pipe.send(io, vec![Bytes::from(keepalive)]);
+                        pipe.send(io, [Bytes::from(keepalive)].into());
                     }
                 }
                 _ => {}

@@ -16,9 +16,9 @@ use super::{ClientOptions, ClientRequest, Error, Target};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
-use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
+use tidelog_connection::{Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
 use tidelog_io::{Io, Op};
-use tidelog_protocol::frame::{FrameKind, encode_conditions, is_patient, request_head, request_payload};
+use tidelog_protocol::frame::{Answer, FrameKind, is_patient, request_head, request_meta, request_payload};
 use tidelog_protocol::{BusyReason, InvalidReason, Level, Operation, Reply, Request, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
@@ -257,6 +257,8 @@ pub struct ClientCore {
     sessions: BTreeMap<(PartitionId, SessionId), BTreeSet<Sequence>>,
     orders: u64,
     done: Vec<Done>,
+    /// An empty list for the answers of a receive.
+    answers: Vec<Answer>,
     sweep_at: Option<Monotonic>,
     last_check: Monotonic,
     /// The time of the next check for silent connections.
@@ -297,6 +299,7 @@ impl ClientCore {
             sessions: BTreeMap::new(),
             orders: 0,
             done: Vec::new(),
+            answers: Vec::new(),
             sweep_at: None,
             last_check: Monotonic(0),
             doubt_at: None,
@@ -589,7 +592,7 @@ impl ClientCore {
             if !link.is_ready() || link.is_bootstrapped && !self.seeds.agree() {
                 continue; // it is marked again when it becomes ready
             }
-            let mut gather = Gather::new();
+            let gather = &mut link.gather;
             let cancels = link.cancelled.len().min(long_polls::CANCELS_AT_ONCE);
             for number in link.cancelled.drain(..cancels) {
                 gather.frame(FrameKind::Cancel, [number.0, 0, 0, 0, 0], &[]);
@@ -621,21 +624,17 @@ impl ClientCore {
                 }
                 let sent = sent.as_ref().unwrap_or(&asked.request);
                 let (kind, fields) = request_head(request.0, sent);
+                let meta = request_meta(sent);
                 match sent {
-                    Request::Append { conditions: None, batch, .. } => {
-                        gather.frame_copying(kind, fields, batch.payload());
+                    Request::Append { batch, .. } => {
+                        gather.frame_copying(kind, fields, meta.as_slice().as_flattened(), batch.payload());
                     }
-                    Request::Append { conditions: Some(conditions), batch, .. } => {
-                        gather.frame_led(kind, fields, &encode_conditions(conditions), batch.payload());
-                    }
-                    request => match request_payload(request) {
-                        none if none.is_empty() => gather.frame(kind, fields, &[]),
-                        payload => gather.frame_copying(kind, fields, &payload),
-                    },
+                    request => gather.frame_copying(kind, fields, &[], &request_payload(request)),
                 }
             }
+            let frames = gather.finish();
             if let Some(pipe) = &mut link.pipe {
-                pipe.send(io, gather.finish());
+                pipe.send(io, frames);
             }
             if soonest < Monotonic(u64::MAX) {
                 self.watch(key, soonest, now);

@@ -115,7 +115,8 @@ impl ClientCore {
             self.leader_answered(route, address, sent_at);
         }
         let Some(asked) = self.requests.get_mut(key) else { return };
-        let (now, random) = (io.clock().now, io.random());
+        // Only a refusal leads to a back-off, and random bits cost a system call now and then.
+        let (now, random) = (io.clock().now, if answer.response.is_err() { io.random() } else { 0 });
         let back_off = self.options.back_off;
         let leads = matches!(asked.route, RouteKey::Leader(_));
         let route = self.routes.entry(asked.route).or_default();

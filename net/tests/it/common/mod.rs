@@ -138,7 +138,7 @@ impl Stranger {
                     self.receive(n);
                 }
                 (2, Ok(Output::Received { buffer, bytes })) if bytes > 0 => {
-                    self.conns.get_mut(&n).unwrap().1.extend_from_slice(&buffer[..bytes]);
+                    self.conns.get_mut(&n).unwrap().1.extend_from_slice(&buffer.bytes[..bytes]);
                     self.receive(n);
                 }
                 (2, _) => self.conns.get_mut(&n).unwrap().2 = true,
@@ -169,15 +169,18 @@ impl Stranger {
 
     fn receive(&mut self, n: u64) {
         if self.reads {
-            let (conn, buffer) = (self.conns[&n].0, self.io.buffers().take(4096));
-            self.io.submit(IoTag::net(2 << 32 | n), Op::Recv { conn, buffer, filled: 0 });
+            let (conn, buffer) = (self.conns[&n].0, tidelog_io::RecvBuffer::new(4096));
+            self.io.submit(IoTag::net(2 << 32 | n), Op::Recv { conn, buffer });
         }
     }
 
     /// Sends bytes. The caller must keep to one send at a time.
     pub(crate) fn say(&mut self, n: u64, bytes: &[u8]) {
         let conn = self.conns[&n].0;
-        self.io.submit(IoTag::net(3 << 32 | n), Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)] });
+        self.io.submit(
+            IoTag::net(3 << 32 | n),
+            Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)].into() },
+        );
     }
 }
 
@@ -228,7 +231,7 @@ pub(crate) fn heartbeat(round: u64) -> PeerMessage {
         partition: PartitionId(1),
         ends: Default::default(),
         message: PeerBody::Raft(Message::Free(message)),
-        records: vec![],
+        records: Default::default(),
     }
 }
 
@@ -245,7 +248,7 @@ pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
         partition: PartitionId(1),
         ends: Default::default(),
         message: PeerBody::Raft(Message::Free(Free::Append(append))),
-        records: vec![Bytes::from(vec![round as u8; bytes])],
+        records: [Bytes::from(vec![round as u8; bytes])].into(),
     }
 }
 
@@ -450,7 +453,7 @@ impl Node {
         self.net.tick(&mut self.io, &mut events);
         for event in events {
             match event {
-                Event::Hello { hello, .. } => self.hellos.push(hello),
+                Event::Hello { hello, .. } => self.hellos.push(*hello),
                 Event::Sought { node, found } => self.sought.push((node.0, found.map(|found| found.waits))),
                 Event::Up(node) => {
                     assert!(!self.up.contains(&node.node.0), "up is said once");
@@ -622,4 +625,10 @@ pub(crate) fn appended(offset: u64) -> Reply {
 
 fn tidelog_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
+}
+
+/// Whether received records that the WAL may borrow begin on a page.
+pub(crate) fn is_aligned_if_large(records: &[u8]) -> bool {
+    use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES};
+    records.len() < LARGE_PAYLOAD_BYTES || records.as_ptr().addr().is_multiple_of(PAGE_BYTES)
 }

@@ -58,6 +58,12 @@ impl Cluster {
         self.nodes.insert(node, (io, opened.unwrap()));
     }
 
+    /// The payload bytes that a node's WAL has written, and how many of them it has copied.
+    pub(super) fn payload_bytes(&self, node: u64) -> (u64, u64) {
+        let stats = self.nodes[&node].1.shard().wal().unwrap().stats();
+        (stats.payload_bytes, stats.copied_bytes)
+    }
+
     /// The node's machine loses its power. The client notices that, so its next append has a known outcome.
     pub(super) fn crash(&mut self, node: u64) {
         self.world.break_connections(CLIENT, node);

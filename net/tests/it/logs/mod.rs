@@ -7,8 +7,8 @@ use cluster::Cluster;
 use tidelog_metadata::{Command, DEFAULT_LOG_ID, LogRefusal, LogSpec, LogState};
 use tidelog_net::client::Error;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_protocol::RequestError;
-use tidelog_types::{LogSettings, NodeId, Offset, PartitionId};
+use tidelog_protocol::{Level, Reply, Request, RequestError};
+use tidelog_types::{AppendOptions, LogSettings, NodeId, Offset, PartitionId};
 
 const DELETED: Result<u64, Error> = Err(Error::Refused(RequestError::LogDeleted));
 
@@ -281,4 +281,28 @@ fn a_log_is_created_at_once_beside_the_most_partitions() {
     let creation = cluster.creation("more", LogSpec::default());
     assert_eq!(cluster.order(creation), Err(LogRefusal::TooManyPartitions { wanted: 1, free: 0 }));
     cluster.delete(wide);
+}
+
+#[test]
+fn no_replica_copies_the_whole_pages_of_a_large_payload() {
+    let mut cluster = Cluster::start(1, 3);
+    let (_, partition) = cluster.create("pages");
+    cluster.append(partition, "first").unwrap();
+    let before = [1, 2, 3].map(|node| cluster.payload_bytes(node));
+    let payloads =
+        [16 << 10, 20_000, 64 << 10].map(|len| (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+    for (offset, payload) in (1..).zip(&payloads) {
+        // One append has a condition, which travels beside the payload.
+        let options = if offset == 1 { AppendOptions::new().expect(Offset(1)) } else { AppendOptions::new() };
+        cluster.ask(ClientRequest::new(Request::append(partition, options, payload.clone().into()))).unwrap();
+    }
+    cluster.run_until(SECOND, |_| false);
+    for (node, (written, copied)) in (1..).zip(before) {
+        let now = cluster.payload_bytes(node);
+        // On a follower, the 64 bytes of the header move as many bytes of each payload to a further page.
+        assert!(now.0 - written >= 101_920 && now.1 - copied < 20_000 % 4096 + 1024, "node {node}: {now:?}");
+    }
+    let read = ClientRequest::read(partition, Offset(1).., Level::Linearizable);
+    let Ok(Reply::Records(read)) = cluster.ask(read) else { panic!("no records") };
+    assert!(read.decode().unwrap().iter().map(|record| &record.payload).eq(&payloads));
 }

@@ -47,10 +47,7 @@ fn main() {
         ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4) })),
         ("frame/cursor", operate(Operation::SetCursor { name, at, expiry })),
     ] {
-        let (header, payload) = encode_request(1, &request);
-        let mut append = header.encode().to_vec();
-        append.extend_from_slice(&payload);
-        append.resize(header.frame_bytes(), 0);
+        let append = encode_request(1, &request);
         write(name.into(), &append);
     }
     let member = |node| Member { node: NodeId(node), incarnation: Incarnation(70 + node) };

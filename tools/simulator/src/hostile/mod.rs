@@ -137,7 +137,7 @@ impl Hostile {
                 }
                 (RECEIVE, Ok(Output::Received { buffer, bytes })) if bytes > 0 => {
                     if let Some(open) = self.lines.get_mut(&line) {
-                        open.heard.extend_from_slice(buffer.get(..bytes).unwrap_or_default());
+                        open.heard.extend_from_slice(&buffer.bytes);
                     }
                     self.hear(line, cluster);
                     if !self.habits.deaf {
@@ -345,14 +345,14 @@ impl Hostile {
         if let Some(conn) = line.conn.filter(|_| !line.sending && !line.queue.is_empty()) {
             line.sending = true;
             let data = std::mem::take(&mut line.queue);
-            self.io.submit(tag(SEND, number), Op::Send { conn, data });
+            self.io.submit(tag(SEND, number), Op::Send { conn, data: data.into() });
         }
     }
 
     fn receive(&mut self, number: u64) {
         if let Some(conn) = self.lines.get(&number).and_then(|line| line.conn) {
-            let buffer = self.io.buffers().take(RECV_BYTES);
-            self.io.submit(tag(RECEIVE, number), Op::Recv { conn, buffer, filled: 0 });
+            let buffer = tidelog_io::RecvBuffer::new(RECV_BYTES);
+            self.io.submit(tag(RECEIVE, number), Op::Recv { conn, buffer });
         }
     }
 

@@ -181,7 +181,8 @@ impl Checkpoints {
 
     /// Whether a segment would be reclaimed if there were a checkpoint after it.
     fn holds_segment(&self, core: &WalCore) -> bool {
-        core.unused_segments().next_back().is_some_and(|(_, file)| file.end >= self.replay_start())
+        core.files.has_dead(core.active.base())
+            && core.unused_segments().next_back().is_some_and(|(_, file)| file.end >= self.replay_start())
     }
 
     /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the

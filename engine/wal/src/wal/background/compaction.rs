@@ -23,7 +23,7 @@ use crate::segment::usage::Density;
 use crate::wal::Wal;
 use crate::wal::read::job::{Purpose, ReadJob};
 use crate::wal::read::reader::Reader;
-use crate::wal::wal_core::{WalCore, records_in};
+use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -422,12 +422,11 @@ impl Compaction {
             taken += 1;
             bytes += run.bytes;
             let Some(log) = core.partitions.get(*partition) else { continue };
-            let records = run.pieces.iter().flat_map(|piece| records_in(piece));
-            let there = records.filter(|(header, _)| {
+            let there = run.whole_records().into_iter().filter(|(header, _)| {
                 log.generation_at(header.index) == Some(header.generation)
                     && matches!(log.find(header.index), Some(Place::Segment { segment, .. }) if segment == work.base)
             });
-            live.extend(there.map(|(header, whole)| (header, Bytes::copy_from_slice(whole))));
+            live.extend(there);
         }
         if !live.is_empty() && !core.put_moves(&live, core.class_of_moves()) {
             return false;

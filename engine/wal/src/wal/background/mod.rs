@@ -11,18 +11,19 @@ pub(crate) mod round;
 pub(crate) mod summary;
 pub(crate) mod survey;
 
-use super::Wal;
+use super::{SlowCause, Wal};
 
 impl Wal {
     /// Puts one unit of work into the growing batch, which is empty.
     pub(super) fn put_background(&mut self) {
         let core = &mut self.core;
         if core.turns.may_begin() {
-            let put = self.checkpoints.put(core)
-                || self.summaries.put(core)
-                || self.scrubber.put(core)
-                || self.compaction.put(core);
-            core.turns.begun(put);
+            let put = (self.checkpoints.put(core) || self.summaries.put(core))
+                .then_some(SlowCause::Checkpoint)
+                .or_else(|| self.scrubber.put(core).then_some(SlowCause::Scrub))
+                .or_else(|| self.compaction.put(core).then_some(SlowCause::Compaction));
+            core.turns.begun(put.is_some());
+            put.into_iter().for_each(|cause| core.slow.note(cause));
         }
     }
 
@@ -43,8 +44,9 @@ impl Wal {
     }
 
     pub(super) fn give_back_segments(&mut self) {
-        if let Some(base) =
-            reclaim::run(&mut self.core, &self.checkpoints, &mut self.summaries, &mut self.reader)
+        if self.core.files.has_dead(self.core.active.base())
+            && let Some(base) =
+                reclaim::run(&mut self.core, &self.checkpoints, &mut self.summaries, &mut self.reader)
         {
             self.compaction.note_reclaimed(base);
         }

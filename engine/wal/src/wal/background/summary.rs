@@ -21,14 +21,13 @@ use crate::index::summary_cache::SegmentSpans;
 use crate::segment::table::{Piece, SegmentTable};
 use crate::wal::wal_core::WalCore;
 use std::collections::BTreeSet;
-use tidelog_types::limits::PAGED_PAYLOAD_BYTES;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Index, Lsn, PartitionId, RecordHeader, RecordKind};
 
 /// The number of newest segments whose spans stay in memory, including the active one.
 pub(crate) const RESIDENT_SEGMENTS: usize = 2;
 /// Maximum bytes of a summary's piece, which a read of an old entry may have to load.
-const PIECE_BYTES_MAX: usize = PAGED_PAYLOAD_BYTES - HEADER_BYTES;
+const PIECE_BYTES_MAX: usize = (64 << 10) - HEADER_BYTES;
 /// Maximum partitions visited in one turn.
 const VISITS_MAX: usize = 512;
 

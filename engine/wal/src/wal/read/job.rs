@@ -275,7 +275,7 @@ impl ReadJob {
             first: self.first,
             last: Index::ZERO,
             prev_generation: Generation::ZERO,
-            pieces: Vec::new(),
+            pieces: Default::default(),
             bytes: 0,
             read_bytes: self.extent_bytes,
         };

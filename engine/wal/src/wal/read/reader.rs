@@ -31,7 +31,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::{Io, IoError, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::record::HEADER_BYTES;
+use tidelog_types::record::{self, HEADER_BYTES};
 use tidelog_types::{Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
@@ -85,8 +85,8 @@ impl Reader {
         self.tail.held() + self.extents.held()
     }
 
-    /// Caches a finished batch. Batches that end at or before `durable` may be evicted for it.
-    pub(crate) fn keep(&mut self, frozen: &Frozen, durable: Lsn, now: Monotonic) {
+    /// Caches the pieces of a finished batch. Batches that end at or before `durable` may be evicted for it.
+    pub(crate) fn keep(&mut self, frozen: &mut Frozen, durable: Lsn, now: Monotonic) {
         self.extents.tidy(now);
         self.tail.insert(frozen, durable, self.extents.held());
     }
@@ -139,7 +139,8 @@ impl Reader {
             && let Some(span) = log.span(at)
             && let Some(run) = self.cached(core, partition, first, span.last(), usize::MAX)
         {
-            if let Some(found) = run.pieces.iter().flat_map(|piece| headers(piece)).find(|h| !seek.skips(h)) {
+            let mut records = record::in_pieces(&run.pieces).map_while(Result::ok);
+            if let Some((found, ..)) = records.find(|(header, ..)| !seek.skips(header)) {
                 return Ok(found.index);
             }
             first = run.last.next();
@@ -640,15 +641,6 @@ impl Wal {
             }
         }
     }
-}
-
-/// The headers of records that were verified already.
-fn headers(mut records: &[u8]) -> impl Iterator<Item = RecordHeader> {
-    std::iter::from_fn(move || {
-        let header = RecordHeader::decode(records).ok()?;
-        records = records.get(header.record_bytes()..)?;
-        Some(header)
-    })
 }
 
 /// Converts a summary's span to its in-memory form.

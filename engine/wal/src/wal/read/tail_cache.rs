@@ -3,10 +3,11 @@
 //! Batches in flight are always here, because nothing else could serve them before they are durable. Others
 //! stay until the budget is used up; the oldest goes first.
 
-use crate::batch::frozen::Frozen;
+use crate::batch::frozen::{Frozen, OffsetPieces};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use tidelog_io::Pieces;
 use tidelog_types::{Index, Lsn, PartitionId, RecordHeader};
 
 #[derive(Debug)]
@@ -14,7 +15,7 @@ struct Cached {
     lsn: Lsn,
     end: Lsn,
     held: usize,
-    pieces: Vec<(usize, Bytes)>,
+    pieces: OffsetPieces,
 }
 
 /// Recent batches by position.
@@ -28,8 +29,10 @@ pub(crate) struct TailCache {
 /// Pieces of one partition's records being gathered; adjacent ones are joined.
 #[derive(Debug, Default)]
 pub(crate) struct Gather {
-    pub(crate) pieces: Vec<Bytes>,
+    pub(crate) pieces: Pieces,
     pub(crate) bytes: usize,
+    /// The position behind the last piece.
+    end: Lsn,
 }
 
 impl TailCache {
@@ -43,13 +46,13 @@ impl TailCache {
 
     /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
     /// other caches use.
-    pub(crate) fn insert(&mut self, frozen: &Frozen, durable: Lsn, others: usize) {
+    pub(crate) fn insert(&mut self, frozen: &mut Frozen, durable: Lsn, others: usize) {
         self.held += frozen.held;
         self.batches.push_back(Cached {
             lsn: frozen.link.lsn,
             end: frozen.end(),
             held: frozen.held,
-            pieces: frozen.pieces.clone(),
+            pieces: std::mem::take(&mut frozen.pieces),
         });
         while self.held + others > self.held_max
             && let Some(oldest) = self.batches.front()
@@ -141,7 +144,11 @@ impl Cached {
             if end <= from {
                 return;
             }
-            into.pieces.push(bytes.slice(from - start..end - start));
+            // The last piece grows if it ends here, in the same piece of this batch.
+            let is_adjacent = from > *start && into.end == self.lsn.plus(from as u64);
+            let before = if is_adjacent { into.pieces.pop().map_or(0, |last| last.len()) } else { 0 };
+            into.pieces.push(bytes.slice(from - before - start..end - start));
+            into.end = self.lsn.plus(end as u64);
             from = end;
         }
     }

@@ -15,10 +15,9 @@ use crate::index::span::Place;
 use crate::wal::read::job::{DamagedEntries, Purpose, ReadJob};
 use crate::wal::scrub::verifier::Verifier;
 use crate::wal::wal_core::WalCore;
-use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::{IoError, IoErrorKind, Output};
-use tidelog_types::{Index, Lsn, RecordHeader, record};
+use tidelog_types::{Index, Lsn, RecordHeader};
 
 /// Maximum ranges of entries queued at once. The next pass finds the rest.
 const RANGES_MAX: usize = 1 << 16;
@@ -270,15 +269,8 @@ impl Scrubber {
                     None => false,
                 }
         };
-        let mut live = Vec::new();
-        for piece in &run.pieces {
-            for (at, header, _) in record::records(piece).map_while(Result::ok) {
-                if there(&header) {
-                    live.push((header, piece.slice(at..at + header.record_bytes())));
-                }
-            }
-        }
-        let live: Vec<(RecordHeader, Bytes)> = live;
+        let mut live = run.whole_records();
+        live.retain(|(header, _)| there(header));
         if !live.is_empty() && !core.put_moves(&live, Class::Bulk) {
             return false;
         }

@@ -14,6 +14,7 @@ pub use model::{Act, Part, State, brief, kept};
 pub use reading::{batches, segments};
 pub use told::Told;
 
+use bytes::Bytes;
 use model::apply;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub const DIR: &str = "/data/wal";
 pub const STORE: u64 = 0x5eed;
 
 /// One of the WAL's calls that append a peer's records.
-pub type TakeRecords = fn(&mut Wal, Ticket, PartitionId, &[u8], &[EntryMeta]) -> Result<(), Busy>;
+pub type TakeRecords = fn(&mut Wal, Ticket, PartitionId, &Bytes, &[EntryMeta]) -> Result<(), Busy>;
 
 /// Small segments and batches: rolls, full batches and missing spares are common.
 pub fn tiny() -> Options {
@@ -48,7 +49,7 @@ pub fn tiny() -> Options {
 
 /// Like `tiny`, but new segments are only allocated.
 pub fn allocating() -> Options {
-    Options { allocates: true, ..tiny() }
+    Options { allocate_from: 0, ..tiny() }
 }
 
 /// Like `tiny`, but without checkpoints, so that an opening reads everything.
@@ -387,7 +388,10 @@ impl Rig {
         let generation = self.part(partition).hard_state.0;
         let header = self.header(partition, generation, payload);
         let ticket = self.ticket(partition);
-        let result = self.wal().append_entry(ticket, header, payload);
+        let result = match header.index.0 % 2 {
+            0 => self.wal().append_entry(ticket, header, payload),
+            _ => self.wal().append_entry_in_place(ticket, header, &received(payload)),
+        };
         self.told(Act::Entry { partition, generation, payload: payload.to_vec() }, result)
     }
 
@@ -416,7 +420,7 @@ impl Rig {
             prev = header.position();
         }
         let ticket = self.ticket(partition);
-        append(self.wal(), ticket, PartitionId(partition), &bytes, &metas)?;
+        append(self.wal(), ticket, PartitionId(partition), &received(&bytes), &metas)?;
         for (generation, payload) in entries {
             self.told(Act::Entry { partition, generation: *generation, payload: payload.clone() }, Ok(()))?;
         }
@@ -656,4 +660,12 @@ impl Rig {
         self.take(closed.events);
         self.wal = None;
     }
+}
+
+/// A copy of `bytes` that begins on a page, as a large payload from the network does.
+pub fn received(bytes: &[u8]) -> Bytes {
+    let mut buffer = tidelog_io::BufferPool::new(0).take(bytes.len());
+    buffer.truncate(bytes.len());
+    buffer.copy_from_slice(bytes);
+    buffer.freeze()
 }

@@ -107,17 +107,16 @@ impl Rig {
         let part = self.now[&partition].clone();
         assert_eq!(run.prev_generation, part.position(run.first.0 - 1).generation);
         let mut index = run.first.0;
-        for piece in &run.pieces {
-            for item in record::records(piece) {
-                let (_, header, payload) = item.expect("pieces hold whole records");
-                let (generation, expected) = &part.entries[index as usize - 1];
-                assert_eq!(
-                    (header.partition.0, header.index.0, header.generation.0),
-                    (partition, index, *generation)
-                );
-                assert!(payload == expected, "partition {partition} index {index}: payload");
-                index += 1;
-            }
+        for item in record::in_pieces(&run.pieces) {
+            let (header, _, payload) = item.expect("pieces hold whole records");
+            assert_eq!(header.check(payload), Ok(()));
+            let (generation, expected) = &part.entries[index as usize - 1];
+            assert_eq!(
+                (header.partition.0, header.index.0, header.generation.0),
+                (partition, index, *generation)
+            );
+            assert!(payload == expected, "partition {partition} index {index}: payload");
+            index += 1;
         }
         assert_eq!(index, run.last.0 + 1);
         assert_eq!(run.bytes, run.pieces.iter().map(bytes::Bytes::len).sum::<usize>());
