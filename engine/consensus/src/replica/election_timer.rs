@@ -78,11 +78,13 @@ impl ElectionTimer {
         is_short
     }
 
-    /// Expires `within` the given time, and shortens the next waits, because the leader's process has ended.
-    pub(super) fn hasten(&mut self, now: Monotonic, within: Duration) {
+    /// Expires `within` the given time, and shortens the next waits, because the leader's process has ended. Each of
+    /// `turns` voters has a share of that time, and campaigns in its first half, so that no two split the votes.
+    pub(super) fn hasten(&mut self, now: Monotonic, within: Duration, (turn, turns): (u64, u64)) {
         self.hasty = HASTY_CAMPAIGNS;
-        let jitter = self.draw(within.as_nanos().min(1 << 40) as u64);
-        self.deadline = self.deadline.min(now.after(Duration::from_nanos(jitter)));
+        let share = within.as_nanos().min(1 << 40) as u64 / turns;
+        let wait = turn * share + self.draw(share / 2);
+        self.deadline = self.deadline.min(now.after(Duration::from_nanos(wait)));
     }
 
     /// Gives later waits their full length, because there is a leader or a candidate to wait for.
@@ -124,8 +126,8 @@ mod tests {
     fn only_a_few_waits_are_short_after_the_leaders_process_ended() {
         let mut timer = ElectionTimer::new(1, at(0));
         timer.restart(at(0), TIMEOUT);
-        timer.hasten(at(0), Duration::from_millis(10));
-        assert!(timer.is_due(at(10)));
+        timer.hasten(at(0), Duration::from_millis(8), (1, 2));
+        assert!((at(4)..at(6)).contains(&timer.deadline()), "in the first half of its share");
         for _ in 0..HASTY_CAMPAIGNS {
             timer.begin_campaign(at(0), TIMEOUT);
             assert!((at(20)..at(40)).contains(&timer.deadline()));
