@@ -168,6 +168,7 @@ pub struct Effects {
 
 impl Effects {
     /// Whether all effects have been drained.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         let Effects {
             send_now,

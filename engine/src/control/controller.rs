@@ -168,15 +168,11 @@ impl Controller {
 
     // --- the leaders of partitions -----------------------------------------------------------------------
 
-    /// Returns the node's map if there are orders and reports to check against it. Otherwise postpones these checks.
-    pub(crate) fn working_map(&mut self, now: Monotonic, map: Option<&Arc<Map>>) -> Option<Arc<Map>> {
-        if map.is_some() {
-            return map.cloned();
-        }
+    /// Postpones the checks of orders and reports, because the node has no map yet.
+    pub(crate) fn await_map(&mut self, now: Monotonic) {
         self.orders_at = NEVER;
         self.report_at = now.after(REPEAT_AFTER);
         self.goals = Goals::default(); // the first map has news for every partition
-        None
     }
 
     /// Returns the proposals and the report that bring the logs and the catalog into agreement. `replicas` is `None`
@@ -192,6 +188,13 @@ impl Controller {
             return GoalsDue::default();
         };
         self.goals.check(now, map, replicas)
+    }
+
+    /// Whether a check of the goals, of the orders or of the members is due.
+    pub(crate) fn leaders_are_due(&self, now: Monotonic) -> bool {
+        self.goals_are_due(now)
+            || self.orders_are_due(now)
+            || now >= self.report_at && !self.members.is_idle()
     }
 
     /// Whether [`Self::check_goals`] is to be called.

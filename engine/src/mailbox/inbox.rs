@@ -72,6 +72,7 @@ impl Commands {
         self.machines.try_recv().ok()
     }
 
+    #[inline]
     pub(crate) fn next(&self) -> Option<Command> {
         self.queue.try_recv().ok()
     }

@@ -4,6 +4,7 @@ use crate::mailbox::pin::Pins;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use tidelog_consensus::Role;
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, NodeId};
 
 /// The marks of a partition on this node. `low_water - 1 <= applied <= min(high_water, durable)` always holds.
@@ -41,6 +42,7 @@ pub struct Leadership {
 /// turn, but they are not read atomically. The high-water mark never lags an answer: it is raised before a caller is
 /// told that its entry is committed.
 #[derive(Debug, Default)]
+#[repr(C)] // the marks stay side by side
 pub(crate) struct SharedMarks {
     low_water: AtomicU64,
     first_readable: AtomicU64,
@@ -90,6 +92,12 @@ impl SharedMarks {
         self.applied.store(marks.applied.0, Ordering::Release);
         self.low_water.store(marks.low_water.0, Ordering::Release);
         self.first_readable.store(marks.first_readable.0, Ordering::Release);
+    }
+
+    /// Prefetches the memory that [`Self::publish`] touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        P::part(&self.low_water);
+        P::part(&self.high_water);
     }
 
     pub(crate) fn load(&self) -> Marks {

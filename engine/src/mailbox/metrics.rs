@@ -215,6 +215,7 @@ impl Default for SharedMetrics {
 
 impl SharedMetrics {
     /// Publishes the metrics. Only one thread may call this.
+    #[inline]
     pub(crate) fn publish(&self, metrics: &Metrics) {
         let next = self.published.load(Ordering::Relaxed) + 1;
         // A reader that sees any word written below also sees the previous publication.

@@ -6,11 +6,12 @@
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
 /// Returns the shard that holds a partition on a node with `shards` shards. Shard 0 holds the consistent core.
+#[inline]
 pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
-    if partition == PartitionId::CORE {
+    if shards <= 1 || partition == PartitionId::CORE {
         return ShardId(0);
     }
-    let shard = partition.get() % u64::from(shards.max(1));
+    let shard = partition.get() % u64::from(shards);
     ShardId(u32::try_from(shard).unwrap_or(0))
 }
 

@@ -8,7 +8,6 @@ use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
 pub use crate::model::router::{PeerShard, owner, share_partition};
-use bytes::Bytes;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_consensus::{Disk, Message, Repair};
@@ -112,7 +111,10 @@ pub struct PeerMessage {
     pub message: PeerBody,
     /// For an append or a repair, the records back to back, in one or more pieces (exactly one when received). For a
     /// piece of a snapshot, its bytes. Otherwise empty.
-    pub records: Vec<Bytes>,
+    ///
+    /// A received piece of [`LARGE_PAYLOAD_BYTES`](tidelog_types::limits::LARGE_PAYLOAD_BYTES) or more has an aligned
+    /// buffer of its own, so the shard may keep it. A smaller one may hold a buffer that is much larger.
+    pub records: tidelog_io::Pieces,
 }
 
 /// The maximum number of ended leaderships in one shard heartbeat.
@@ -196,7 +198,7 @@ pub enum Event {
     /// bootstrap.
     Hello {
         /// The peer's hello.
-        hello: Hello,
+        hello: Box<Hello>,
         /// This node connected to the peer's configured address, and the hello came over this connection.
         dialled: bool,
         /// The peer says that the consistent core has admitted this node's data directory.

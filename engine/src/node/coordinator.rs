@@ -134,7 +134,9 @@ impl Coordinator {
         }
         let opens = self.record.reopen(io, shard)?;
         let now = shard.clock().now;
-        self.refusals.retain(|_, (at, _)| now.since(*at) < REFUSAL_KEPT);
+        if !self.refusals.is_empty() {
+            self.refusals.retain(|_, (at, _)| now.since(*at) < REFUSAL_KEPT);
+        }
         self.say_serving(shard);
         Ok(told || opens)
     }
@@ -378,14 +380,14 @@ impl Coordinator {
             // One connected peer is enough, whatever the others' refusals are. The node also serves its log if its
             // peers are merely down.
             let heard = shard.is_connected() || self.record.is_alone();
-            let early = shard.clock().now.since(self.opened) < self.options.election_timeout;
-            if let Some(trouble) = self.troubles.values().next() {
+            let early = || shard.clock().now.since(self.opened) < self.options.election_timeout;
+            if let Some((_, trouble)) = self.troubles.first_key_value() {
                 return Some(trouble.clone());
             }
             return match (heard, self.refusals.is_empty()) {
                 (true, _) => None,
                 (false, false) => Some(refused()),
-                (false, true) => early.then(|| "no peer has been heard yet".to_owned()),
+                (false, true) => early().then(|| "no peer has been heard yet".to_owned()),
             };
         }
         if self.record.identity.bootstrapped.is_some() {

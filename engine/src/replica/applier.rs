@@ -116,7 +116,7 @@ impl Applier {
 
     /// Answers the appends whose entries are committed but will not be applied while they wait.
     pub(super) fn answer_unapplied(&mut self, replica: &Replica, host: &mut impl Host) {
-        if self.waiting.len() == 0 {
+        if self.waiting.is_empty() {
             return;
         }
         let committed = self.waiting.committed_to();
@@ -179,9 +179,8 @@ impl Applier {
     ) -> (usize, Option<Error>) {
         let machine = self.machine.as_mut().expect("only called with a state machine");
         let mut bytes = 0;
-        let records = run.pieces.iter().flat_map(|piece| record::records(piece));
-        for record in records {
-            let (_, header, payload) = record.expect("runs hold verified records");
+        for record in record::in_pieces(&run.pieces) {
+            let (header, _, payload) = record.expect("runs hold verified records");
             let answers = match machine.take(&header, payload, result) {
                 Ok(answers) => answers,
                 Err(why) if id == PartitionId::CORE => {

@@ -27,10 +27,14 @@ pub(crate) struct Applying {
 }
 
 impl Applying {
-    /// Begins a turn, and returns the partitions that waited. The first in line used up the last share, and goes last.
-    pub(crate) fn begin(&mut self, now: Monotonic) -> VecDeque<PartitionId> {
+    /// Renews the share at the start of a turn.
+    pub(crate) fn begin(&mut self, now: Monotonic) {
         self.until = now.after(TURN_TIME_MAX);
         self.bytes_left = TURN_BYTES_MAX;
+    }
+
+    /// Takes the partitions that waited. The first in line used up the last share, and goes last.
+    pub(crate) fn take_waiting(&mut self) -> VecDeque<PartitionId> {
         self.waiting.rotate_left(self.waiting.len().min(1));
         std::mem::take(&mut self.waiting)
     }
@@ -95,14 +99,17 @@ mod tests {
     fn a_turn_has_its_time_and_its_bytes_and_the_rest_waits_in_line() {
         let mut applying = Applying::default();
         let at = |ms: u64| Monotonic(ms * 1_000_000);
-        assert!(applying.begin(at(1)).is_empty());
+        applying.begin(at(1));
+        assert!(applying.take_waiting().is_empty());
         assert!(applying.may(A, at(1)) && applying.may(A, at(10)) && !applying.is_waited_for());
         assert!(!applying.may(A, at(11)) && !applying.may(B, at(11)) && !applying.may(A, at(11)));
-        assert_eq!(applying.begin(at(20)), [B, A]);
+        applying.begin(at(20));
+        assert_eq!(applying.take_waiting(), [B, A]);
         assert!(!applying.is_waited_for());
         applying.took(TURN_BYTES_MAX);
         assert!(!applying.may(B, at(20)));
-        assert_eq!(applying.begin(at(20)), [B]);
+        applying.begin(at(20));
+        assert_eq!(applying.take_waiting(), [B]);
     }
 
     #[test]

@@ -4,9 +4,9 @@
 //! it never calls a position diverged: an era that it does not know is [`Verdict::LaterEra`].
 
 use crate::request::{Bounds, RequestError, Start};
-use bytes::Bytes;
 use tidelog_consensus::{Lineage, Replica};
-use tidelog_types::{At, Index, Offset, Offsets, RecordHeader};
+use tidelog_io::Pieces;
+use tidelog_types::{At, Index, Offset, Offsets, record};
 
 /// The place of a read in the committed records.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,21 +71,21 @@ pub(super) fn judge(
 
 /// Cuts consecutive entries after the one at `last`, and after the one that holds the record before `to`. Returns the
 /// offsets of the entries that stay, or `None` if none does.
-pub(super) fn cut(pieces: &mut Vec<Bytes>, last: Index, to: Option<Offset>) -> Option<Offsets> {
-    let mut held: Option<Offsets> = None;
-    for number in 0..pieces.len() {
-        let mut at = 0;
-        while at < pieces[number].len() {
-            let header = RecordHeader::decode(&pieces[number][at..]).expect("runs hold verified records");
-            if header.index > last || held.zip(to).is_some_and(|(held, to)| held.end >= to) {
-                pieces[number].truncate(at);
-                pieces.truncate(number + usize::from(at > 0));
-                return held;
-            }
-            held.get_or_insert(header.offsets()).end = header.offsets().end;
-            at += header.record_bytes();
+pub(super) fn cut(pieces: &mut Pieces, last: Index, to: Option<Offset>) -> Option<Offsets> {
+    let (mut held, mut bytes) = (None::<Offsets>, 0);
+    for record in record::in_pieces(pieces) {
+        let (header, ..) = record.expect("runs hold verified records");
+        if header.index > last || held.zip(to).is_some_and(|(held, to)| held.end >= to) {
+            break;
         }
+        held.get_or_insert(header.offsets()).end = header.offsets().end;
+        bytes += header.record_bytes();
     }
+    pieces.retain(|piece| {
+        piece.truncate(bytes);
+        bytes -= piece.len();
+        !piece.is_empty()
+    });
     held
 }
 
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn an_answer_ends_with_its_range_and_before_damage() {
-        let whole = [run(2, 4).pieces, run(5, 7).pieces].concat();
+        let whole: Pieces = [run(2, 4), run(5, 7)].into_iter().flat_map(|run| run.pieces).collect();
         for (last, to, entries) in
             [(9, None, 6), (9, Some(4), 3), (5, Some(9), 4), (9, Some(0), 1), (1, None, 0)]
         {

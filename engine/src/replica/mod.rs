@@ -53,7 +53,6 @@ mod replicator;
 mod requests;
 mod retainer;
 pub(crate) mod schedule;
-mod slots;
 mod snapshots;
 pub(crate) mod stall;
 mod start;
@@ -100,11 +99,11 @@ use tidelog_consensus::{
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{Prefetch, Rare, Visit};
 use tidelog_types::{
     Clock, Generation, Index, Monotonic, NodeId, Offsets, PartitionId, Position, SessionId, Ticket,
 };
-use tidelog_wal::{ReadError, Run};
+use tidelog_wal::{ReadError, Run, Wal};
 use transfer::Transfer;
 
 /// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
@@ -269,7 +268,7 @@ impl PartitionReplica {
         let m = self.replica.marks();
         let applied = self.applier.applied(&self.replica);
         // A committed log start counts for readers also where entries below it are still held.
-        let first_readable = self.first_readable().max(Index(1));
+        let first_readable = self.replica.log_start().max(m.low_water);
         let low_water = m.low_water;
         Marks { low_water, first_readable, applied, durable: m.durable, high_water: m.high_water }
     }
@@ -284,13 +283,9 @@ impl PartitionReplica {
         self.replica.log().bytes_from_offset(self.replica.state().start())
     }
 
-    /// First index that readers may see.
-    fn first_readable(&self) -> Index {
-        self.replica.log_start().max(self.replica.marks().low_water)
-    }
-
     /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership
     /// has changed since the last call.
+    #[inline]
     pub(crate) fn publish(&mut self) -> bool {
         let m = self.marks();
         assert!(
@@ -355,16 +350,18 @@ impl PartitionReplica {
     }
 
     /// The time of the partition's next tick: for the protocol, for repair, or for retention.
+    #[inline]
     pub(crate) fn deadline(&self) -> Monotonic {
-        let others = [
+        Monotonic::earliest([
+            Some(self.replica.deadline()),
             self.repairer.deadline(&self.replica),
             self.retainer.deadline(self.view()),
             self.transfer.as_deref().map(Transfer::deadline),
             self.reads.deadline(),
             self.early.deadline(),
             self.read_again_at,
-        ];
-        others.into_iter().flatten().fold(self.replica.deadline(), Monotonic::min)
+        ])
+        .unwrap_or(Monotonic(u64::MAX))
     }
 
     /// See [`Replica::observe`]. Changes of a channel go through `peer_up` and `peer_down`.
@@ -375,42 +372,84 @@ impl PartitionReplica {
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
         self.follow_bond(cx.liveness);
-        // The effects leave the context part by part, which is cheaper than a copy of the whole in both directions.
-        let effects = &mut cx.scratch.effects;
-        let (mut steps, mut send_now) = (take(&mut effects.append), take(&mut effects.send_now));
-        let (mut held, mut reads) = (take(&mut effects.send_when_durable), take(&mut effects.reads));
-        let (troubles, aborted) = (take(&mut effects.trouble), effects.transfer_aborted.take());
-        let (wants_heartbeat, role_changed) =
-            (take(&mut effects.shard_heartbeat_wanted), take(&mut effects.role_changed));
-        let (deposed, committed) = (effects.deposed.take(), effects.committed.take());
-        for op in steps.drain(..) {
-            match op.kind {
-                LogOpKind::Truncate { .. } => self.replicator.forget_all(),
-                LogOpKind::Base { start, keeps, snapshot, .. } => {
-                    self.begin_log_at(start.index.next(), keeps, snapshot)
+        // Most steps have one or two kinds of effects, so a list leaves the context only if it has any.
+        if !cx.scratch.effects.append.is_empty() {
+            let mut steps = take(&mut cx.scratch.effects.append);
+            for op in &steps {
+                match op.kind {
+                    LogOpKind::Truncate { .. } => self.replicator.forget_all(),
+                    LogOpKind::Base { start, keeps, snapshot, .. } => {
+                        self.begin_log_at(start.index.next(), keeps, snapshot)
+                    }
+                    _ => {}
                 }
-                _ => {}
+                self.writer.write(cx, self.id, op.ticket, &op.kind, &source);
             }
-            self.writer.write(cx, self.id, op.ticket, &op.kind, &source);
+            steps.clear();
+            cx.scratch.effects.append = steps;
         }
-        for out in send_now.drain(..) {
-            self.send(cx, out.to, PeerBody::Raft(Message::Free(out.message)), vec![]);
+        if !cx.scratch.effects.is_empty() {
+            self.settle_rest(cx);
         }
-        for (ticket, out) in held.drain(..) {
-            if self.writer.is_durable(ticket) {
-                self.send_asserting(cx, out);
-            } else {
-                self.writer.hold(ticket, out);
+    }
+
+    /// Carries out the effects other than writes.
+    fn settle_rest(&mut self, cx: &mut Context<'_>) {
+        if !cx.scratch.effects.send_now.is_empty() {
+            let mut send_now = take(&mut cx.scratch.effects.send_now);
+            for out in send_now.drain(..) {
+                self.send(cx, out.to, PeerBody::Raft(Message::Free(out.message)), Default::default());
             }
+            cx.scratch.effects.send_now = send_now;
         }
+        if !cx.scratch.effects.send_when_durable.is_empty() {
+            let mut held = take(&mut cx.scratch.effects.send_when_durable);
+            for (ticket, out) in held.drain(..) {
+                if self.writer.is_durable(ticket) {
+                    self.send_asserting(cx, out);
+                } else {
+                    self.writer.hold(ticket, out);
+                }
+            }
+            cx.scratch.effects.send_when_durable = held;
+        }
+        let effects = &mut cx.scratch.effects;
+        if take(&mut effects.shard_heartbeat_wanted) {
+            cx.liveness.want(self.id);
+        }
+        // Applying may take further steps, which must not find these effects.
+        let committed = effects.committed.take();
+        let reads = (!effects.reads.is_empty()).then(|| take(&mut effects.reads));
+        if !effects.is_empty() {
+            self.settle_incidents(cx);
+        }
+        if let Some(high_water) = committed {
+            cx.wal.note_high_water(self.id, high_water);
+            self.marks.raise_high_water(high_water);
+            self.applier.committed(high_water);
+            self.apply(cx);
+        }
+        if let Some(mut reads) = reads {
+            let mut again = Vec::new();
+            for (round, outcome) in reads.drain(..) {
+                again.extend(self.end_round(cx, round, outcome));
+            }
+            cx.scratch.effects.reads = reads;
+            again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
+        }
+    }
+
+    /// Carries out the rare effects: troubles, and changes of the role or of a transfer.
+    #[cold]
+    fn settle_incidents(&mut self, cx: &mut Context<'_>) {
+        let effects = &mut cx.scratch.effects;
+        let (troubles, aborted) = (take(&mut effects.trouble), effects.transfer_aborted.take());
+        let (deposed, role_changed) = (effects.deposed.take(), take(&mut effects.role_changed));
         for trouble in troubles {
             self.tell(cx.outbox, &trouble);
         }
         if let Some(why) = aborted {
             self.transfer_aborted(cx, why);
-        }
-        if wants_heartbeat {
-            cx.liveness.want(self.id);
         }
         if let Some(generation) = deposed {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");
@@ -431,20 +470,6 @@ impl PartitionReplica {
             }
             self.look_after_transfer(cx);
         }
-        if let Some(high_water) = committed {
-            cx.wal.note_high_water(self.id, high_water);
-            self.marks.raise_high_water(high_water);
-            self.applier.committed(high_water);
-            self.apply(cx);
-        }
-        let mut again = Vec::new();
-        for (round, outcome) in reads.drain(..) {
-            again.extend(self.end_round(cx, round, outcome));
-        }
-        let effects = &mut cx.scratch.effects;
-        (effects.append, effects.send_now, effects.send_when_durable, effects.reads) =
-            (steps, send_now, held, reads);
-        again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
     }
 
     /// Logs a problem that the protocol reports, and records what the shard must do about it.
@@ -732,6 +757,7 @@ impl PartitionReplica {
     }
 
     /// Whether a snapshot is due, by bytes or by time.
+    #[inline]
     pub(crate) fn wants_snapshot(&self, now: Monotonic) -> bool {
         self.retainer.wants_snapshot(self.view(), now)
     }
@@ -778,6 +804,7 @@ impl PartitionReplica {
     }
 
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
+    #[inline]
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
         if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() && !self.lacks_state() {
             return None;
@@ -876,18 +903,27 @@ impl PartitionReplica {
 
     // --- memory ---------------------------------------------------------------------------------------------
 
-    /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as
+    /// Prefetches the memory that a visit touches: at depth 0 the replica itself, then as
     /// [`tidelog_consensus::Replica::prefetch`].
-    pub(crate) fn prefetch<const DEPTH: usize>(&self) {
+    #[inline(always)]
+    pub(crate) fn prefetch<const DEPTH: usize>(&self, visit: Visit, wal: Option<&Wal>) {
         if DEPTH == 0 {
             return Processor::part(self);
         }
-        if DEPTH == 1 {
-            Processor::part(&*self.marks);
-            self.writer.prefetch::<Processor>();
-            self.applier.prefetch::<Processor>();
+        self.replica.prefetch::<Processor, DEPTH>(visit);
+        let (appends, leads) = (visit == Visit::Append, self.replica.is_leader());
+        // A leader also looks up the entries for its peers.
+        if let Some(wal) = wal.filter(|_| appends || leads) {
+            wal.prefetch(self.id, DEPTH - 1);
         }
-        self.replica.prefetch::<Processor, DEPTH>();
+        if DEPTH == 1 {
+            self.marks.prefetch::<Processor>();
+            match (appends, leads) {
+                (true, true) => self.applier.prefetch::<Processor>(),
+                (true, false) => self.writer.prefetch::<Processor>(),
+                (false, _) => {}
+            }
+        }
     }
 
     /// See [`tidelog_consensus::Replica::shrink`].

@@ -26,6 +26,25 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    /// Whether a notice waits that most turns do not have: any but those of blocked writes, damage and parked reads.
+    pub(crate) fn has_news(&self) -> bool {
+        let Outbox {
+            blocked: _,
+            damaged: _,
+            parked: _,
+            accusations,
+            exclusion,
+            removed,
+            added,
+            snapshot_messages,
+            installed,
+            failure,
+        } = self;
+        accusations.len() | removed.len() | added.len() | snapshot_messages.len() | installed.len() > 0
+            || exclusion.is_some()
+            || failure.is_some()
+    }
+
     /// Reports that a partition has writes for which the growing batch had no room.
     pub(crate) fn blocked(&mut self, id: PartitionId) {
         self.blocked.push(id);
@@ -45,7 +64,9 @@ impl Outbox {
     }
 
     pub(crate) fn repaired(&mut self, id: PartitionId) {
-        self.damaged.remove(&id);
+        if self.has_damage() {
+            self.damaged.remove(&id);
+        }
     }
 
     /// Discards the lasting notices of a replica that has ended.

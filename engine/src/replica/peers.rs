@@ -20,6 +20,7 @@ use tidelog_consensus::{
     Append, Asserting, Base, DamagedRange, Entries, Free, Member, Message, Observation, Outgoing,
     Reconfiguration, Repair,
 };
+use tidelog_io::Pieces;
 use tidelog_metadata::{Command, Map};
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::{
@@ -44,13 +45,9 @@ impl PartitionReplica {
 
     // --- receiving ------------------------------------------------------------------------------------------
 
-    /// Handles a peer's message. Returns the part that did not fit into the growing batch, to be passed in again later.
-    pub(crate) fn message(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        mut message: PeerMessage,
-    ) -> Option<PeerMessage> {
+    /// Handles a peer's message. Returns `false` if it did not fit into the growing batch. `message` is then the part
+    /// that is to be passed in again later.
+    pub(crate) fn message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
         if message.ends.to != self.replica.member().added {
             // The message is for another replica on this node. A sender that addresses an earlier one may be out of
             // date.
@@ -59,17 +56,17 @@ impl PartitionReplica {
                 self.replica.turn_away(sender, &mut cx.scratch.effects);
                 self.settle(cx, Source::None);
             }
-            return None;
+            return true;
         }
         if let PeerBody::Snapshot(said) = message.message {
             let from = Member { node: from, added: message.ends.from };
             let bytes = message.records.pop().unwrap_or_default();
             cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
-            return None;
+            return true;
         }
         if message.message == PeerBody::Command {
             self.hear_command(cx, message.records.pop().unwrap_or_default());
-            return None;
+            return true;
         }
         self.replica.environment_mut().disk = cx.disk;
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
@@ -90,13 +87,14 @@ impl PartitionReplica {
         if self.replica.is_leader() {
             self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         }
-        let left = match (sound, &message.message) {
+        let body = &mut message.message;
+        let left = match (sound, &*body) {
             (true, _) if cx.wal.is_full() && !metas.is_empty() => {
-                self.step_on_a_full_disk(cx, sender, message, records, came);
+                self.step_on_a_full_disk(cx, sender, body, records, came);
                 None
             }
-            (true, PeerBody::Repair(_)) => self.on_repair(cx, sender, message, records, came),
-            (true, _) => self.step_by_room(cx, sender, message, records, came),
+            (true, PeerBody::Repair(_)) => self.on_repair(cx, sender, body, records, came),
+            (true, _) => self.step_by_room(cx, sender, body, records, came),
             (false, _) => None,
         };
         cx.scratch.metas = metas;
@@ -105,7 +103,9 @@ impl PartitionReplica {
             tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
             cx.outbox.accuse(from, self.id, why);
         }
-        left
+        let Some(left) = left else { return true };
+        message.records = [left].into();
+        false
     }
 
     /// Verifies each record of an append and collects the headers. Returns whether the records are valid for this
@@ -160,24 +160,25 @@ impl PartitionReplica {
         (true, base)
     }
 
-    /// Steps the replica with as many entries as fit into the growing batch. Returns the rest as an append of its own.
+    /// Steps the replica with as many entries as fit into the growing batch. Returns the records of the rest, and
+    /// turns `body` into their append.
     fn step_by_room(
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
-        mut message: PeerMessage,
+        body: &mut PeerBody,
         mut records: Bytes,
         came: Entries<'_>,
-    ) -> Option<PeerMessage> {
+    ) -> Option<Bytes> {
         let metas = came.metas;
         let (fits, bytes) = self.writer.room_for(metas, cx.wal);
         if fits == metas.len() {
-            let PeerBody::Raft(message) = message.message else { return None };
-            self.replica.step(cx.clock, from, message, came, &mut cx.scratch.effects);
+            let PeerBody::Raft(message) = body else { return None };
+            self.replica.step(cx.clock, from, message.clone(), came, &mut cx.scratch.effects);
             self.settle(cx, Source::Message { records: &records, metas });
             return None;
         }
-        let PeerBody::Raft(Message::Free(Free::Append(append))) = &mut message.message else { return None };
+        let PeerBody::Raft(Message::Free(Free::Append(append))) = body else { return None };
         if let Some((last, first_part)) = metas.get(..fits).and_then(|part| Some((part.last()?, part))) {
             let part = Append { count: fits as u64, ..append.clone() };
             append.prev = last.position;
@@ -192,8 +193,7 @@ impl PartitionReplica {
             );
             self.settle(cx, Source::Message { records: &now, metas: first_part });
         }
-        message.records = vec![records];
-        Some(message)
+        Some(records)
     }
 
     /// Steps the replica with the leading entries for which a full disk still has space. The leader sends the others
@@ -202,14 +202,14 @@ impl PartitionReplica {
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
-        message: PeerMessage,
+        body: &PeerBody,
         mut records: Bytes,
         came: Entries<'_>,
     ) {
         let metas = came.metas;
         let reserved =
             metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
-        let PeerBody::Raft(Message::Free(Free::Append(mut append))) = message.message else { return };
+        let PeerBody::Raft(Message::Free(Free::Append(mut append))) = body.clone() else { return };
         let room = cx.wal.room_to_log_start();
         let leading = self.retainer.up_to_log_start(self.view(), metas, append.frees, room);
         let count = reserved.count().max(leading);
@@ -233,7 +233,7 @@ impl PartitionReplica {
             drop(self.request(
                 cx,
                 Origin::Node,
-                Request::append(self.id, AppendOptions::new(), command.into()),
+                &Request::append(self.id, AppendOptions::new(), command.into()),
             ));
         }
     }
@@ -241,13 +241,7 @@ impl PartitionReplica {
     // --- sending --------------------------------------------------------------------------------------------
 
     /// Sends a message to another replica of the partition. Returns `false` if it was dropped.
-    pub(super) fn send(
-        &self,
-        cx: &mut Context<'_>,
-        to: Member,
-        message: PeerBody,
-        records: Vec<Bytes>,
-    ) -> bool {
+    pub(super) fn send(&self, cx: &mut Context<'_>, to: Member, message: PeerBody, records: Pieces) -> bool {
         // A partition's initial replicas are on the original directories of the initial members.
         let joined_node = || self.replica.configuration().joined_node(to.node);
         let joined_node = if to.added == Position::ZERO { None } else { joined_node() };
@@ -258,7 +252,7 @@ impl PartitionReplica {
     }
 
     pub(super) fn send_asserting(&self, cx: &mut Context<'_>, out: Outgoing<Asserting>) {
-        self.send(cx, out.to, PeerBody::Raft(Message::Asserting(out.message)), vec![]);
+        self.send(cx, out.to, PeerBody::Raft(Message::Asserting(out.message)), Pieces::new());
     }
 
     /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
@@ -266,7 +260,7 @@ impl PartitionReplica {
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
         // One read-index request serves all reads that came in this turn.
         if let Some(Outgoing { to, message }) = self.replica.take_question(cx.clock) {
-            self.send(cx, to, PeerBody::Raft(Message::Free(message)), vec![]);
+            self.send(cx, to, PeerBody::Raft(Message::Free(message)), Pieces::new());
         }
         if !self.replica.is_leader() || self.replica.is_alone() {
             self.replicator.stand_by();
@@ -287,8 +281,10 @@ impl PartitionReplica {
         let waits = self.read_again_at.is_some();
         for at in 0..self.replica.peers().len() {
             let Some(&peer) = self.replica.peers().get(at) else { break };
-            self.pump_base(cx, peer);
-            loop {
+            if self.replica.needs_base(peer) {
+                self.pump_base(cx, peer);
+            }
+            while self.replica.has_append(peer) {
                 let mut carried: Option<Run> = None;
                 let replicator = &mut self.replicator;
                 let lost =
@@ -324,7 +320,7 @@ impl PartitionReplica {
                     }
                     _ => {
                         assert!(append.count == 0, "entries without bytes");
-                        vec![]
+                        Pieces::new()
                     }
                 };
                 let Some(to) = self.replica.configuration().member(peer) else { break };
@@ -337,7 +333,7 @@ impl PartitionReplica {
             }
             self.replicator.drop_unsent(peer);
         }
-        self.replica.marks().last > frozen
+        marks.last > frozen
     }
 
     /// See [`super::Replicator::lacks_majority`].
@@ -355,7 +351,7 @@ impl PartitionReplica {
     pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
         let leader = self.replica.leader().and_then(|leader| self.replica.configuration().member(leader));
         if let Some(leader) = leader.filter(|leader| leader.node != self.replica.member().node) {
-            self.send(cx, leader, PeerBody::Command, vec![command]);
+            self.send(cx, leader, PeerBody::Command, [command].into());
         }
     }
 
@@ -397,13 +393,21 @@ impl PartitionReplica {
         message: SnapshotMessage,
         bytes: Vec<Bytes>,
     ) {
-        self.send(cx, to, PeerBody::Snapshot(message), bytes);
+        self.send(cx, to, PeerBody::Snapshot(message), bytes.into());
     }
 
     // --- repair ---------------------------------------------------------------------------------------------
 
     /// Asks a peer for the current damaged range, unless a request is outstanding.
+    #[inline]
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
+        if !self.repairer.is_idle(&self.replica) {
+            self.go_on_repairing(cx);
+        }
+    }
+
+    #[cold]
+    fn go_on_repairing(&mut self, cx: &mut Context<'_>) {
         if self.is_damaged()
             && (self.replica.peers().is_empty() || self.repairer.hopeless(&self.replica).is_some())
             && let Some(first) = self.replica.truncate_torn_write(cx.clock, &mut cx.scratch.effects)
@@ -421,29 +425,29 @@ impl PartitionReplica {
         let DamagedRange { first, last, generation } = range;
         let mut sent = false;
         for helper in helpers {
-            sent |= self.say(cx, helper, Repair::Fetch { generation, first, last }, Vec::new());
+            sent |= self.say(cx, helper, Repair::Fetch { generation, first, last }, Pieces::new());
         }
         if !sent {
             self.repairer.end_fetch(cx.reads, now, false);
         }
     }
 
-    fn say(&self, cx: &mut Context<'_>, to: Member, repair: Repair, records: Vec<Bytes>) -> bool {
+    fn say(&self, cx: &mut Context<'_>, to: Member, repair: Repair, records: Pieces) -> bool {
         self.send(cx, to, PeerBody::Repair(repair), records)
     }
 
     /// Handles a peer's repair request or answer. `came` describes the verified records of the message. Returns the
-    /// message if the growing batch has no room for it, to be passed in again later.
+    /// records if the growing batch has no room for them, to be passed in again later.
     fn on_repair(
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
-        mut message: PeerMessage,
+        body: &PeerBody,
         records: Bytes,
         came: Entries<'_>,
-    ) -> Option<PeerMessage> {
+    ) -> Option<Bytes> {
         let metas = came.metas;
-        let PeerBody::Repair(repair) = &message.message else { return None };
+        let PeerBody::Repair(repair) = body else { return None };
         match *repair {
             Repair::Fetch { generation, first, last } => self.give(cx, from, first, last, generation),
             Repair::FetchBase { removed } => self.give_base(cx, from, removed),
@@ -486,8 +490,7 @@ impl PartitionReplica {
                 }
                 let (fits, bytes) = self.writer.room_for(metas, cx.wal);
                 let Some(part) = metas.get(..fits).filter(|part| !part.is_empty()) else {
-                    message.records = vec![records];
-                    return Some(message);
+                    return Some(records);
                 };
                 // Entries that do not fit are requested again.
                 if let Some(asked) = asked.filter(|asked| asked.first < first) {
@@ -514,7 +517,7 @@ impl PartitionReplica {
             self.repairer.note_request(to.node, None, cx.clock.now);
             let damaged = !self.replica.log().denies(Position::new(first, generation));
             let promised = self.replica.status().durable_generation;
-            self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Vec::new());
+            self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Pieces::new());
             return;
         };
         // Retain the entries, because the peer may not take all of them at once, or may need more.
@@ -546,6 +549,7 @@ impl PartitionReplica {
     // --- bases ----------------------------------------------------------------------------------------------
 
     /// Sends a peer the base of this log, if it needs one.
+    #[cold]
     fn pump_base(&mut self, cx: &mut Context<'_>, peer: NodeId) {
         if cx.transport.room(peer, self.id) == 0 {
             return;
@@ -572,7 +576,7 @@ impl PartitionReplica {
             && let Some(helper) = self.repairer.next_base_source(&self.replica, cx.clock.now)
         {
             let removed = self.replica.base_wanted().unwrap_or(Index::ZERO);
-            self.say(cx, helper, Repair::FetchBase { removed }, Vec::new());
+            self.say(cx, helper, Repair::FetchBase { removed }, Pieces::new());
         }
     }
 
@@ -583,7 +587,7 @@ impl PartitionReplica {
         }
         if let Some(base) = self.replica.base(removed, bytes_max(cx)) {
             let record = self.record_of(cx, &base);
-            self.send(cx, to, PeerBody::Repair(Repair::Base), vec![record]);
+            self.send(cx, to, PeerBody::Repair(Repair::Base), [record].into());
         }
     }
 

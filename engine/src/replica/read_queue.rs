@@ -131,7 +131,7 @@ impl ReadQueue {
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         let parked = &*self.parked;
         let asks_again = (parked.rests && !parked.reads.is_empty()).then_some(parked.rests_until);
-        parked.deadlines.first().map(|(at, _)| *at).into_iter().chain(asks_again).min()
+        Monotonic::earliest([parked.deadlines.first().map(|(at, _)| *at), asks_again])
     }
 
     /// Returns the number for a new read round.

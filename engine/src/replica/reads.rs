@@ -423,7 +423,7 @@ impl PartitionReplica {
         let start = held.start.max(wanted.least);
         let end = wanted.to.map_or(held.end, |to| to.min(held.end));
         if start < end {
-            return self.answer_records(cx, wanted, Offsets { start, end }, run.pieces);
+            return self.answer_records(cx, wanted, Offsets { start, end }, run.pieces.into_vec());
         }
         if matches!(wanted.from, Start::Time(_)) || start > wanted.least {
             (wanted.from, wanted.least) = (Start::First, start);

@@ -128,6 +128,7 @@ impl Repairer {
     }
 
     /// The time of the next request for entries or for a base, if one is needed.
+    #[inline]
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
         let base = self.wants_base(replica).then_some(self.base_at);
         if !replica.log().is_damaged() || replica.is_alone() {
@@ -277,6 +278,7 @@ impl Repairer {
 
     /// Whether only a base can repair this replica: it no longer knows the effect of removed entries, or no replica has
     /// its damaged entries.
+    #[inline]
     fn wants_base(&self, replica: &Replica) -> bool {
         let wanted = replica.base_wanted().is_some() && !replica.is_alone();
         wanted && (!replica.log().is_damaged() || self.hopeless(replica).is_some())

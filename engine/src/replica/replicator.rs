@@ -71,12 +71,14 @@ impl Replicator {
 
     /// Forgets the read for a peer whose channel has changed.
     pub(super) fn forget(&mut self, peer: NodeId) {
-        self.fetches.remove(&peer);
+        if let Some(fetches) = self.fetches.used() {
+            fetches.remove(&peer);
+        }
     }
 
     /// Forgets all reads, because the log or the leadership has changed.
     pub(super) fn forget_all(&mut self) {
-        self.fetches.clear();
+        self.fetches = Rare::NONE;
     }
 
     /// Notes since when the high-water mark has not moved although the log goes on to `last`.

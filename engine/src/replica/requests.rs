@@ -28,20 +28,19 @@ impl PartitionReplica {
         writes && self.replica.is_leader()
     }
 
-    /// Handles a client's request. Returns the request if the growing batch has no room for it now. A replica that does
+    /// Handles a client's request. Returns its origin if the growing batch has no room for it now. A replica that does
     /// not lead refuses writes at once, whatever the state of its disk.
-    #[allow(clippy::result_large_err)] // the request itself, given back
     #[inline]
     pub(crate) fn request(
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
-        request: Request,
-    ) -> Result<(), (Origin, Request)> {
+        request: &Request,
+    ) -> Result<(), Origin> {
         if (self.lacks_settings() || !self.early.is_empty())
             && matches!(request, Request::Append { .. } | Request::Operate { .. })
         {
-            if let Err(origin) = self.early.push(cx.clock.now, origin, request) {
+            if let Err(origin) = self.early.push(cx.clock.now, origin, request.clone()) {
                 cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
             }
             return Ok(());
@@ -62,33 +61,23 @@ impl PartitionReplica {
     /// Resumes the requests that came before the settings, in their order. Refuses those whose time is up.
     pub(super) fn resume_early(&mut self, cx: &mut Context<'_>) {
         while let Some(EarlyRequest { origin, request, until }) = self.early.pop() {
-            let left = if self.lacks_settings() {
-                Err((origin, request))
-            } else {
-                self.carry_out(cx, origin, request)
-            };
+            let left = if self.lacks_settings() { Err(origin) } else { self.carry_out(cx, origin, &request) };
             match left {
                 Ok(()) => {}
-                Err((origin, _)) if until <= cx.clock.now => {
+                Err(origin) if until <= cx.clock.now => {
                     cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)))
                 }
-                Err((origin, request)) => {
+                Err(origin) => {
                     return self.early.put_back(EarlyRequest { origin, request, until });
                 }
             }
         }
     }
 
-    #[allow(clippy::result_large_err)] // the request itself, given back
-    fn carry_out(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        request: Request,
-    ) -> Result<(), (Origin, Request)> {
+    fn carry_out(&mut self, cx: &mut Context<'_>, origin: Origin, request: &Request) -> Result<(), Origin> {
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
-        match request {
+        match *request {
             Request::Append { ref batch, .. } if batch.payload().len() > PAYLOAD_BYTES_MAX => {
                 let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
                 cx.respond(origin, Err(RequestError::TooLarge { bytes, limit }));
@@ -98,20 +87,20 @@ impl PartitionReplica {
             }
             Request::Append { session, conditions, ref batch, payload_crc, .. } => {
                 if self.writer.is_blocked() || batch.payload().len() > cx.wal.room() {
-                    return Err((origin, request));
+                    return Err(origin);
                 }
                 self.append(cx, origin, (session, conditions.unwrap_or_default()), batch, payload_crc);
             }
             Request::OpenSession { key, .. } => {
                 if self.writer.is_blocked() || cx.wal.room() == 0 {
-                    return Err((origin, request));
+                    return Err(origin);
                 }
                 self.open_session(cx, origin, key);
             }
             Request::Operate { operation, .. } => {
                 let lacks_room = !cx.wal.is_full() && (self.writer.is_blocked() || cx.wal.room() == 0);
                 if lacks_room && operation != Operation::Describe {
-                    return Err((origin, request));
+                    return Err(origin);
                 }
                 self.operate(cx, origin, operation);
             }
@@ -125,28 +114,28 @@ impl PartitionReplica {
             {
                 cx.respond(origin, Err(stall.refusal()));
             }
-            Request::Query { level, wait_policy, query, .. } => {
+            Request::Query { level, wait_policy, ref query, .. } => {
                 let awaits =
                     if wait_policy.until == Until::Answered { Until::Answered } else { Until::Applied };
                 self.read(
                     cx,
                     PendingRead {
                         awaits,
-                        query: Some(query),
+                        query: Some(query.clone()),
                         ..PendingRead::new(cx.clock.now, origin, level, wait_policy)
                     },
                 );
             }
-            Request::Reconfigure { expect, voters, learners, .. } => {
-                self.reconfigure(cx, origin, expect, voters, learners);
+            Request::Reconfigure { expect, ref voters, ref learners, .. } => {
+                self.reconfigure(cx, origin, expect, voters.clone(), learners.clone());
             }
             Request::Transfer { to, .. } => self.ask_transfer(cx, origin, to),
             Request::Forget { .. } => self.forget(cx, origin),
             Request::PrepareRecovery { generation, chosen, .. } => {
                 self.prepare_recovery(cx, origin, generation, chosen)
             }
-            Request::Recover { end, prepared, kept, .. } => {
-                self.go_on_alone(cx, origin, end, prepared, &kept)
+            Request::Recover { end, prepared, ref kept, .. } => {
+                self.go_on_alone(cx, origin, end, prepared, kept)
             }
             Request::Status { .. }
             | Request::Snapshot { .. }

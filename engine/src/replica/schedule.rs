@@ -5,14 +5,14 @@
 //! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
 //! else is promised about it.
 
-use super::slots::Slots;
 use crate::model::keep::Keep;
 use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::Common;
-use tidelog_types::{Monotonic, PartitionId};
+use tidelog_types::memory::Visit;
+use tidelog_types::{Monotonic, PartitionId, Slots};
 use tidelog_wal::Wal;
 
 /// Replicas by partition.
@@ -52,33 +52,21 @@ impl Partitions {
         self.ids.len() >= MANY
     }
 
-    /// Prefetches the parts of the first [`AHEAD`] of these replicas, and of their logs if `wal` is given, that a visit
+    /// Prefetches the parts of the first [`AHEAD`] of these replicas, and of their logs if `wal` is given, that an append
     /// touches. The misses in the processor's caches, which visits would take one after the other, then overlap.
-    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId>, wal: Option<&Wal>) {
+    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
         if self.are_many() {
-            let (mut ahead, mut count) = ([PartitionId(0); AHEAD], 0);
-            for (place, id) in ahead.iter_mut().zip(ids) {
-                *place = id;
-                count += 1;
-            }
-            self.prefetch_depths(|_| &ahead[..count], wal);
+            let visits = ids.take(AHEAD).map(|id| (id, Visit::Append));
+            visits.clone().for_each(|visit| self.prefetch_depth::<0>(visit, wal));
+            visits.clone().for_each(|visit| self.prefetch_depth::<1>(visit, wal));
+            visits.for_each(|visit| self.prefetch_depth::<2>(visit, wal));
         }
     }
 
-    /// Prefetches, depth by depth, the replicas that `ids` returns for that depth.
-    fn prefetch_depths<'a>(&self, ids: impl Fn(usize) -> &'a [PartitionId], wal: Option<&Wal>) {
-        // Constant depths leave no branches in the loops. The WAL has two depths.
-        self.prefetch_depth::<0>(ids(0), wal);
-        self.prefetch_depth::<1>(ids(1), wal);
-        self.prefetch_depth::<2>(ids(2), None);
-        self.prefetch_depth::<3>(ids(3), None);
-    }
-
-    #[inline]
-    fn prefetch_depth<const DEPTH: usize>(&self, ids: &[PartitionId], wal: Option<&Wal>) {
-        for id in ids {
-            self.get(*id).inspect(|replica| replica.prefetch::<DEPTH>());
-            wal.inspect(|wal| wal.prefetch(*id, DEPTH));
+    #[inline(always)]
+    fn prefetch_depth<const DEPTH: usize>(&self, (id, visit): (PartitionId, Visit), wal: Option<&Wal>) {
+        if let Some(replica) = self.get(id) {
+            replica.prefetch::<DEPTH>(visit, wal);
         }
     }
 
@@ -109,9 +97,6 @@ impl Partitions {
 /// and small enough for them to stay in the nearest caches until then.
 pub(crate) const AHEAD: usize = 16;
 
-/// The number of steps in which a replica is prefetched. Each step follows the pointers of the one before.
-const DEPTHS: usize = 4;
-
 /// The number of replicas that fit into a core's own caches (some 3 KiB each).
 const MANY: usize = 256;
 
@@ -119,34 +104,46 @@ const MANY: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Visits {
     /// Empty if there are few replicas.
-    ids: Vec<PartitionId>,
+    visits: Vec<(PartitionId, Visit)>,
     visited: usize,
 }
 
 impl Visits {
-    /// Starts a sequence of visits to `ids`, in this order.
-    pub(crate) fn begin(&mut self, partitions: &Partitions, ids: impl Iterator<Item = PartitionId>) {
+    /// Starts a sequence of visits, in this order.
+    #[inline]
+    pub(crate) fn begin(
+        &mut self,
+        partitions: &Partitions,
+        visits: impl Iterator<Item = (PartitionId, Visit)>,
+    ) {
         self.visited = 0;
-        self.ids.clear();
+        self.visits.clear();
         if partitions.are_many() {
-            self.ids.extend(ids);
+            self.visits.extend(visits);
         }
     }
 
     /// Prefetches before the next visit. `wal` is given if the visits also touch the WAL.
     #[inline]
     pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
-        if self.visited >= self.ids.len() {
-            return;
+        if self.visited + 1 < self.visits.len() {
+            self.prefetch(partitions, wal);
         }
-        // Each replica passes through the depths during the visits before its own.
-        let ids = |depth: usize| {
-            let last = self.visited + DEPTHS - depth;
-            let first = if self.visited == 0 { 0 } else { last };
-            self.ids.get(first..self.ids.len().min(last + 1)).unwrap_or_default()
-        };
-        partitions.prefetch_depths(ids, wal);
+    }
+
+    /// Each replica passes through the depths during the visits before its own.
+    fn prefetch(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
         self.visited += 1;
+        let ahead = self.visits.get(self.visited..).unwrap_or_default();
+        if let Some(visit) = ahead.get(2) {
+            partitions.prefetch_depth::<0>(*visit, wal);
+        }
+        if let Some(visit) = ahead.get(1) {
+            partitions.prefetch_depth::<1>(*visit, wal);
+        }
+        if let Some(visit) = ahead.first() {
+            partitions.prefetch_depth::<2>(*visit, wal);
+        }
     }
 }
 
@@ -166,6 +163,7 @@ impl Touched {
     }
 
     /// Takes the list and reuses `emptied` as the new one. Later insertions are visited the next time.
+    #[inline]
     pub(crate) fn take(&mut self, mut emptied: Vec<PartitionId>) -> Vec<PartitionId> {
         emptied.clear();
         core::mem::swap(&mut self.list, &mut emptied);
@@ -227,6 +225,7 @@ const NEVER: Monotonic = Monotonic(u64::MAX);
 
 impl Ticks {
     /// Schedules a replica's tick for `at`. A deadline later than the queued one is noticed only when that one expires.
+    #[inline]
     pub(crate) fn want(&mut self, id: PartitionId, at: Monotonic) {
         if at < self.at.get(id).copied().unwrap_or(NEVER) {
             if let Some(queued) = self.at.insert(id, at) {

@@ -34,7 +34,7 @@ pub(super) fn run(first: u64, last: u64) -> Run {
         last: Index(last),
         prev_generation: header(first).prev_generation,
         bytes: records.len(),
-        pieces: vec![records.into()],
+        pieces: [records.into()].into(),
         read_bytes: 0,
     }
 }

@@ -34,6 +34,10 @@ impl<W> WaitingList<W> {
         self.proposed.len() + self.found.values().map(Vec::len).sum::<usize>()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.proposed.is_empty() && self.found.is_empty()
+    }
+
     /// `waiter` waits for the entry just proposed.
     pub(crate) fn push(&mut self, position: Position, waiter: W) {
         self.enter(position.generation);
@@ -47,7 +51,7 @@ impl<W> WaitingList<W> {
     /// Records that the waiters belong to the leader of `generation`.
     fn enter(&mut self, generation: Generation) {
         assert!(
-            generation >= self.generation && (self.generation == generation || self.len() == 0),
+            generation >= self.generation && (self.generation == generation || self.is_empty()),
             "waiters of an older generation were abandoned before the next one takes any"
         );
         self.generation = generation;

@@ -40,9 +40,8 @@ impl PartitionReplica {
 
     /// Proposes a batch for which the WAL has room.
     ///
-    /// A network client's checksum is verified before its batch gets an index. A handle's checksum was just computed
-    /// in this process and is verified only once, when the WAL copies the batch. A mismatch there means faulty memory,
-    /// and stops the node.
+    /// The checksum is verified before the batch gets an index, so that its writer can be refused. This is the only time
+    /// that the leader computes it.
     #[inline]
     pub(super) fn append(
         &mut self,
@@ -53,7 +52,7 @@ impl PartitionReplica {
         payload_crc: u32,
     ) {
         let payload = batch.payload();
-        if matches!(origin, Origin::Client(_)) && tidelog_types::checksum(payload) != payload_crc {
+        if tidelog_types::checksum(payload) != payload_crc {
             return cx.respond(origin, Err(RequestError::Checksum));
         }
         let largest = match batch.head().check(payload) {
@@ -81,9 +80,10 @@ impl PartitionReplica {
         match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let receipt = admitted.receipt();
+                let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
                 let waiter =
                     Waiter { origin, asked: Asked::Append(Offsets::new(receipt.offset, receipt.count)) };
-                self.await_entry(cx, waiter, &admitted, payload);
+                self.await_entry(cx, waiter, &admitted, payload, in_place);
             }
             Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
                 self.refuse(cx, origin, Refused::FenceRequired, None)
@@ -96,7 +96,7 @@ impl PartitionReplica {
         match self.replica.propose(cx.clock, Proposal::OpenSession { key }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
-                self.await_entry(cx, Waiter { origin, asked }, &admitted, &Bytes::new());
+                self.await_entry(cx, Waiter { origin, asked }, &admitted, &Bytes::new(), false);
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }
@@ -104,14 +104,21 @@ impl PartitionReplica {
 
     /// Writes an admitted entry if it is new, and keeps the request until the entry is committed and applied.
     #[inline]
-    fn await_entry(&mut self, cx: &mut Context<'_>, waiter: Waiter, admitted: &Admitted, payload: &Bytes) {
+    fn await_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        waiter: Waiter,
+        admitted: &Admitted,
+        payload: &Bytes,
+        in_place: bool,
+    ) {
         match admitted {
             Admitted::New(meta) => {
                 if cx.returning.counts(&waiter.origin) {
                     cx.returning.came(cx.clock.now);
                 }
                 self.applier.await_new(meta.position, waiter);
-                self.settle(cx, Source::Proposal { meta, payload });
+                self.settle(cx, Source::Proposal { meta, payload, in_place });
             }
             Admitted::Known(receipt) => self.await_known(cx, waiter, receipt.position),
         }

@@ -116,7 +116,9 @@ impl BatchDelay {
 
     /// Runs the deferred wake-ups.
     pub(crate) fn wake(&mut self) {
-        self.wakers.drain(..).for_each(Waker::wake);
+        if !self.wakers.is_empty() {
+            self.wakers.drain(..).for_each(Waker::wake);
+        }
     }
 
     fn gave_up(&mut self) {

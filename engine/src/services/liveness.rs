@@ -30,7 +30,7 @@ use crate::model::transport::{ENDED_MAX, MARKS_MAX, PeerShard, ShardHeartbeat};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{AnsweredHeartbeat, Disk, LEASE_PROMISE_MAX};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
 const TIMES_MAX: usize = 256;
@@ -110,8 +110,8 @@ struct Pair {
 impl Pair {
     /// The time at which a heartbeat for reads may be sent, or `None` if no read waits.
     fn reads_at(&self, interval: Duration) -> Option<Monotonic> {
-        let free_at = self.under_way.map_or(Monotonic(0), |(_, sent)| sent.after(interval / READS_PART));
-        self.wanted.then_some(free_at)
+        let free_at = || self.under_way.map_or(Monotonic(0), |(_, sent)| sent.after(interval / READS_PART));
+        self.wanted.then(free_at)
     }
 }
 
@@ -122,7 +122,8 @@ pub(crate) struct Liveness {
     interval: Duration,
     /// The time without a heartbeat, or without an answer, after which a peer counts as silent.
     timeout: Duration,
-    pairs: BTreeMap<PeerShard, Pair>,
+    /// In ascending order of the peers. Every turn walks through them, which a tree makes slow.
+    pairs: Vec<(PeerShard, Pair)>,
     /// The number of the last heartbeat.
     number: u64,
     /// The time at which the next heartbeats to all peers are due.
@@ -143,7 +144,7 @@ impl Liveness {
         Liveness {
             interval,
             timeout,
-            pairs: BTreeMap::new(),
+            pairs: Vec::new(),
             number: 0,
             next_at: Monotonic(0),
             version: 0,
@@ -160,31 +161,37 @@ impl Liveness {
 
     /// Registers a new channel, discarding the state of an earlier one.
     pub(crate) fn connected(&mut self, peer: PeerShard) {
-        self.pairs.insert(peer, Pair::default());
+        match self.place(peer) {
+            Ok(at) => self.pairs[at].1 = Pair::default(),
+            Err(at) => self.pairs.insert(at, (peer, Pair::default())),
+        }
         self.version += 1;
     }
 
     /// Removes a closed channel. Returns the time of the peer's last heartbeat, if they were still arriving.
     pub(crate) fn disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
         self.version += 1;
-        self.pairs.remove(&peer)?.heard
+        self.pairs.remove(self.place(peer).ok()?).1.heard
     }
 
     /// Whether there is a channel to this shard of a peer.
     pub(crate) fn has_channel(&self, peer: PeerShard) -> bool {
-        self.pairs.contains_key(&peer)
+        self.place(peer).is_ok()
     }
 
-    /// The connected shard of a node that holds a partition.
-    fn holder(&self, node: NodeId, partition: PartitionId) -> Option<PeerShard> {
-        let first = PeerShard { node, shard: ShardId(0), shards: 0 };
-        let of_node = self.pairs.range(first..).map(|(peer, _)| *peer).take_while(|peer| peer.node == node);
-        of_node.into_iter().find(|peer| peer.holds(partition))
+    /// The place of a peer in `pairs`, or the place at which it belongs.
+    fn place(&self, peer: PeerShard) -> Result<usize, usize> {
+        self.pairs.binary_search_by_key(&peer, |(peer, _)| *peer)
+    }
+
+    /// The place in `pairs` of the connected shard of a node that holds a partition.
+    fn holder(&self, node: NodeId, partition: PartitionId) -> Option<usize> {
+        self.pairs.iter().position(|(peer, _)| peer.node == node && peer.holds(partition))
     }
 
     /// The nodes whose shards of a partition are connected.
     pub(crate) fn holders(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
-        self.pairs.keys().filter(move |peer| peer.holds(partition)).map(|peer| peer.node)
+        self.pairs.iter().filter(move |(peer, _)| peer.holds(partition)).map(|(peer, _)| peer.node)
     }
 
     /// Increases whenever the result of [`Self::answered`] or [`Self::is_connected`] may change.
@@ -199,7 +206,7 @@ impl Liveness {
 
     /// Requests an early heartbeat for the reads of this partition, which is then notified of the answers.
     pub(crate) fn want(&mut self, partition: PartitionId) {
-        self.pairs.values_mut().for_each(|pair| pair.wanted = true);
+        self.pairs.iter_mut().for_each(|(_, pair)| pair.wanted = true);
         if self.readers.last() != Some(&partition) {
             self.readers.push(partition);
         }
@@ -220,7 +227,7 @@ impl Liveness {
 
     /// The last heartbeat that a node's shard of a partition answered, as long as it keeps answering.
     pub(crate) fn answered(&self, node: NodeId, partition: PartitionId) -> Option<&AnsweredHeartbeat> {
-        self.pairs.get(&self.holder(node, partition)?)?.answered.as_ref()
+        self.pairs[self.holder(node, partition)?].1.answered.as_ref()
     }
 
     /// Whether there is a channel to the node's shard of this partition.
@@ -230,8 +237,7 @@ impl Liveness {
 
     /// Whether heartbeats arrive from the node's shard of this partition, so that it reports when a leadership ends.
     pub(crate) fn quiesces(&self, node: NodeId, partition: PartitionId) -> bool {
-        let pair = self.holder(node, partition).and_then(|peer| self.pairs.get(&peer));
-        pair.is_some_and(|pair| pair.heard.is_some())
+        self.holder(node, partition).is_some_and(|at| self.pairs[at].1.heard.is_some())
     }
 
     /// Records that this shard no longer leads this generation of a partition. All nodes are told, not only its
@@ -244,22 +250,22 @@ impl Liveness {
 
     /// Records that this shard no longer follows a node in this generation of a partition.
     pub(crate) fn end(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
-        let peer = self.holder(node, partition);
-        if let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) {
-            pair.ended.push((partition, generation));
+        if let Some(at) = self.holder(node, partition) {
+            self.pairs[at].1.ended.push((partition, generation));
         }
     }
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
     pub(crate) fn ends_wal(&self, from: PeerShard, heartbeat: &ShardHeartbeat) -> bool {
-        let before = self.pairs.get(&from).and_then(|pair| pair.opening);
+        let before = self.place(from).ok().and_then(|at| self.pairs[at].1.opening);
         before.is_some_and(|before| before != 0 && before != heartbeat.opening)
     }
 
     /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
     pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, heartbeat: &ShardHeartbeat) -> Changes {
         let (newest, over) = (self.number, self.ends_wal(from, heartbeat));
-        let Some(pair) = self.pairs.get_mut(&from) else { return Changes::default() };
+        let Ok(at) = self.place(from) else { return Changes::default() };
+        let (_, pair) = &mut self.pairs[at];
         pair.opening = Some(heartbeat.opening);
         if over {
             (pair.heard, pair.answered) = (None, None);
@@ -298,7 +304,7 @@ impl Liveness {
     /// Restarts the peers' time-outs after a pause of this process, except for peers that have been silent since the
     /// previous pause.
     pub(crate) fn paused(&mut self, now: Monotonic) {
-        for pair in self.pairs.values_mut() {
+        for (_, pair) in &mut self.pairs {
             if !std::mem::replace(&mut pair.excused, true) {
                 pair.heard = pair.heard.map(|_| now);
             }
@@ -326,24 +332,32 @@ impl Liveness {
 
     /// The next time at which something is due without any input.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        let (timeout, interval) = (self.timeout, self.interval);
-        let silent = self.pairs.values().filter_map(|pair| Some(pair.heard?.after(timeout)));
-        let unanswered = self.pairs.values().filter_map(|pair| Some(pair.answered?.sent.after(timeout)));
-        let next = (!self.pairs.is_empty()).then_some(self.next_at);
-        let reads = self.pairs.values().filter_map(|pair| pair.reads_at(interval));
-        silent.chain(unanswered).chain(next).chain(reads).min()
+        let never = Monotonic(u64::MAX);
+        let (mut sends_at, mut oldest_sign) = (self.next_at, never);
+        for (_, pair) in &self.pairs {
+            sends_at = sends_at.min(pair.reads_at(self.interval).unwrap_or(never));
+            oldest_sign = oldest_sign.min(pair.heard.unwrap_or(never));
+            oldest_sign = oldest_sign.min(pair.answered.as_ref().map_or(never, |answered| answered.sent));
+        }
+        (!self.pairs.is_empty()).then(|| sends_at.min(oldest_sign.after(self.timeout)))
     }
 
     /// Whether a heartbeat is sent in this turn.
     pub(crate) fn are_due(&self, now: Monotonic) -> bool {
         let for_reads = |pair: &Pair| pair.reads_at(self.interval).is_some_and(|at| now >= at);
-        self.are_all_due(now) || self.pairs.values().any(for_reads)
+        self.are_all_due(now) || self.pairs.iter().any(|(_, pair)| for_reads(pair))
     }
 
     /// Whether heartbeats are sent to all peers in this turn.
     fn are_all_due(&self, now: Monotonic) -> bool {
         let joins = |pair: &Pair| pair.to_answer > 0 && now.after(self.interval / 2) >= self.next_at;
-        !self.pairs.is_empty() && now >= self.next_at || self.pairs.values().any(joins)
+        !self.pairs.is_empty() && now >= self.next_at || self.pairs.iter().any(|(_, pair)| joins(pair))
+    }
+
+    /// Whether [`Self::send`] may have anything to send now.
+    pub(crate) fn may_send(&self, now: Monotonic) -> bool {
+        let has_news = |pair: &Pair| pair.wanted || pair.to_answer > 0 || !pair.ended.is_empty();
+        self.pairs.iter().any(|(_, pair)| now >= self.next_at || has_news(pair))
     }
 
     /// Queues the high-water mark of a partition that this shard leads, for a node that has all of its entries.
@@ -354,9 +368,8 @@ impl Liveness {
         generation: Generation,
         mark: Index,
     ) {
-        let peer = self.holder(node, partition);
-        if let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) {
-            pair.marks.push((partition, generation, mark));
+        if let Some(at) = self.holder(node, partition) {
+            self.pairs[at].1.marks.push((partition, generation, mark));
         }
     }
 
@@ -432,7 +445,7 @@ impl Liveness {
             marks: Vec::new(),
             lease_promise: Duration::ZERO,
         };
-        for peer in std::mem::take(&mut self.pairs).into_keys() {
+        for (peer, _) in self.pairs.drain(..) {
             send(peer, heartbeat.clone());
         }
     }

@@ -115,14 +115,18 @@ impl ReadScheduler {
 
     /// The time at which the queue or [`Self::sweep`] has work, unless a read ends earlier.
     pub(crate) fn deadline(&self, load: &WalLoad, now: Monotonic) -> Option<Monotonic> {
-        self.sweeps_at(load, now).map(|(_, at)| at).chain(self.has_backlog.then_some(now)).min()
+        let sweep = (!self.sweeps.is_empty()).then(|| self.sweeps_at(load, now).map(|(_, at)| at).min());
+        Monotonic::earliest([sweep.flatten(), self.has_backlog.then_some(now)])
     }
 
-    /// The partitions that may begin a read for a peer in this turn.
-    pub(crate) fn sweep(&mut self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = PartitionId> {
+    /// Passes the partitions that may begin a read for a peer in this turn to `admit`.
+    pub(crate) fn sweep(&mut self, load: &WalLoad, now: Monotonic, admit: impl FnMut(PartitionId)) {
+        if self.sweeps.is_empty() {
+            return;
+        }
         let due: Vec<NodeId> =
             self.sweeps_at(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
-        self.sweeps.advance(&due)
+        self.sweeps.advance(&due).for_each(admit);
     }
 
     /// Registers a disk read. Returns `None` if there are too many.
@@ -336,7 +340,9 @@ mod tests {
         };
         assert!(start(&mut reads, 3, true) && !start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), Some(NOW));
-        assert_eq!(reads.sweep(&load, NOW).collect::<Vec<_>>(), [P]);
+        let mut admitted = Vec::new();
+        reads.sweep(&load, NOW, |id| admitted.push(id));
+        assert_eq!(admitted, [P]);
         assert!(start(&mut reads, 2, false) && !start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), None, "one read for the peer is in flight");
     }

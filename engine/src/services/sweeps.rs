@@ -47,6 +47,11 @@ impl Sweeps {
         self.let_in.remove(&(peer, id))
     }
 
+    /// Whether no partition waits or is admitted.
+    pub(super) fn is_empty(&self) -> bool {
+        self.lines.is_empty() && self.let_in.is_empty()
+    }
+
     /// The peers for which partitions wait.
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.lines.keys().copied()

@@ -110,7 +110,7 @@ impl Shard {
         if replica.replica().is_leader() {
             let request = Request::append(core, AppendOptions::new(), command.into());
             // If there is no room, the command is sent again later.
-            drop(replica.request(&mut cx, Origin::Node, request));
+            drop(replica.request(&mut cx, Origin::Node, &request));
             replicas.touched.insert(core);
         } else {
             replica.pass_command(&mut cx, command);

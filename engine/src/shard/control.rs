@@ -97,20 +97,30 @@ impl Shard {
         if self.controller.lead_is_due(now) {
             self.lead_core(io);
         }
-        let Some(map) = self.controller.working_map(now, self.node.map.as_ref()) else { return };
-        self.pursue_goals(io, &map);
-        if self.controller.orders_are_due(now) {
-            self.carry_out_orders(io, &map);
+        let Some(map) = &self.node.map else { return self.controller.await_map(now) };
+        // The shards share the map, so a clone in each turn would pass its counter from core to core.
+        if self.controller.leaders_are_due(now) {
+            self.tend_leaders(io, &Arc::clone(map));
         }
-        if let Some(open) = self.state.open()
-            && let Some(report) = self.controller.report_members(now, &map, &open.replicas.partitions)
-        {
-            self.command_core(io, &report);
-        }
+        let Some(map) = &self.node.map else { return };
         // A node that is alone has no other place for its replicas, and no space to waste on saying so.
         let node_full = self.node.full.filter(|full| !full || self.addresses.iter().nth(1).is_some());
         let disks = (self.balancer.lasting_space(now), node_full);
-        if let Some(report) = self.controller.report_disk(now, &map, disks, shard_events) {
+        if let Some(report) = self.controller.report_disk(now, map, disks, shard_events) {
+            self.command_core(io, &report);
+        }
+    }
+
+    /// Runs the checks for the partitions that this shard leads.
+    fn tend_leaders(&mut self, io: &mut dyn Io, map: &Map) {
+        let now = self.clock.now;
+        self.pursue_goals(io, map);
+        if self.controller.orders_are_due(now) {
+            self.carry_out_orders(io, map);
+        }
+        if let Some(open) = self.state.open()
+            && let Some(report) = self.controller.report_members(now, map, &open.replicas.partitions)
+        {
             self.command_core(io, &report);
         }
     }

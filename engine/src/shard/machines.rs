@@ -99,6 +99,11 @@ impl Machines {
         self.kept.remove(&name.id).unwrap_or_else(|| self.make(options, initial_placement, name))
     }
 
+    /// Whether a restore has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.is_some()
+    }
+
     /// Takes the error with which the node must end, if a restore has failed.
     pub(super) fn take_failure(&mut self) -> Option<Error> {
         self.failed.take()

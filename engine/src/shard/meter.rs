@@ -41,6 +41,7 @@ impl Meter {
     }
 
     /// Returns all counters, including those of the open WAL.
+    #[inline]
     fn with(&self, open: &OpenWal) -> Metrics {
         let (stats, scrubbed, mut all) = (open.wal.stats(), open.wal.scrubbed(), self.counted);
         all.records += stats.records;

@@ -481,7 +481,12 @@ impl Shard {
         io.poll(wait, &mut completions);
         self.clock = self.steady.read(io.clock());
         self.notice_pause();
-        self.with_replicas(io, Replicas::resume_applying);
+        if let Some(open) = self.state.open_mut() {
+            open.applying.begin(self.clock.now);
+            if open.applying.is_waited_for() {
+                self.with_replicas(io, Replicas::resume_applying);
+            }
+        }
         for completion in completions.drain(..) {
             self.complete(io, completion);
         }
@@ -511,7 +516,16 @@ impl Shard {
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
     fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         self.tend_early(io);
-        self.handle_events(io, shard_events);
+        if !self.events.is_empty() {
+            self.handle_events(io, shard_events);
+        }
+        if self.inbox.take_dropped() {
+            self.cancel_reads(Vec::new());
+        }
+        self.with_replicas(io, |replicas, cx| {
+            replicas.deliver(cx);
+            replicas.hear_heartbeats(cx);
+        });
         self.follow_members(io);
         self.tend_early(io);
         self.wake_answered();
@@ -534,13 +548,20 @@ impl Shard {
         }
         self.balance_leaders(io);
         self.tend_core(io, shard_events);
-        if let Some(open) = self.state.open_mut() {
+        if let Some(open) = self.state.open_mut()
+            && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
+        {
             let (replicas, snapshots, mut cx) =
                 open.split(io, &mut *self.transport, self.clock, &self.addresses);
             replicas.run_snapshots(&mut cx, snapshots);
         }
         self.run_machine_orders(io);
-        self.with_replicas(io, Replicas::serve_reads);
+        if let Some(open) = self.state.open_mut() {
+            open.reads.begin_turn();
+            if open.reads.waiting() > 0 {
+                self.with_replicas(io, Replicas::serve_reads);
+            }
+        }
     }
 
     /// Submits the batch, feeds the peers, publishes the marks, and flushes the sockets. The shard heartbeats follow
@@ -608,7 +629,7 @@ impl Shard {
 
     /// Restores state machines from the peers' snapshots that have taken effect, and carries out the program's orders.
     fn run_machine_orders(&mut self, io: &mut dyn Io) {
-        if let Some(open) = self.state.open_mut() {
+        if let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) {
             let (installed, partitions) = (open.outbox.take_installed(), &mut open.replicas.partitions);
             let restores: Vec<_> =
                 installed.iter().filter_map(|id| partitions.get_mut(*id)?.take_restore()).collect();
@@ -747,7 +768,11 @@ impl Shard {
     /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
     /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
-        let failed = self.state.open_mut().and_then(|open| open.outbox.take_failure());
+        let open = self.state.open_mut().filter(|open| open.outbox.has_news());
+        if open.is_none() && !self.machines.has_failed() {
+            return Ok(());
+        }
+        let failed = open.and_then(|open| open.outbox.take_failure());
         failed.or(self.machines.take_failure()).map_or(Ok(()), Err)
     }
 
@@ -765,8 +790,10 @@ impl Shard {
 
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     fn heed_trouble(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        shard_events.extend(self.level_raise.take_accepted().map(ShardEvent::Raise));
-        let Some(open) = self.state.open_mut() else { return };
+        if let Some(level) = self.level_raise.take_accepted() {
+            shard_events.push(ShardEvent::Raise(level));
+        }
+        let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) else { return };
         let accused = open.outbox.take_accusations();
         let excluded = open.outbox.take_exclusion();
         for (peer, partition, why) in accused {
@@ -805,7 +832,7 @@ impl Shard {
                     self.directories.connected(hello.node, hello.incarnation, hello.feature_level);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
-                        shard_events.push(ShardEvent::Hello { hello, dialled, admitted });
+                        shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
                     }
                 }
                 Event::Remember(known) => self.peer_memory.store(io, known.encode()),
@@ -877,20 +904,16 @@ impl Shard {
                 }
             }
         }
-        if !cancelled.is_empty() || self.inbox.take_dropped() {
+        if !cancelled.is_empty() {
             self.cancel_reads(cancelled);
         }
         self.events = events;
-        self.with_replicas(io, |replicas, cx| {
-            replicas.deliver(cx);
-            replicas.hear_heartbeats(cx);
-        });
     }
 
     fn deadline(&self) -> Monotonic {
         let far = self.clock.now.after(Duration::from_secs(1));
         let open = self.state.open();
-        [
+        Monotonic::earliest([
             self.transport.deadline(),
             open.and_then(|open| open.deadline(self.clock.now)),
             self.peer_memory.deadline(),
@@ -908,9 +931,7 @@ impl Shard {
             ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())
                 && (self.commands_left || !open.is_some_and(OpenWal::has_enough)))
             .then_some(self.clock.now),
-        ]
-        .into_iter()
-        .flatten()
-        .fold(far, Monotonic::min)
+        ])
+        .map_or(far, |first| first.min(far))
     }
 }

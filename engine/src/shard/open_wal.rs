@@ -37,7 +37,7 @@ pub(super) struct OpenWal {
     pub(super) returning: BatchDelay,
     pub(super) liveness: Liveness,
     load: WalLoad,
-    applying: Applying,
+    pub(super) applying: Applying,
     ration: crate::services::Ration,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(super) granted: Arc<Granted>,
@@ -159,6 +159,9 @@ impl OpenWal {
     pub(super) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
         let opening = self.wal.epoch();
         transport.note_durable(opening, self.wal.reported_batch());
+        if !self.liveness.may_send(clock.now) {
+            return;
+        }
         if self.liveness.are_due(clock.now) {
             self.replicas.queue_marks(&mut self.liveness);
         }
@@ -180,7 +183,7 @@ impl OpenWal {
 
     /// The earliest time at which one of the parts has work without any input.
     pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        let deadlines = [
+        Monotonic::earliest([
             self.wal.deadline(),
             self.snapshots.deadline(),
             self.replicas.deadline(&self.snapshots, now),
@@ -188,8 +191,7 @@ impl OpenWal {
             self.returning.deadline(),
             self.reads.deadline(&self.load, now),
             self.applying.is_waited_for().then_some(now),
-        ];
-        deadlines.into_iter().flatten().min()
+        ])
     }
 }
 

@@ -145,6 +145,9 @@ impl Shard {
     pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
         let Some(open) = self.state.open_mut() else { return };
         open.replicas.release_logs(&mut open.wal, self.clock.now);
+        if !open.outbox.has_news() {
+            return;
+        }
         let (removed, mut joining) = (open.outbox.take_removed(), open.outbox.take_added());
         for id in removed {
             let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);

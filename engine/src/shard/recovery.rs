@@ -214,7 +214,7 @@ pub(crate) fn wal_options(
         store: identity.incarnation,
         cluster_tag: bootstrapped.cluster.tag(),
         segment_bytes: options.segment_bytes,
-        allocates: options.allocates,
+        allocate_from: options.allocate_from,
         batch_bytes_max: options.batch_bytes_max,
         in_flight_max: options.batches_in_flight_max,
         spares: options.spares,

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Disk, Free, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
-use tidelog_types::memory::QUEUE_KEPT;
+use tidelog_types::memory::{QUEUE_KEPT, Visit};
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
 use tidelog_wal::{ReadError, ReadId, Run, Wal, WalError, WalEvent};
 
@@ -58,7 +58,7 @@ pub(super) struct Replicas {
     /// Partitions whose entries wait for the WAL's next batch before they can be sent.
     unsent: Vec<PartitionId>,
     /// Peer messages of this turn.
-    messages: VecDeque<(NodeId, PeerMessage)>,
+    messages: Vec<(NodeId, PeerMessage)>,
     /// Shard heartbeats of this turn.
     heartbeats: Vec<(PeerShard, ShardHeartbeat)>,
     /// Peer messages, and requests, that wait for room in the growing batch, in order.
@@ -117,20 +117,15 @@ impl Replicas {
         self.partitions.iter_mut().filter(move |p| peer.holds(p.id()))
     }
 
-    /// Passes a peer's message to its replica. Returns the part for which there is no room.
-    fn give_message(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        message: PeerMessage,
-    ) -> Option<PeerMessage> {
-        if let Some((id, by)) = self.joining(&message) {
+    /// Passes a peer's message to its replica. Returns `false` if `message` is left as the part for which there is no room.
+    fn give_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
+        if let Some((id, by)) = self.joining(message) {
             cx.outbox.added(id, by);
-            return None;
+            return true;
         }
         let Some(partition) = self.partitions.get_mut(message.partition) else {
-            self.strays.push((from, message));
-            return None;
+            self.strays.push((from, message.clone()));
+            return true;
         };
         self.touched.insert(message.partition);
         partition.message(cx, from, message)
@@ -148,6 +143,7 @@ impl Replicas {
     }
 
     /// Passes a request to its replica, or queues it behind those that wait for room if it may need some too.
+    #[inline]
     pub(super) fn give(
         &mut self,
         cx: &mut Context<'_>,
@@ -155,10 +151,10 @@ impl Replicas {
         partition: PartitionId,
         request: Request,
     ) {
-        if self.requests.is_empty() || !self.writes(&request) {
-            self.give_front(cx, origin, partition, request);
-        } else {
+        if !self.requests.is_empty() && self.writes(&request) {
             self.requests.push_back((origin, partition, request));
+        } else if let Err(origin) = self.offer(cx, origin, partition, &request) {
+            self.requests.push_front((origin, partition, request));
         }
     }
 
@@ -168,31 +164,24 @@ impl Replicas {
             if self.writes(&request) {
                 self.requests.push_back((origin, partition, request));
             } else if let Some(p) = self.partitions.get_mut(partition)
-                && let Err((origin, request)) = p.request(cx, origin, request)
+                && let Err(origin) = p.request(cx, origin, &request)
             {
                 self.requests.push_back((origin, partition, request));
             }
         }
     }
 
-    /// Passes the first queued request to its replica. Returns `false`, and leaves it first, if there is no room for
-    /// it.
-    fn give_front(
+    /// Passes a request to its replica. Returns its origin if there is no room for it.
+    #[inline]
+    fn offer(
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
         partition: PartitionId,
-        request: Request,
-    ) -> bool {
+        request: &Request,
+    ) -> Result<(), Origin> {
         self.touched.insert(partition);
-        let Some(p) = self.partitions.get_mut(partition) else { return true };
-        match p.request(cx, origin, request) {
-            Ok(()) => true,
-            Err((origin, request)) => {
-                self.requests.push_front((origin, partition, request));
-                false
-            }
-        }
+        self.partitions.get_mut(partition).map_or(Ok(()), |p| p.request(cx, origin, request))
     }
 
     /// Whether requests wait for room in the growing batch.
@@ -222,8 +211,9 @@ impl Replicas {
     /// not heard of a replica's need yet.
     pub(super) fn deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
         // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
-        let is_due = self.due.iter().any(|id| !snapshots.has(*id))
-            || self.lacking.iter().any(|id| !snapshots.is_fetching(*id));
+        let is_due = self.want_snapshots()
+            && (self.due.iter().any(|id| !snapshots.has(*id))
+                || self.lacking.iter().any(|id| !snapshots.is_fetching(*id)));
         match is_due || !self.messages.is_empty() {
             true => Some(now),
             false if self.early.is_empty() => self.ticks.next(),
@@ -233,7 +223,7 @@ impl Replicas {
 
     /// Announces the partitions of the requests that follow, so that their replicas are prefetched.
     pub(super) fn expect_requests(&mut self, ids: impl Iterator<Item = PartitionId>) {
-        self.visits.begin(&self.partitions, ids);
+        self.visits.begin(&self.partitions, ids.map(|id| (id, Visit::Append)));
     }
 
     /// Prefetches before the next of the announced requests.
@@ -259,7 +249,7 @@ impl Replicas {
 
     /// Queues a peer's message for [`Self::deliver`].
     pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
-        self.messages.push_back((from, message));
+        self.messages.push((from, message));
     }
 
     /// Queues a shard heartbeat for [`Self::hear_heartbeats`].
@@ -269,46 +259,49 @@ impl Replicas {
 
     /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
     pub(super) fn deliver(&mut self, cx: &mut Context<'_>) {
-        while let Some((from, message, held)) = self.arrivals.pop() {
-            match self.give_message(cx, from, message) {
-                Some(rest) => {
-                    self.arrivals.put_back(from, rest, held);
-                    break;
-                }
-                None => {
-                    let dropped = self.arrivals.over();
-                    if dropped > 0 {
-                        tracing::info!(
-                            dropped,
-                            "the WAL takes records again; messages were dropped meanwhile"
-                        );
-                    }
-                }
-            }
-        }
-        // Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind
-        // them.
-        let pool = cx.io.buffers();
-        let mut messages = std::mem::take(&mut self.messages);
-        self.visits.begin(&self.partitions, messages.iter().map(|(_, message)| message.partition));
-        for (from, message) in messages.drain(..) {
-            self.visits.next(&self.partitions, Some(cx.wal));
-            let waits = !message.records.is_empty() && !self.arrivals.is_empty();
-            let left = if waits { Some(message) } else { self.give_message(cx, from, message) };
-            if let Some(left) = left {
-                self.arrivals.push(&pool, from, left);
-            }
-        }
-        self.messages = messages;
-        while let Some((origin, partition, request)) = self.requests.pop_front() {
-            if !self.give_front(cx, origin, partition, request) {
+        while let Some((from, mut message, held)) = self.arrivals.pop() {
+            if !self.give_message(cx, from, &mut message) {
+                self.arrivals.put_back(from, message, held);
                 break;
+            }
+            let dropped = self.arrivals.over();
+            if dropped > 0 {
+                tracing::info!(dropped, "the WAL takes records again; messages were dropped meanwhile");
+            }
+        }
+        if !self.messages.is_empty() {
+            self.deliver_messages(cx);
+        }
+        while let Some((origin, partition, request)) = self.requests.pop_front() {
+            if let Err(origin) = self.offer(cx, origin, partition, &request) {
+                return self.requests.push_front((origin, partition, request));
             }
         }
     }
 
+    /// Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind them.
+    fn deliver_messages(&mut self, cx: &mut Context<'_>) {
+        let mut messages = std::mem::take(&mut self.messages);
+        let visits = messages.iter().map(|(_, message)| {
+            (message.partition, if message.records.is_empty() { Visit::Other } else { Visit::Append })
+        });
+        self.visits.begin(&self.partitions, visits);
+        for (from, message) in &mut messages {
+            self.visits.next(&self.partitions, Some(cx.wal));
+            let waits = !message.records.is_empty() && !self.arrivals.is_empty();
+            if waits || !self.give_message(cx, *from, message) {
+                self.arrivals.push(&cx.io.buffers(), *from, message.clone());
+            }
+        }
+        messages.clear();
+        self.messages = messages;
+    }
+
     /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
     pub(super) fn hear_heartbeats(&mut self, cx: &mut Context<'_>) {
+        if self.heartbeats.is_empty() && cx.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
+            return;
+        }
         let (mut came, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
         for (from, heartbeat) in &came {
             if cx.liveness.ends_wal(*from, heartbeat) {
@@ -334,7 +327,7 @@ impl Replicas {
                     self.touched.insert(*id);
                 }
             }
-            self.visits.begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| *id));
+            self.visits.begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| (*id, Visit::Other)));
             for (id, generation, mark) in &heartbeat.marks {
                 self.visits.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(*id) {
@@ -371,7 +364,7 @@ impl Replicas {
     /// Queues the high-water marks that have moved for the next shard heartbeats.
     pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
         let ids = self.marked.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, ids.iter().copied());
+        self.visits.begin(&self.partitions, ids.iter().map(|id| (*id, Visit::Other)));
         for &id in &ids {
             self.visits.next(&self.partitions, None);
             let Some(p) = self.partitions.get_mut(id) else { continue };
@@ -465,7 +458,7 @@ impl Replicas {
         hub: &EventHub,
     ) -> Option<WalError> {
         let durable = events.iter().filter_map(|event| match event {
-            WalEvent::Durable { partition, .. } => Some(*partition),
+            WalEvent::Durable { partition, .. } => Some((*partition, Visit::Other)),
             _ => None,
         });
         self.visits.begin(&self.partitions, durable);
@@ -601,7 +594,6 @@ impl Replicas {
 
     /// Serves clients' reads in order of arrival, up to the byte limit of a turn.
     pub(super) fn serve_reads(&mut self, cx: &mut Context<'_>) {
-        cx.reads.begin_turn();
         while let Some((id, wanted)) = cx.reads.next_waiting() {
             // The reader has given up.
             if !wanted.is_awaited() {
@@ -626,8 +618,7 @@ impl Replicas {
 
     /// At the start of a turn, resumes the state machines that had no share left in the last one.
     pub(super) fn resume_applying(&mut self, cx: &mut Context<'_>) {
-        let now = cx.clock.now;
-        for id in cx.applying.begin(now) {
+        for id in cx.applying.take_waiting() {
             if let Some(p) = self.partitions.get_mut(id) {
                 p.apply(cx);
                 self.touched.insert(id);
@@ -663,6 +654,11 @@ impl Replicas {
         }
     }
 
+    /// Whether a replica has asked for a snapshot, of its own or from a peer, since [`Self::run_snapshots`].
+    pub(super) fn want_snapshots(&self) -> bool {
+        !self.due.is_empty() || !self.lacking.is_empty()
+    }
+
     /// Takes the snapshots' next steps.
     pub(super) fn run_snapshots(&mut self, cx: &mut Context<'_>, snapshots: &mut Snapshots) {
         for id in std::mem::take(&mut self.due) {
@@ -685,12 +681,11 @@ impl Replicas {
         mut changed: impl FnMut(PartitionId, Change),
     ) -> bool {
         let now = cx.clock.now;
-        self.unsent.drain(..).for_each(|id| self.touched.insert(id));
-        cx.reads.sweep(cx.load, now).for_each(|id| self.touched.insert(id));
+        self.unsent.iter().for_each(|id| self.touched.insert(*id));
+        self.unsent.clear();
+        cx.reads.sweep(cx.load, now, |id| self.touched.insert(id));
         let touched = self.touched.take(std::mem::take(&mut self.visited));
-        // A single replica was touched a moment ago, so it is in the caches.
-        let cold = if touched.len() > 1 { touched.as_slice() } else { &[] };
-        self.visits.begin(&self.partitions, cold.iter().copied());
+        self.visits.begin(&self.partitions, touched.iter().map(|id| (*id, Visit::Other)));
         let mut led_otherwise = false;
         for &id in &touched {
             self.visits.next(&self.partitions, Some(cx.wal));

@@ -59,9 +59,10 @@ impl Shard {
     }
 
     /// Returns the next command. With many partitions, a few commands are taken ahead to prefetch their replicas.
+    #[inline]
     fn next_command(&mut self) -> Option<Command> {
         let Some(open) = self.state.open().filter(|open| open.replicas.partitions.are_many()) else {
-            return self.commands.pop_front().or_else(|| self.inbox.next());
+            return if self.commands.is_empty() { self.inbox.next() } else { self.commands.pop_front() };
         };
         if self.commands.is_empty() {
             self.commands.extend(std::iter::from_fn(|| self.inbox.next()).take(AHEAD));
@@ -84,14 +85,16 @@ impl Shard {
             Request::Read { partition, .. } | Request::Query { partition, .. } => partition,
             _ => return self.administer(io, origin, request),
         };
-        let Some((origin, request)) = self.pass_on(origin, request) else { return };
+        if self.siblings.is_some() && !self.options.is_here(partition) {
+            return drop(self.pass_on(origin, request));
+        }
         let refusal = self.refusal(partition, &request);
         let is_plain =
             refusal.is_none() && self.state.open().is_some_and(|open| open.replicas.early.is_empty());
         if !is_plain && self.is_early(partition) {
             return self.hold(origin, partition, request);
         }
-        self.serve(io, refusal, (origin, partition, request));
+        self.serve(io, refusal, origin, partition, request);
     }
 
     #[inline(always)]
@@ -99,7 +102,9 @@ impl Shard {
         &mut self,
         io: &mut dyn Io,
         refusal: Option<RequestError>,
-        (origin, partition, request): (Origin, PartitionId, Request),
+        origin: Origin,
+        partition: PartitionId,
+        request: Request,
     ) {
         if let Some(error) = refusal {
             return answer(&mut *self.transport, origin, Err(error));
@@ -174,7 +179,7 @@ impl Shard {
         }
         for (origin, request) in requests {
             let Some(partition) = request.partition() else { continue };
-            self.serve(io, self.refusal(partition, &request), (origin, partition, request));
+            self.serve(io, self.refusal(partition, &request), origin, partition, request);
         }
     }
 

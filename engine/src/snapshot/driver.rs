@@ -148,8 +148,18 @@ impl Snapshots {
         }
     }
 
+    /// Whether any snapshot is to be taken, sent, received or removed. Otherwise only a peer's message gives
+    /// [`Self::run`] something to do.
+    pub(crate) fn has_work(&self) -> bool {
+        let takes = !self.wanted.is_empty() || self.job.is_some() || self.took.is_some();
+        takes || self.giving.has_work() || self.taking.has_work() || self.removing.has_work()
+    }
+
     /// The time of the next step that needs no completion.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        if !self.has_work() {
+            return None;
+        }
         let own = match &self.job {
             _ if self.in_flight.is_some() => None,
             Some(job) if job.ordered => None,
@@ -160,7 +170,7 @@ impl Snapshots {
             }
         };
         let removing = self.removing.deadline(|id| self.is_taking(id) || self.taking.is_taking(id));
-        [own, self.giving.deadline(), self.taking.deadline(), removing].into_iter().flatten().min()
+        Monotonic::earliest([own, self.giving.deadline(), self.taking.deadline(), removing])
     }
 
     /// Handles the peers' snapshot messages since the last turn.

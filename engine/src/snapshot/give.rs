@@ -119,6 +119,11 @@ impl SnapshotSender {
         self.doing.is_none() || self.done.is_some()
     }
 
+    /// Whether a piece is wanted, a file is open, or a result waits.
+    pub(super) fn has_work(&self) -> bool {
+        !self.waiting.is_empty() || self.open.is_some() || self.done.is_some()
+    }
+
     /// The time of the next step that needs no completion.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         if !self.is_idle() {

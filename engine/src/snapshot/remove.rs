@@ -39,6 +39,11 @@ impl SnapshotRemover {
         self.doing.is_none()
     }
 
+    /// Whether anything is left to be removed.
+    pub(super) fn has_work(&self) -> bool {
+        !self.wanted.is_empty() || !self.paths.is_empty()
+    }
+
     /// The time of the next step that needs no completion. A partition for which `is_busy` holds waits for its job.
     pub(super) fn deadline(&self, is_busy: impl Fn(PartitionId) -> bool) -> Option<Monotonic> {
         let has_work = !self.paths.is_empty() || self.wanted.iter().any(|id| !is_busy(*id));

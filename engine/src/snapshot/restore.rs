@@ -49,6 +49,8 @@ pub(crate) struct Restores {
     waker: Option<Waker>,
     thread: Option<Thread>,
     done: (Sender<Restored>, Receiver<Restored>),
+    /// The number of restores whose results were not taken yet.
+    begun: usize,
 }
 
 struct Thread {
@@ -61,11 +63,12 @@ struct Thread {
 
 impl Restores {
     pub(crate) fn new(data_dir: PathBuf, waker: Option<Waker>) -> Restores {
-        Restores { data_dir, waker, thread: None, done: unbounded() }
+        Restores { data_dir, waker, thread: None, done: unbounded(), begun: 0 }
     }
 
     /// Begins a restore. Returns the unrelated completions that arrived meanwhile.
     pub(crate) fn begin(&mut self, io: &mut dyn Io, job: Restore) -> Vec<Completion> {
+        self.begun += 1;
         let Some(waker) = &self.waker else {
             let mut fg = Foreground::new(io);
             let restored = restore(&mut fg, &self.data_dir, job, &|| false);
@@ -93,8 +96,11 @@ impl Restores {
     }
 
     /// Takes the next finished restore.
-    pub(crate) fn next(&self) -> Option<Restored> {
-        self.done.1.try_recv().ok()
+    pub(crate) fn next(&mut self) -> Option<Restored> {
+        if self.begun == 0 {
+            return None;
+        }
+        self.done.1.try_recv().ok().inspect(|_| self.begun -= 1)
     }
 }
 

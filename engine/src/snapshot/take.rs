@@ -135,6 +135,11 @@ impl SnapshotReceiver {
         self.job.as_ref().is_some_and(|job| job.partition == partition)
     }
 
+    /// Whether a snapshot is wanted or being received, or a result waits.
+    pub(super) fn has_work(&self) -> bool {
+        !self.wanted.is_empty() || self.job.is_some() || self.done.is_some()
+    }
+
     pub(super) fn progress(&self, partition: PartitionId) -> Option<Progress> {
         let job = self.job.as_ref().filter(|job| job.partition == partition)?;
         let (from, _) = job.source?;

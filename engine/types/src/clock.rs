@@ -21,6 +21,13 @@ impl Monotonic {
     pub fn since(self, earlier: Monotonic) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+    /// Returns the earliest of these deadlines. The end of time counts as no deadline.
+    #[inline]
+    pub fn earliest<const N: usize>(deadlines: [Option<Monotonic>; N]) -> Option<Monotonic> {
+        // A turn compares dozens of deadlines, and `flatten().min()` takes several times as long.
+        let first = deadlines.iter().fold(u64::MAX, |first, at| at.map_or(first, |at| first.min(at.0)));
+        (first < u64::MAX).then_some(Monotonic(first))
+    }
 }
 
 id!(
@@ -40,4 +47,16 @@ pub struct Clock {
     pub now: Monotonic,
     /// The wall clock. A shard smooths it before it gives the readings to its replicas.
     pub wall: WallMs,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_earliest_deadline_is_the_lowest_one_that_comes() {
+        let at = |ns| Some(Monotonic(ns));
+        assert_eq!(Monotonic::earliest([None, at(7), at(0), None, at(3)]), at(0));
+        assert_eq!(Monotonic::earliest([None, at(u64::MAX)]), None);
+    }
 }

@@ -78,6 +78,15 @@ impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
     }
 }
 
+/// The purpose of a visit to a replica, which decides what is worth prefetching.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Visit {
+    /// Entries are appended to its log.
+    Append,
+    /// Entries have become durable or committed, or the turn ends.
+    Other,
+}
+
 /// A way to ask the processor for memory that is needed soon. It does not wait, so many cache misses overlap.
 pub trait Prefetch {
     /// Prefetches the bytes of `part`, but not memory that it points to.

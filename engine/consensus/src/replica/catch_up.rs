@@ -69,6 +69,16 @@ impl Replica {
         base.fit(bytes_max).then_some(base)
     }
 
+    /// Whether `peer` needs removed entries. Otherwise [`Self::take_base`] has nothing for it.
+    #[inline]
+    pub fn needs_base(&self, peer: NodeId) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        leader
+            .progress
+            .get(peer)
+            .is_some_and(|peer| peer.next() <= self.log.base().index || peer.wants_base())
+    }
+
     /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
     /// [`Self::take_append`]. If there is no base, the peer needs a snapshot.
     pub fn take_base(
@@ -139,6 +149,7 @@ impl Replica {
     }
 
     /// Whether the leader has removed the entries that this replica needs next, and a base is not enough.
+    #[inline]
     pub fn needs_snapshot(&self) -> bool {
         self.incidents.needs_snapshot.is_some()
     }
@@ -203,6 +214,7 @@ impl Replica {
 
     /// Returns the last removed index if a base would restore lost state or allow damaged entries to be dropped.
     /// Otherwise returns `None`. Damage may hide the log's settings, so a replica with a state machine asks too.
+    #[inline]
     pub fn base_wanted(&self) -> Option<Index> {
         let removed = self.log.base().index;
         let wanted = self.log.has_forgotten() && !self.environment.has_state_machine || self.log.is_damaged();

@@ -253,6 +253,7 @@ impl Replica {
     }
 
     /// Returns the leader to ask, if reads are waiting and the leader is known.
+    #[inline]
     fn answerer(&self) -> Option<Member> {
         let asks = self.follower_reads.wants_index() && matches!(self.state, State::Follower);
         self.contact
@@ -268,6 +269,7 @@ impl Replica {
 
     /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
     /// serves all reads of the turn.
+    #[inline]
     pub fn take_question(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
         let to = self.answerer()?;
         let Settings { heartbeat, election_timeout, .. } = *self.config;

@@ -190,6 +190,23 @@ impl Replica {
         entry
     }
 
+    /// Whether [`Self::take_append`] has anything to do for `peer`.
+    #[inline]
+    pub fn has_append(&self, peer: NodeId) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        leader.progress.get(peer).is_some_and(|peer| {
+            peer.next() <= self.log.base().index
+                || peer.turn(self.log.last().index, self.bounds()) != Turn::Wait
+        })
+    }
+
+    fn bounds(&self) -> Bounds {
+        Bounds {
+            messages_max: self.config.in_flight_messages_max,
+            bytes_max: self.config.in_flight_bytes_max,
+        }
+    }
+
     /// Returns the next append for `peer`, if one may be sent now. Call it until it returns `None`.
     ///
     /// `fit(first, last, bytes)` returns the last index and the size of the part of `first ..= last` that the shard can
@@ -201,13 +218,10 @@ impl Replica {
         peer: NodeId,
         fit: &mut dyn FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
+        let bounds = self.bounds();
         let State::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(peer)?;
         progress.stay_above(self.log.base().index, clock.now);
-        let bounds = Bounds {
-            messages_max: self.config.in_flight_messages_max,
-            bytes_max: self.config.in_flight_bytes_max,
-        };
         let (first, last) = (progress.next(), self.log.last().index);
         let count = match progress.turn(last, bounds) {
             Turn::Wait => return None,
@@ -235,6 +249,7 @@ impl Replica {
     }
 
     /// The first index that a leader would send to `peer` next.
+    #[inline]
     pub fn next_for(&self, peer: NodeId) -> Option<Index> {
         match &self.state {
             State::Leader(leader) => leader.progress.get(peer).map(Progress::next),
@@ -332,6 +347,9 @@ impl Replica {
     /// Answers the reads that may be answered, and begins a round if others wait for one.
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
+        if leader.reads.is_empty() && leader.refusals.is_empty() {
+            return;
+        }
         let by_shard_heartbeats = leader.is_heard_by_shard_heartbeats(&self.membership);
         let wanted = leader
             .reads

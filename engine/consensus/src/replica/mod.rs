@@ -76,7 +76,7 @@ use removal_notices::RemovalNotices;
 use repair::Deciding;
 use std::sync::Arc;
 use tickets::Tickets;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{Prefetch, Rare, Visit};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, Ticket};
 
 /// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
@@ -406,6 +406,7 @@ impl Replica {
     }
 
     /// Whether it is known to be the only member. A later configuration whose entry is damaged may name others.
+    #[inline]
     pub fn is_alone(&self) -> bool {
         self.membership.is_alone() && !self.log.configurations().is_uncertain()
     }
@@ -429,6 +430,7 @@ impl Replica {
     }
 
     /// The marks. An entry may be applied once it is at or below [`Marks::applicable`].
+    #[inline(always)] // most callers use one of the marks
     pub fn marks(&self) -> Marks {
         let last = self.log.last().index;
         if let Some(replaced) = self.pending.replaced_log() {
@@ -444,6 +446,7 @@ impl Replica {
     }
 
     /// Takes the reason why the message just stepped was malformed. Returns `None` if it was not.
+    #[inline]
     pub fn take_accusation(&mut self) -> Option<&'static str> {
         self.incidents.used()?.take_accusation()
     }
@@ -503,22 +506,21 @@ impl Replica {
         }
     }
 
-    /// Prefetches the memory that an append touches, `DEPTH` pointers away from the replica: 1 to 3. Each depth reads
+    /// Prefetches the memory that a visit touches, `DEPTH` pointers away from the replica: 1 or 2. Each depth reads
     /// the memory of the one before.
-    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self) {
-        if DEPTH == 1 {
+    #[inline(always)]
+    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self, visit: Visit) {
+        if DEPTH == 1 && visit == Visit::Append {
             self.tickets.prefetch::<P>();
             self.log.prefetch::<P>();
         }
         let State::Leader(leader) = &self.state else { return };
-        match DEPTH {
-            1 => P::part(&**leader),
-            2 => {
-                P::part(leader.progress.as_slice());
-                P::ends(&leader.uncommitted);
-                P::ends(&leader.samples);
-            }
-            _ => leader.progress.iter().for_each(|(_, peer)| peer.prefetch::<P>()),
+        if DEPTH == 1 {
+            return P::part(&**leader);
+        }
+        leader.progress.as_slice().iter().for_each(P::part);
+        if visit == Visit::Append {
+            P::ends(&leader.uncommitted);
         }
     }
 

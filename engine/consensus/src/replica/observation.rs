@@ -63,7 +63,11 @@ impl Replica {
             Observation::ProcessEnded(node, within) => {
                 if self.contact.leader() == Some(node) && !self.removed {
                     self.contact.process_ended();
-                    self.timer.hasten(now, within);
+                    // The order differs between partitions, so that their new leaders are spread over the nodes.
+                    let others = || self.configuration().voters().iter().filter(|voter| **voter != node);
+                    let turns = others().count().max(1) as u64;
+                    let rank = others().filter(|voter| **voter < self.config.node).count() as u64;
+                    self.timer.hasten(now, within, ((rank + self.partition.0 % turns) % turns, turns));
                 }
             }
             Observation::Answered(node, heartbeat) => {

@@ -11,7 +11,6 @@ use super::replicated_time::Witness;
 use crate::disk::{Disk, Health};
 use core::time::Duration;
 use std::collections::VecDeque;
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{Index, Monotonic, Position};
 
 /// An append in flight.
@@ -391,11 +390,6 @@ impl Progress {
         if self.mode == Mode::Pipeline && self.repeats > 0 {
             self.restart();
         }
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    pub(super) fn prefetch<P: Prefetch>(&self) {
-        P::ends(&self.flights);
     }
 
     /// Frees unused memory.

@@ -161,6 +161,7 @@ impl Replica {
 
     /// Returns the last entry that a state machine at `applied` may apply: committed, durable here, and with no damage
     /// in between. Damage to entries that are already applied does not matter.
+    #[inline]
     pub fn applicable_behind(&self, applied: Index) -> Index {
         let end = self.log.high_water().min(self.counted());
         self.log.damaged_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
@@ -191,6 +192,7 @@ impl Replica {
 
     /// The last index that this replica may count as durable here: damage above the high-water mark holds it
     /// back.
+    #[inline]
     pub(super) fn counted(&self) -> Index {
         let held = self.log.damaged_from(self.log.high_water().next());
         held.map_or(self.tickets.index(), |first| self.tickets.index().min(first.prev()))

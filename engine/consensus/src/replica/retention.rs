@@ -38,6 +38,7 @@ impl Replica {
 
     /// Returns the first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark
     /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
+    #[inline]
     pub fn log_start(&self) -> Index {
         let start =
             self.pending.replaced_log().map_or(self.log.starts().committed(), |replaced| replaced.log_start);

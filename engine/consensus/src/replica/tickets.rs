@@ -53,6 +53,7 @@ impl Tickets {
     }
 
     /// Issues the ticket of a step that leaves the log ending at `last` under `generation`.
+    #[inline]
     pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(Pending { ticket: self.issued, last, generation });

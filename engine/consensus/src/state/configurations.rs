@@ -54,8 +54,9 @@ impl Configurations {
     }
 
     /// Whether the log has an unknown configuration entry after the newest known one.
+    #[inline]
     pub(crate) fn is_uncertain(&self) -> bool {
-        self.unknown.first_from(self.newest_at().index.next()).is_some()
+        !self.unknown.is_empty() && self.unknown.first_from(self.newest_at().index.next()).is_some()
     }
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `initial` is the initial
@@ -105,6 +106,7 @@ impl Configurations {
     }
 
     /// Returns the first unknown configuration entry at or after `from`.
+    #[inline]
     pub(crate) fn unknown_from(&self, from: Index) -> Option<Index> {
         self.unknown.first_from(from).map(|(first, _)| first)
     }

@@ -122,6 +122,7 @@ impl Damage {
     }
 
     /// The first damaged index at or after `from`.
+    #[inline]
     pub(crate) fn first_from(&self, from: Index) -> Option<Index> {
         self.all.first_from(from).map(|(first, _)| first)
     }

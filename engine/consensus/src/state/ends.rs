@@ -60,7 +60,8 @@ impl Ends {
 
     #[inline]
     fn span_at(&self, index: Index) -> Option<&Span> {
-        self.spans.get(self.spans_to(index).checked_sub(1)?)
+        let newest = self.spans.back().filter(|newest| newest.after <= index);
+        newest.or_else(|| self.spans.get(self.spans_to(index).checked_sub(1)?))
     }
 
     /// Returns the last entry up to `index` whose end is known, and that end.
@@ -113,6 +114,15 @@ impl Ends {
     pub(crate) fn insert(&mut self, entry: &EntryMeta, high_water: Index) {
         let (after, count) = (entry.position.index.prev(), entry.batch.count);
         self.ahead.take_if(|ahead| ahead.0 == entry.position);
+        match self.spans.back_mut() {
+            Some(span) if span.last() == after && span.count == count => span.entries += 1,
+            _ => self.insert_anywhere(entry, high_water),
+        }
+    }
+
+    #[inline(never)]
+    fn insert_anywhere(&mut self, entry: &EntryMeta, high_water: Index) {
+        let (after, count) = (entry.position.index.prev(), entry.batch.count);
         let at = self.spans_to(after);
         match at.checked_sub(1).and_then(|before| self.spans.get_mut(before)) {
             Some(span) if span.last() > after => {}

@@ -8,14 +8,13 @@
 //! Indexes have no gaps and generations never fall; assertions check both. The log does not know which entries are
 //! committed, so the caller must never move the base above the high-water mark.
 
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Position};
 
 /// Most runs remembered that lie wholly below the base.
 pub(crate) const RUNS_BELOW_MAX: usize = 1024;
 
 /// Entries of one generation: they begin here and end before the next run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Run {
     pub(crate) first: Index,
     pub(crate) generation: Generation,
@@ -26,6 +25,8 @@ pub(crate) struct Run {
 pub(crate) struct Generations {
     /// Ascending in both fields, strictly. One of them holds the base, unless that is index 0.
     runs: Vec<Run>,
+    /// A copy of the last run, or zeros. Nearly every question is about it, and the list is a cache miss away.
+    newest: Run,
     /// The entry before the first one kept.
     base: Position,
     last: Index,
@@ -34,7 +35,7 @@ pub(crate) struct Generations {
 impl Generations {
     /// Creates a log without entries after `base`. `runs` are the known runs up to and including the base's.
     pub(crate) fn at(base: Position, runs: Vec<Run>) -> Generations {
-        let log = Generations { runs, base, last: base.index };
+        let log = Generations { newest: newest(&runs), runs, base, last: base.index };
         assert!(log.last() == base, "the base is the last entry that the runs tell of");
         log
     }
@@ -49,7 +50,7 @@ impl Generations {
         if !rising || !begins || !ends || runs.is_empty() != (last == Index::ZERO) || base > last {
             return None;
         }
-        let mut log = Generations { runs, base: Position::ZERO, last };
+        let mut log = Generations { newest: newest(&runs), runs, base: Position::ZERO, last };
         log.base = Position::new(base, log.remembered_generation(base)?);
         Some(log)
     }
@@ -65,8 +66,9 @@ impl Generations {
     }
 
     /// The last entry, or the base if the log is empty.
+    #[inline]
     pub(crate) fn last(&self) -> Position {
-        Position::new(self.last, self.runs.last().map_or(Generation::ZERO, |run| run.generation))
+        Position::new(self.last, self.newest.generation)
     }
 
     /// The generation of the entry at `index`, the base included; none below the base and past the end.
@@ -82,10 +84,7 @@ impl Generations {
         if index == Index::ZERO {
             return Some(Generation::ZERO);
         }
-        let run = match self.runs.last() {
-            Some(run) if run.first <= index => Some(run),
-            _ => self.run_at_or_before(index),
-        };
+        let run = if self.newest.first <= index { Some(&self.newest) } else { self.run_at_or_before(index) };
         run.map(|run| run.generation)
     }
 
@@ -116,15 +115,23 @@ impl Generations {
     }
 
     /// Appends one entry.
+    #[inline]
     pub(crate) fn push(&mut self, entry: Position) {
+        let last = self.last();
+        if entry.index != last.index.next() || entry.generation != last.generation || last == Position::ZERO {
+            self.begin_run(entry);
+        }
+        self.last = entry.index;
+    }
+
+    #[cold]
+    fn begin_run(&mut self, entry: Position) {
         let last = self.last();
         assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);
         assert!(entry.generation >= last.generation, "generations never fall: {:?} after {:?}", entry, last);
         assert!(entry.generation > Generation::ZERO, "every entry has a leader");
-        if entry.generation > last.generation {
-            self.runs.push(Run { first: entry.index, generation: entry.generation });
-        }
-        self.last = entry.index;
+        self.newest = Run { first: entry.index, generation: entry.generation };
+        self.runs.push(self.newest);
     }
 
     /// Appends the entries from `first` to `last`, all of one generation.
@@ -140,7 +147,7 @@ impl Generations {
         assert!(keep >= self.base.index, "a truncation to {keep}, below the base {:?}", self.base);
         let runs = self.runs.partition_point(|run| run.first <= keep);
         self.runs.truncate(runs);
-        self.last = keep;
+        (self.newest, self.last) = (newest(&self.runs), keep);
     }
 
     /// Moves the base to `base`. The base only rises.
@@ -158,19 +165,19 @@ impl Generations {
         let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
         if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
             self.runs.splice(..1, earlier.iter().copied());
+            self.newest = newest(&self.runs);
             self.begin_behind(self.base.index);
         }
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        self.runs.last().into_iter().for_each(P::part);
     }
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.runs.shrink_to_fit();
     }
+}
+
+fn newest(runs: &[Run]) -> Run {
+    runs.last().copied().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -81,6 +81,7 @@ impl History {
         }
     }
 
+    #[cold]
     fn insert_change(&mut self, change: Change) {
         if change.index <= self.settled_to {
             return;

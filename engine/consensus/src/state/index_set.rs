@@ -59,7 +59,14 @@ impl IndexSet {
     }
 
     /// Returns the first run at or after `from`, clipped to begin no earlier than `from`.
+    #[inline]
     pub(crate) fn first_from(&self, from: Index) -> Option<(Index, Index)> {
+        if self.is_empty() { None } else { self.search(from) }
+    }
+
+    /// Out of line, because the sets of a healthy log are empty, and are asked many times for each entry.
+    #[cold]
+    fn search(&self, from: Index) -> Option<(Index, Index)> {
         let at = self.runs.partition_point(|(_, last)| *last < from);
         self.runs.get(at).map(|(first, last)| (from.max(*first), *last))
     }

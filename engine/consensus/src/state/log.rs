@@ -52,6 +52,7 @@ pub struct Log {
 // Queries.
 impl Log {
     /// The last entry, or the base if the log is empty.
+    #[inline]
     pub fn last(&self) -> Position {
         self.generations.last()
     }
@@ -144,6 +145,7 @@ impl Log {
 
     /// Returns the entry of the configuration in force, or [`Position::ZERO`] for the initial one. Its index is the
     /// configuration's id.
+    #[inline]
     pub fn configured_at(&self) -> Position {
         self.configurations.newest_at()
     }
@@ -204,6 +206,7 @@ impl Log {
     }
 
     /// Returns the first damaged entry at or after `from`.
+    #[inline]
     pub fn damaged_from(&self, from: Index) -> Option<Index> {
         self.damage.first_from(from)
     }
@@ -219,9 +222,11 @@ impl Log {
     }
 
     /// Whether entries were removed before their effects were known.
+    #[inline]
     pub(crate) fn has_forgotten(&self) -> bool {
-        let unknown = [self.unknown_from(Index(1)), self.configurations.unknown_from(Index(1))];
-        unknown.into_iter().flatten().any(|lost| lost <= self.base().index)
+        let is_removed = |lost: Index| lost <= self.base().index;
+        self.unknown_from(Index(1)).is_some_and(is_removed)
+            || self.configurations.unknown_from(Index(1)).is_some_and(is_removed)
     }
 
     /// Returns the first entry that keeps the replica from leading, because it is damaged or its effect is unknown.
@@ -703,9 +708,8 @@ impl Log {
     }
 
     /// Prefetches the memory that the next entry touches.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn prefetch<P: Prefetch>(&self) {
-        self.generations.prefetch::<P>();
         self.ends.prefetch::<P>();
         self.size.prefetch::<P>();
         self.sessions.prefetch::<P>();

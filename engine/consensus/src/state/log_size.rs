@@ -94,23 +94,10 @@ impl LogSize {
     }
 
     /// Accounts for an appended entry.
+    #[inline]
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if self.end >= self.due.0 || entry.timestamp >= self.due.1 {
-            let sample = Sample {
-                index: entry.position.index,
-                offset: entry.offset,
-                timestamp: entry.timestamp,
-                before: self.end,
-            };
-            self.samples.push_back(sample);
-            if self.samples.len() > SAMPLES_MAX {
-                let mut odd = false;
-                self.samples.retain(|_| {
-                    odd = !odd;
-                    odd
-                });
-            }
-            self.note_due();
+            self.sample(entry);
         }
         self.last = entry.position.index;
         self.newest = self.newest.max(entry.timestamp);
@@ -121,6 +108,20 @@ impl LogSize {
         ) {
             self.last_of_client = entry.position.index;
         }
+    }
+
+    #[inline(never)]
+    fn sample(&mut self, entry: &EntryMeta) {
+        let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
+        self.samples.push_back(Sample { index, offset, timestamp, before: self.end });
+        if self.samples.len() > SAMPLES_MAX {
+            let mut odd = false;
+            self.samples.retain(|_| {
+                odd = !odd;
+                odd
+            });
+        }
+        self.note_due();
     }
 
     /// Computes when the next sample is due, so that samples divide the held bytes or the time evenly.

@@ -68,6 +68,11 @@ impl LogStarts {
             Control::Delete => index,
             _ => return,
         };
+        self.insert(index, first);
+    }
+
+    #[cold]
+    fn insert(&mut self, index: Index, first: Index) {
         let at = self.pending.partition_point(|(before, _)| *before < index);
         if self.pending.get(at).is_none_or(|(there, _)| *there != index) {
             self.pending.insert(at, (index, first));

@@ -1,5 +1,5 @@
 use super::*;
-use tidelog_types::WallMs;
+use tidelog_types::{ShardId, WallMs};
 
 const PEER: PeerShard = PeerShard { node: NodeId(2), shard: ShardId(0), shards: 1 };
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -24,8 +24,9 @@ fn heartbeat(opening: u64, number: u64, answers: u64) -> ShardHeartbeat {
 }
 
 fn send(liveness: &mut Liveness, ms: u64) -> Vec<ShardHeartbeat> {
-    let mut sent = Vec::new();
+    let (mut sent, may_send) = (Vec::new(), liveness.may_send(clock(ms).now));
     liveness.send(clock(ms), 7, Disk::default(), |_, heartbeat| sent.push(heartbeat));
+    assert!(may_send || sent.is_empty(), "a shard would not have sent these: {sent:?}");
     sent
 }
 

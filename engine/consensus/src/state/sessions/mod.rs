@@ -275,11 +275,23 @@ impl Sessions {
     ///
     /// # Errors
     /// If the entry does not fit. Nothing has changed then.
+    #[inline]
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
         let (index, timestamp) = (entry.position.index, entry.timestamp);
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
         }
+        if entry.fence.is_some() || entry.session.is_some() || entry.control.session().is_some() {
+            self.apply_to_table(entry, high_water)?;
+        }
+        self.time.note(index, timestamp);
+        self.settle_time(high_water);
+        Ok(())
+    }
+
+    /// The part of [`Self::apply`] for the entry's session and fence.
+    #[inline(never)]
+    fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
         if let Some(fence) = resource_fence(entry) {
             let (resource, newest) = (fence.resource, self.fences.newest(fence.resource));
             if fence.token < newest {
@@ -292,11 +304,9 @@ impl Sessions {
             _ => {}
         }
         if let Some(fence) = resource_fence(entry) {
-            self.fences.raise(index, fence);
+            self.fences.raise(entry.position.index, fence);
             self.forgotten = self.forgotten.max(self.fences.settle(high_water));
         }
-        self.time.note(index, timestamp);
-        self.settle_time(high_water);
         Ok(())
     }
 

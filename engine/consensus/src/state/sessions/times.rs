@@ -35,16 +35,26 @@ impl Times {
 
     /// Returns the last rise at or before `index`.
     pub(super) fn at(&self, index: Index) -> Option<(Index, ReplicatedMs)> {
+        if let Some(newest) = self.0.back().filter(|(at, _)| *at <= index) {
+            return Some(*newest);
+        }
         let after = self.0.partition_point(|(at, _)| *at <= index);
         after.checked_sub(1).and_then(|at| self.0.get(at)).copied()
     }
 
     /// Records the timestamp of the entry `index`, which is usually the newest one.
+    #[inline]
     pub(super) fn note(&mut self, index: Index, timestamp: ReplicatedMs) {
-        let at = match self.0.back() {
-            Some((last, _)) if *last >= index => self.0.partition_point(|(at, _)| *at < index),
-            _ => self.0.len(),
-        };
+        match self.0.back() {
+            Some((last, newest)) if *last < index && *newest >= timestamp => {}
+            Some((last, _)) if *last >= index => self.note_earlier(index, timestamp),
+            _ => self.0.push_back((index, timestamp)),
+        }
+    }
+
+    #[cold]
+    fn note_earlier(&mut self, index: Index, timestamp: ReplicatedMs) {
+        let at = self.0.partition_point(|(at, _)| *at < index);
         let known =
             at.checked_sub(1).and_then(|before| self.0.get(before)).is_some_and(|(_, s)| *s >= timestamp);
         match self.0.get_mut(at) {
