@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::config::Config;
 use tidelog::internal::Options;
+use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// Records in a round of the larger load.
 const MANY: u64 = 256;
@@ -17,12 +18,16 @@ pub(crate) struct Cell {
     pub(crate) partitions: u64,
     pub(crate) writers: u64,
     pub(crate) payload_bytes: usize,
+    /// The client's connections to each node.
+    pub(crate) connections: u32,
 }
 
 impl Cell {
     /// The sizes of payloads.
     pub(crate) const SMALL: usize = 128;
     pub(crate) const LARGE: usize = 1024;
+    /// The least size of a payload that no node copies.
+    pub(crate) const IN_PLACE: usize = LARGE_PAYLOAD_BYTES;
 
     pub(crate) fn all() -> Vec<Cell> {
         let mut cells = Vec::new();
@@ -30,10 +35,26 @@ impl Cell {
             for partitions in [1, 1000] {
                 for writers in [1, MANY] {
                     for payload_bytes in [Cell::SMALL, Cell::LARGE] {
-                        cells.push(Cell { nodes, partitions, writers, payload_bytes });
+                        cells.push(Cell { nodes, partitions, writers, payload_bytes, connections: 1 });
                     }
                 }
             }
+            cells.push(Cell {
+                nodes,
+                partitions: 1,
+                writers: 16,
+                payload_bytes: Cell::IN_PLACE,
+                connections: 1,
+            });
+        }
+        for payload_bytes in [Cell::SMALL, Cell::LARGE] {
+            cells.push(Cell {
+                nodes: 3,
+                partitions: 1,
+                writers: MANY,
+                payload_bytes,
+                connections: MANY as u32,
+            });
         }
         cells
     }
@@ -49,7 +70,8 @@ impl Cell {
             (_, Cell::SMALL) => 20,
             _ => 4,
         };
-        std::iter::repeat_n(MANY, 4).chain(std::iter::repeat_n(self.writers, own))
+        let first = if self.payload_bytes == Cell::IN_PLACE { self.writers } else { MANY };
+        std::iter::repeat_n(first, 4).chain(std::iter::repeat_n(self.writers, own))
     }
 
     /// The counted rounds. Together with the warm-up they fit into one segment.
@@ -87,6 +109,7 @@ pub(crate) fn options(config: &Config) -> Options {
 
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}-p{}-w{}-{}B", self.nodes, self.partitions, self.writers, self.payload_bytes)
+        write!(f, "n{}-p{}-w{}-{}B", self.nodes, self.partitions, self.writers, self.payload_bytes)?;
+        if self.connections > 1 { write!(f, "-c{}", self.connections) } else { Ok(()) }
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tidelog::internal::engine::commands;
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
-use tidelog::{Appended, Partition, PartitionId, Pending, no_machines};
+use tidelog::{AlignedBuf, Appended, Batch, BufferPool, Partition, PartitionId, Pending, no_machines};
 use tidelog_io::{Completion, Io, Wait};
 use tidelog_net::client::wire::Done;
 use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
@@ -33,18 +33,23 @@ pub(crate) fn turn(node: &mut Node, io: &mut dyn Io, wait: Wait) -> Monotonic {
 /// The records of a cell, without end.
 struct Records {
     partitions: Cycle<Range<u64>>,
-    payload: &'static [u8],
+    payload: Bytes,
 }
 
 impl Records {
     fn new(cell: Cell) -> Records {
-        Records { partitions: (0..cell.partitions).cycle(), payload: vec![0xA5; cell.payload_bytes].leak() }
+        let buffer: &'static AlignedBuf =
+            Box::leak(BufferPool::new(0).take_zeroed(cell.payload_bytes).into());
+        Records {
+            partitions: (0..cell.partitions).cycle(),
+            payload: Bytes::from_static(&buffer[..cell.payload_bytes]),
+        }
     }
 
-    fn next(&mut self) -> (PartitionId, Bytes) {
+    fn next(&mut self) -> (PartitionId, Batch) {
         (
             PartitionId(self.partitions.next().expect("a cell has partitions")),
-            Bytes::from_static(self.payload),
+            Batch::from(self.payload.clone()).in_place(),
         )
     }
 }
@@ -101,26 +106,37 @@ impl<I: Io> Embedded<I> {
     }
 }
 
-/// A client with one connection to each node. Its work is not counted.
+/// A client whose writers take its connections in turn. Its work is not counted.
 pub(crate) struct Remote<I> {
     core: ClientCore,
     io: I,
     records: Records,
+    connections: u32,
     completions: Vec<Completion>,
     done: Vec<Done>,
 }
 
 impl<I: Io> Remote<I> {
     pub(crate) fn new(cell: Cell, io: I, addresses: Vec<SocketAddr>) -> Remote<I> {
-        let core = ClientCore::new(ClientOptions::new(addresses).timeout(PATIENCE));
-        Remote { core, io, records: Records::new(cell), completions: Vec::new(), done: Vec::new() }
+        let core = ClientCore::new(
+            ClientOptions::new(addresses).timeout(PATIENCE).connections_per_node(cell.connections),
+        );
+        Remote {
+            core,
+            io,
+            records: Records::new(cell),
+            connections: cell.connections,
+            completions: Vec::new(),
+            done: Vec::new(),
+        }
     }
 
     /// Submits so many records. The next turn sends them.
     pub(crate) fn begin_round(&mut self, records: u64) {
         for tag in 0..records {
             let (partition, payload) = self.records.next();
-            let taken = self.core.submit(&mut self.io, ClientRequest::append(partition, payload), tag);
+            let request = ClientRequest::append(partition, payload).on_lane(tag as u32 % self.connections);
+            let taken = self.core.submit(&mut self.io, request, tag);
             assert!(taken.is_ok(), "the client has room for a round");
         }
     }

@@ -107,7 +107,7 @@ fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
     let mut jobs = Vec::new();
     for cell in Cell::all() {
         jobs.extend([(cell, Tool::Dhat), (cell, Tool::Callgrind)]);
-        if cell.payload_bytes == Cell::LARGE {
+        if cell.payload_bytes == Cell::LARGE && cell.connections == 1 {
             jobs.push((cell, Tool::Strace));
         }
     }
@@ -132,16 +132,18 @@ fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
     })
 }
 
-/// The copies of each payload byte: the rise of the copied bytes from the small payload to the large one.
+/// The copies of each payload byte: the rise of the copied bytes from a small payload to a larger one.
 /// A difference of two counts varies more than they do, so it is only reported.
 fn payload_copies(all: &[(Cell, Count)]) -> Vec<(Cell, Count)> {
     let copied = |cell| all.iter().find(|(of, count)| *of == cell && count.name == "copied-bytes");
     let of_cell = |large: Cell| {
-        let small = Cell { payload_bytes: Cell::SMALL, ..large };
-        let value = (copied(large)?.1.value - copied(small)?.1.value) / (Cell::LARGE - Cell::SMALL) as f64;
+        // A cell without a small twin is charged with all of its copies, also those of headers and of values in memory.
+        let small = copied(Cell { payload_bytes: Cell::SMALL, ..large })
+            .map_or((0.0, 0), |(_, count)| (count.value, Cell::SMALL));
+        let value = (copied(large)?.1.value - small.0) / (large.payload_bytes - small.1) as f64;
         Some((large, Count { name: "payload-copies", value, repeats: false }))
     };
-    Cell::all().into_iter().filter(|cell| cell.payload_bytes == Cell::LARGE).filter_map(of_cell).collect()
+    Cell::all().into_iter().filter(|cell| cell.payload_bytes > Cell::SMALL).filter_map(of_cell).collect()
 }
 
 /// Prints a row for each cell and a column for each count.
@@ -149,9 +151,9 @@ fn print_table(all: &[(Cell, Count)]) {
     let mut names: Vec<&str> = all.iter().map(|(_, count)| count.name).collect();
     names.sort_unstable();
     names.dedup();
-    println!("{:<20}  {}", "for one record", names.join("  "));
+    println!("{:<22}  {}", "for one record", names.join("  "));
     for cell in Cell::all() {
-        print!("{:<20}", cell.to_string());
+        print!("{:<22}", cell.to_string());
         for name in &names {
             let text = match all.iter().find(|(of, count)| *of == cell && count.name == *name) {
                 Some((_, count)) if count.repeats => rounded(count.value).to_string(),
