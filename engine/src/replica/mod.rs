@@ -857,10 +857,14 @@ impl PartitionReplica {
         true
     }
 
-    /// Whether a base will drop the damaged entries. Installing the snapshot would also drop records that the log keeps.
+    /// Whether a base will drop the damaged entries, or a leader may still truncate them. Installing the snapshot would
+    /// also drop records that the log keeps.
     fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
         let lost = self.repairer.hopeless(&self.replica).filter(|_| !self.replica.needs_snapshot());
-        meta.state().keeps_entries() && lost.is_some_and(|lost| lost.last < self.replica.log_start())
+        let Some(lost) = lost.filter(|_| meta.state().keeps_entries()) else { return false };
+        let is_committed =
+            lost.first <= self.replica.marks().high_water || self.replica.takes_snapshot(meta.position());
+        !is_committed || lost.last < self.replica.log_start().max(meta.log_start())
     }
 
     /// The state machine that is to be restored from the snapshot.

@@ -436,7 +436,8 @@ impl View<'_> {
     /// it.
     fn replaced_by(&self, snapshot: Index) -> Index {
         // The replica could never lead again with damaged entries that no replica has.
-        let lost = self.hopeless().map_or(Index::ZERO, |lost| lost.last.next());
+        let lost = self.hopeless().filter(|lost| lost.last < snapshot);
+        let lost = lost.map_or(Index::ZERO, |lost| lost.last.next());
         let free =
             if self.keeps_entries() { Index::ZERO } else { self.first_for_cursors().unwrap_or(snapshot) };
         free.max(lost).min(snapshot)
@@ -597,6 +598,25 @@ mod tests {
     #[test]
     fn a_log_that_is_deleted_before_it_has_settings_keeps_its_deletion() {
         assert_eq!(released_by(11, &[Control::Delete]), Index(11));
+    }
+
+    /// Seed 411721938: the damaged entry lay behind the snapshot, so the records were removed for nothing.
+    #[test]
+    fn damage_releases_records_only_if_the_snapshot_covers_all_of_it() {
+        let released_for = |first: u64, last: u64| {
+            let control = Control::Settings { version: 1, settings: Default::default() };
+            let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+            let mut replica = follower(|log| {
+                log.entry(&EntryMeta { kind, batch, control, ..header(11).meta() });
+                log.snapshot_mark(Position::new(Index(8), Generation(1)));
+            });
+            let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
+            let range = DamagedRange { first, last, generation: Generation(1) };
+            replica.damaged(CLOCK, range, &mut Default::default());
+            (2..=3).for_each(|peer| repairer.note_lacked(&replica, NodeId(peer), first));
+            View { replica: &replica, applier: &Applier::new(None, Index(10)), repairer: &repairer }.may_go()
+        };
+        assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [5, 1, 1].map(Index));
     }
 
     #[test]

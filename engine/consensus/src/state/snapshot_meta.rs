@@ -48,6 +48,11 @@ impl SnapshotMeta {
         &self.state
     }
 
+    /// The committed log start, at most the covered entry.
+    pub fn log_start(&self) -> Index {
+        self.log_start
+    }
+
     /// The members as of that entry.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration.1
