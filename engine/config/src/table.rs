@@ -583,7 +583,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Seed,
         kind: Kind::Size { field: number!(retention.bytes), min: 0, max: 1 << 50, step: 1 },
         default: Default::Given("0B"),
-        effect: "Size of a partition of the log default above which its oldest records are removed, by a later start of the log. 0B: no record is removed for the size. The place of a record is known to a 64th of the log, and to an eighth if the record is older than a restart, so up to that much more is removed. After the bootstrap only the command log alter changes it.",
+        effect: "Size of a partition of the log default above which its oldest records are removed, by a later start of the log. 0B: no record is removed for the size. The place of a record is known to a 64th of the log, and to an eighth if the record is older than a restart, so about that much more may stay. The newest records that fit this size are never removed. After the bootstrap only the command log alter changes it.",
         later: None,
     },
     Key {

@@ -125,7 +125,7 @@ impl Replica {
         }
         let state = self.log.newest_state();
         let settings = state.settings();
-        let by_bytes = settings.retention_bytes.map(|bytes| self.log.first_within_bytes(bytes.get()));
+        let by_bytes = settings.retention_bytes.map(|bytes| self.log.size().first_after_excess(bytes.get()));
         let by_age = settings
             .retention_age_ms
             .map(|ms| self.log.first_younger_at(now, Duration::from_millis(ms.get())));

@@ -27,7 +27,7 @@ impl Rules<'_> {
     /// Judges an append.
     #[inline]
     pub(super) fn append(self, fence: Option<Fence>, expect: Option<At>) -> Result<(), Refused> {
-        let (log, state) = (self.0, self.0.newest_state());
+        let state = self.0.newest_state();
         if let Some(end) = state.sealed() {
             return Err(Refused::Sealed { end });
         }
@@ -47,12 +47,21 @@ impl Rules<'_> {
         }
         // Control entries alone never fill the quota, because no trim could remove them.
         if let Some(quota) = state.settings().quota_bytes
-            && log.bytes_from(log.starts().furthest().max(log.base().index.next())) >= quota.get()
+            && self.fills(quota.get())
             && state.start() < self.end()
         {
             return Err(Refused::QuotaExceeded { quota: quota.get() });
         }
         Ok(())
+    }
+
+    /// Whether the log has reached `quota`. A retention that fits the quota may leave a little more than its size, and
+    /// only further appends make it go on. That remainder does not count.
+    fn fills(self, quota: u64) -> bool {
+        let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
+        let first = log.starts().furthest().max(log.base().index.next());
+        let is_retained = |bytes: u64| bytes <= quota && log.size().first_after_excess(bytes) <= first.next();
+        log.bytes_from(first) >= quota && !retention.is_some_and(|bytes| is_retained(bytes.get()))
     }
 
     /// Judges the fence of an append to a partition that nobody has taken over.

@@ -3,16 +3,17 @@
 //! Retention by age and size, and the limits on how much a follower may hold back, need the index from which the log
 //! has a given size or age. Exact answers would take memory for each entry. This module keeps at most [`SAMPLES_MAX`]
 //! samples, spaced evenly by bytes and by time but no closer than [`DISTANCE_MIN`]. An answer is off by at most one
-//! spacing: towards younger entries for sizes, and towards older entries for ages. Two replicas may have different
-//! samples of the same log, so a bound that must be the same on all of them is replicated as an entry. This module does
-//! not know which entries are committed.
+//! spacing. The answers for retention err towards older entries, so it never removes too much. Two replicas may have
+//! different samples of the same log, so a bound that must be the same on all of them is replicated as an entry. This
+//! module does not know which entries are committed.
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
+use tidelog_types::limits::BATCH_BYTES_MAX;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
 
-/// The most samples kept; beyond it, every second one is dropped. At 8 KiB, they are most of the memory of a partition
+/// The most samples kept; beyond it, they are thinned out to half. At 8 KiB, they are most of the memory of a partition
 /// that was once busy.
 const SAMPLES_MAX: usize = 256;
 /// The number of entries of a short log that get one sample each.
@@ -57,8 +58,7 @@ impl LogSize {
 
     /// Appends the encoding, with the samples thinned out evenly.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let every = self.samples.len().div_ceil(SAVED_MAX).max(1);
-        let saved = self.samples.iter().step_by(every);
+        let saved = self.thinned(SAVED_MAX);
         for number in [self.last.0, self.newest.0, self.end, self.last_of_client.0, saved.len() as u64] {
             put(out, number);
         }
@@ -66,6 +66,35 @@ impl LogSize {
             [sample.index.0, sample.timestamp.0, sample.before, sample.offset.0]
                 .iter()
                 .for_each(|number| put(out, *number));
+        }
+    }
+
+    /// Returns at most `most` samples, with the first and the last one. A gap is measured as its share of the log's bytes
+    /// plus its share of the log's time, so neither a burst nor a long trickle loses all its samples. Only narrow gaps
+    /// are merged, so repeated thinning does not widen a wide one.
+    fn thinned(&self, most: usize) -> VecDeque<Sample> {
+        let samples = &self.samples;
+        let ends = samples.front().zip(samples.back()).filter(|_| samples.len() > most);
+        let Some((first, last)) = ends else { return samples.clone() };
+        let between = |from: &Sample, to: &Sample| {
+            ((to.before - from.before) as f64, to.timestamp.0.saturating_sub(from.timestamp.0) as f64)
+        };
+        let (all_bytes, all_ms) = between(first, last);
+        let mut gap_max = 2.0 / most as f64;
+        loop {
+            let (mut kept, mut previous) = (VecDeque::from([*first]), first);
+            for (sample, next) in samples.iter().zip(samples.iter().skip(1)).skip(1) {
+                let (bytes, ms) = between(previous, next);
+                if bytes / all_bytes.max(1.0) + ms / all_ms.max(1.0) > gap_max {
+                    kept.push_back(*sample);
+                    previous = sample;
+                }
+            }
+            kept.push_back(*last);
+            if kept.len() <= most {
+                return kept;
+            }
+            gap_max *= 1.25;
         }
     }
 
@@ -115,11 +144,7 @@ impl LogSize {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
         self.samples.push_back(Sample { index, offset, timestamp, before: self.end });
         if self.samples.len() > SAMPLES_MAX {
-            let mut odd = false;
-            self.samples.retain(|_| {
-                odd = !odd;
-                odd
-            });
+            self.samples = self.thinned(SAMPLES_MAX / 2);
         }
         self.note_due();
     }
@@ -137,12 +162,15 @@ impl LogSize {
         };
     }
 
-    /// Removes everything above `keep`. Truncated bytes between the last kept sample and the next one stay counted.
+    /// Removes everything above `keep`. No truncated byte stays counted, but kept entries from the last kept sample on
+    /// may count for less than they are.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        while let Some(sample) = self.samples.back().filter(|sample| sample.index > keep) {
-            self.end = sample.before;
-            self.samples.pop_back();
+        while let Some(sample) = self.samples.pop_back_if(|sample| sample.index > keep) {
+            (self.last, self.end) = (sample.index.prev(), sample.before);
         }
+        let truncated_max = self.last.0.saturating_sub(keep.0).saturating_mul(BATCH_BYTES_MAX as u64);
+        self.end =
+            self.end.saturating_sub(truncated_max).max(self.samples.back().map_or(0, |last| last.before));
         self.note_due();
         self.last = self.last.min(keep);
         self.last_of_client = self.last_of_client.min(keep);
@@ -199,16 +227,23 @@ impl LogSize {
         self.samples.get(at).map_or(self.last.next(), |sample| sample.index)
     }
 
+    /// Returns the highest known index below which every entry begins more than `bytes` before the log's end.
+    pub(crate) fn first_after_excess(&self, bytes: u64) -> Index {
+        self.after_last_sample(|sample| self.end - sample.before > bytes)
+    }
+
     /// The highest index known below which everything was written at or before `time`.
     pub(crate) fn first_after(&self, time: ReplicatedMs) -> Index {
         if self.newest <= time {
             return self.last.next();
         }
-        let after = self.samples.partition_point(|sample| sample.timestamp <= time);
-        after
-            .checked_sub(1)
-            .and_then(|at| self.samples.get(at))
-            .map_or(Index::ZERO, |sample| sample.index.next())
+        self.after_last_sample(|sample| sample.timestamp <= time)
+    }
+
+    /// Returns the index after the last sample for which `is_old` holds, or zero if there is none.
+    fn after_last_sample(&self, is_old: impl FnMut(&Sample) -> bool) -> Index {
+        let last = self.samples.partition_point(is_old).checked_sub(1);
+        last.and_then(|at| self.samples.get(at)).map_or(Index::ZERO, |sample| sample.index.next())
     }
 
     /// Prefetches the memory that the next entry touches.
@@ -317,6 +352,47 @@ mod tests {
         assert!((500_001..=500_001 + distance / 100).contains(&first.0), "{first}");
         let first = log_size.first_after(ReplicatedMs(4_000_000));
         assert!((400_000 - distance / 100..=400_001).contains(&first.0), "{first}");
+    }
+
+    /// Seed 411722046: the log was within its limit, but the sample that covered its start was not.
+    #[test]
+    fn retention_by_size_never_passes_an_entry_that_is_within_the_limit() {
+        let mut log_size = log_size(10_000, 100);
+        assert_eq!(log_size.first_after_excess(1_000_000), Index::ZERO);
+        log_size.begin_at(Index(5001));
+        for kept in (1..=5000).step_by(7) {
+            let (first, exact) = (log_size.first_after_excess(100 * kept).0, 10_001 - kept);
+            assert!((exact - 10_000 / 64..=exact).contains(&first), "{first}, {exact}");
+        }
+    }
+
+    #[test]
+    fn truncated_bytes_do_not_count_towards_the_limit() {
+        for keep in 1..1000 {
+            let mut log_size = log_size(1000, 100);
+            log_size.truncate(Index(keep));
+            let found = log_size.bytes_from(Index(1));
+            assert!(found <= 100 * keep && found + DISTANCE_MIN + 100 >= 100 * keep, "{keep}: {found}");
+        }
+    }
+
+    /// Dropping every second sample left none in the burst, so retention could only remove all of it or nothing.
+    #[test]
+    fn a_burst_keeps_its_samples_through_a_long_trickle_and_restarts() {
+        let mut log_size = LogSize::default();
+        (1..=10_000).for_each(|i| log_size.push(&entry(i, 100_000, i)));
+        for i in 10_001..=100_000 {
+            log_size.push(&entry(i, 100, 10_000 * (i - 9_999)));
+            if i % 3000 == 0 {
+                let mut bytes = Vec::new();
+                log_size.encode(&mut bytes);
+                log_size = LogSize::decode(&mut Input::new(&bytes)).unwrap();
+            }
+        }
+        for exact in (2000..10_000_u64).step_by(100) {
+            let first = log_size.first_after_excess((10_001 - exact) * 100_000 + 90_000 * 100).0;
+            assert!((exact.saturating_sub(10_000 / 3)..=exact).contains(&first), "{first}, {exact}");
+        }
     }
 
     #[test]

@@ -209,11 +209,7 @@ impl Ledger {
         let [age, bytes, ..] = state.settings.map_or([0; 5], |(_, numbers)| numbers);
         let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
         let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
-        let is_large = || {
-            // The sizes of a reopened log are estimates.
-            let entries = before.iter().skip(before.partition_point(|entry| entry.end < state.start));
-            2 * entries.map(|entry| entry.bytes).sum::<u64>() > bytes
-        };
+        let is_large = || from(offset - 1).iter().map(|entry| entry.bytes).sum::<u64>() > bytes;
         ensure(42, self.trims.contains(&offset) || is_old || bytes > 0 && is_large(), || {
             let (start, settings) = (state.start, state.settings);
             format!(

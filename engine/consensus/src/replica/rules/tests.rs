@@ -220,3 +220,18 @@ fn a_place_that_a_recovery_has_lost_is_refused() {
     assert_eq!(rules.append(None, Some(At::new(Offset(10), Era(1)))), Ok(()));
     assert_eq!(rules.writer_token(None), Ok(1 << 48));
 }
+
+#[test]
+fn a_retention_of_the_size_of_the_quota_always_makes_room() {
+    let bytes = NonZeroU64::new(100_000);
+    let settings = LogSettings { retention_bytes: bytes, quota_bytes: bytes, ..LogSettings::default() };
+    let (mut log, mut refused) = (Partition::new(settings), 0);
+    for count in 0..2000 {
+        if log.ask(plain(1 + count % 3)).is_err() {
+            refused += 1;
+            assert!(log.retain().is_some());
+            log.ask(plain(1)).unwrap();
+        }
+    }
+    assert!(refused > 50, "the quota holds until the retention has acted: {refused}");
+}
