@@ -378,15 +378,11 @@ impl WriterCore {
         let mut failure = error;
         while let Some(entry) = self.open.pop_front() {
             may_follow &= entry.may_be_in_log();
-            let outcome = match entry.state {
-                State::Appended(offsets, _) => Ok(offsets),
-                _ if may_follow => {
-                    failure = unknown.clone();
-                    Err(unknown.clone())
-                }
-                _ => Err(not_done.clone()),
-            };
-            self.report(&entry.pack, outcome);
+            if may_follow {
+                failure = unknown.clone();
+            }
+            // An entry whose answer has overtaken an earlier one fails too, so the successes are a prefix of the sends.
+            self.report(&entry.pack, Err(if may_follow { unknown.clone() } else { not_done.clone() }));
         }
         while let Some(pack) = self.backlog.freeze() {
             self.report(&pack, Err(not_done.clone()));

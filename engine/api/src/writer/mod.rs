@@ -32,7 +32,8 @@ use tidelog_types::{At, Fence, Monotonic, Offset, Offsets, Position, SessionKey}
 /// - **Retries.** The writer goes on through fail-overs and lost connections.
 /// - **Packing.** Sends that wait for their turn travel as one entry. No send waits for a timer.
 /// - **End.** A final refusal, or its [time-out](WriterOptions::timeout), ends the writer. Only then can a send be
-///   [unknown](Error::Unknown). A writer never takes over again by itself.
+///   [unknown](Error::Unknown). No send succeeds behind one that failed. A writer never takes over again by
+///   itself.
 ///
 /// Dropping the writer cancels no send, and does not wait.
 ///

@@ -223,6 +223,7 @@ impl World {
             (next, has_gap) = if found.is_some() { (offsets.end, false) } else { (next, true) };
         }
         assert_eq!(next, self.model.end(), "seed {seed}: the log has more than was sent");
+        assert!(self.outcomes.is_sorted_by_key(Result::is_err), "seed {seed}: a success follows a failure");
     }
 
     fn effects(&self) -> Vec<Outcome> {
@@ -325,6 +326,18 @@ fn a_writer_does_not_go_on_behind_records_that_a_recovery_has_lost() {
         world.drain();
         assert_eq!((world.effects(), world.model.end()), (vec![Outcome::Done, Outcome::NotDone], Offset(0)));
     }
+}
+
+/// Seed 520000013: the first send was unknown, and the second one succeeded.
+#[test]
+fn no_send_succeeds_behind_one_whose_answer_never_came() {
+    let mut world = World::open(WriterOptions::shared());
+    (0..2).for_each(|_| world.send(1, None).unwrap());
+    let answers: Vec<_> = world.requests.drain(..).map(|(tag, it)| (tag, world.model.admit(&it))).collect();
+    let (tag, answer) = answers[1].clone();
+    world.writer.answer(tag.unwrap(), Ok(answer.unwrap()), world.now);
+    world.wait();
+    assert_eq!(world.effects(), [Outcome::Unknown; 2]);
 }
 
 #[test]
