@@ -33,10 +33,17 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 impl Replica {
     /// Whether this replica can supply a base in place of the entries that it has removed.
     pub(super) fn gives_base(&self) -> bool {
-        let start = self.log.starts().committed().prev();
+        let start = self.base_index();
         !self.restarts_at_snapshot(self.log.committed_state())
             && start > Index::ZERO
             && start >= self.log.base().index
+    }
+
+    /// Returns the entry before the log start. A restart may have lost the commit of the log start, and a new commit
+    /// may need the peer. Removed entries that no snapshot covers prove that it lies behind them (invariant 10).
+    fn base_index(&self) -> Index {
+        let (known, removed) = (self.log.starts().committed().prev(), self.log.base().index);
+        if removed > self.log.snapshot().index { known.max(removed) } else { known }
     }
 
     /// Whether a log with this state is caught up by a snapshot alone, without the records that the snapshot covers.
@@ -47,7 +54,7 @@ impl Replica {
     /// Returns the base of this log in at most `bytes_max` bytes, or `None` if there is none now. The base is at the
     /// entry before the log start, or at `removed`, the last entry that the requester has removed, if that is higher.
     pub fn base(&self, removed: Index, bytes_max: usize) -> Option<Base> {
-        let (mut start, covered) = (self.log.starts().committed().prev(), self.log.snapshot().index);
+        let (mut start, covered) = (self.base_index(), self.log.snapshot().index);
         if self.environment.has_state_machine && covered >= self.log.base().index {
             // The peer can then use the snapshot that exists.
             start = start.min(covered);
@@ -65,7 +72,8 @@ impl Replica {
         let start = Position::new(start, self.log.generation_at(start)?);
         let configuration = self.configuration_at(start.index)?;
         let told = self.log.meta_at(end, self.membership.initial())?;
-        let mut base = Base { start, log_start: start.index.next(), configuration, told };
+        let log_start = self.log.starts().committed().min(start.index.next());
+        let mut base = Base { start, log_start, configuration, told };
         base.fit(bytes_max).then_some(base)
     }
 
@@ -95,8 +103,14 @@ impl Replica {
         if !progress.wants_base() {
             return None;
         }
-        progress.told_base(clock.now);
-        Some((Free::Base { generation: self.generation, round }, self.base(Index::ZERO, bytes_max)))
+        let base = self.base(Index::ZERO, bytes_max);
+        // A snapshot would drop records that the peer is to keep, and there is a base when the own disk has caught up.
+        if base.is_none() && self.gives_base() && self.counted() < self.log.high_water() {
+            return None;
+        }
+        let State::Leader(leader) = &mut self.state else { return None };
+        leader.progress.get_mut(peer)?.told_base(clock.now);
+        Some((Free::Base { generation: self.generation, round }, base))
     }
 
     /// Handles a base from a leader.

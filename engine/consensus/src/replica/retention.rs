@@ -244,6 +244,16 @@ mod tests {
     }
 
     #[test]
+    fn removed_entries_have_a_base_although_the_commit_of_their_log_start_is_lost() {
+        let mut r = two_entries();
+        r.entry(&with(crate::fixtures::log_start(3), entry(3, 1, 1)));
+        r.low_water(Index(3));
+        let replica = Replica::new(config(1), r, Clock::default());
+        assert_eq!(replica.log_start(), Index(1));
+        assert_eq!(replica.base(Index::ZERO, 1 << 20).map(|base| base.start().index), Some(Index(2)));
+    }
+
+    #[test]
     fn a_base_is_a_log_of_its_own() {
         let mut r = two_entries();
         r.high_water(Index(2));

@@ -30,7 +30,8 @@ const OTHER_BYTES: usize = 24 << 10;
 pub struct Base {
     /// The entry before the first one kept.
     pub(crate) start: Position,
-    /// The first index that readers may see: directly after `start`, or earlier if a snapshot covers the gap.
+    /// The first index that readers may see: directly after `start`, or earlier if a snapshot covers the gap or the
+    /// log start is not known as committed.
     pub(crate) log_start: Index,
     /// The configuration as of `start`, with the position of its entry.
     pub(crate) configuration: Placed,

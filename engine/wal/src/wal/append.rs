@@ -270,7 +270,8 @@ impl Wal {
     }
 
     /// Puts a low-water mark into the growing batch, which releases the entries below `first`. Their space can be
-    /// reclaimed once the mark is durable.
+    /// reclaimed once the mark is durable. The partition's hint precedes it, so that an opening knows the commit of the
+    /// entry that has released them.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
@@ -283,6 +284,8 @@ impl Wal {
         partition: PartitionId,
         first: Index,
     ) -> Result<(), Busy> {
+        self.core.admit(Class::Control)?;
+        super::hints::put_hint(&mut self.core, partition, Class::Control)?;
         let header = RecordHeader {
             index: first,
             cluster: self.core.options.cluster_tag,

@@ -1,6 +1,7 @@
 //! High-water marks, written now and then as hints for the next opening.
 
 use super::wal_core::WalCore;
+use crate::Busy;
 use crate::batch::layout::{Class, Shape};
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -47,25 +48,35 @@ impl Hints {
         self.next_at = core.clock.now.after(HINTS_EVERY);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };
-            let Some(log) = core.partitions.get(partition) else {
-                self.partitions.pop_front(); // forgotten since
-                continue;
-            };
-            // A mark must not exceed the entries that precede the hint in the WAL.
-            let mark = log.high_water.min(log.last.index);
-            let header = RecordHeader {
-                index: mark,
-                cluster: core.options.cluster_tag,
-                ..RecordHeader::new(RecordKind::HighWater, partition)
-            };
-            let Ok(plan) = core.place(std::iter::once(Shape::of(&header)), 1, Class::Bulk) else { break };
-            core.growing.begin(plan);
-            core.growing.put_control(&header);
+            if put_hint(core, partition, Class::Bulk).is_err() {
+                break;
+            }
             self.partitions.pop_front();
             if let Some(log) = core.partitions.get_mut(partition) {
-                log.high_water_written = mark;
                 log.high_water_dirty = false;
             }
         }
     }
+}
+
+/// Puts a partition's hint into the growing batch, unless it is written already or the partition is forgotten.
+pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: Class) -> Result<(), Busy> {
+    let Some(log) = core.partitions.get(partition) else { return Ok(()) };
+    // A mark must not exceed the entries that precede the hint in the WAL.
+    let mark = log.high_water.min(log.last.index);
+    if mark <= log.high_water_written {
+        return Ok(());
+    }
+    let header = RecordHeader {
+        index: mark,
+        cluster: core.options.cluster_tag,
+        ..RecordHeader::new(RecordKind::HighWater, partition)
+    };
+    let plan = core.place(std::iter::once(Shape::of(&header)), 1, class)?;
+    core.growing.begin(plan);
+    core.growing.put_control(&header);
+    if let Some(log) = core.partitions.get_mut(partition) {
+        log.high_water_written = mark;
+    }
+    Ok(())
 }

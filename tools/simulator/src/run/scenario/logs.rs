@@ -131,6 +131,44 @@ fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_
     });
 }
 
+/// Regression: the low-water mark was durable before any hint of the trim's commit. The restarted leader had no base to
+/// give until it committed an entry, which needed the replica that waited for the base.
+#[test]
+fn a_leader_that_crashes_right_after_a_trim_still_gives_a_base() {
+    for machines in [false, true] {
+        let shape = |profile: &mut Profile| {
+            profile.machines = machines;
+            profile.leave_behind();
+        };
+        scenario_with(shape, |s| {
+            let client = s.client();
+            let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
+            let (id, leader) = (partition.id(), s.leader(partition.id()));
+            let behind = s.others(leader)[0];
+            let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
+            append();
+            s.converge();
+            s.kill(behind);
+            s.pass(secs(1));
+            (1..19).for_each(|_| _ = append());
+            if machines {
+                let target = tidelog_net::Target::Node(NodeId(leader));
+                s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
+            }
+            s.pass(secs(2));
+            append(); // the next hint follows its hint only after a pause
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(10);
+            s.wait(partition.trim(Offset(10))).unwrap();
+            let low_water = || s.run.borrow().cluster.replica(leader, id).expect("it runs").marks().low_water;
+            s.until(PATIENCE, "entries are removed", || low_water().0 > 10);
+            s.others(behind).into_iter().for_each(|node| s.crash(node));
+            [leader, behind].into_iter().for_each(|node| s.start(node));
+            let client = s.client();
+            assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(20));
+        });
+    }
+}
+
 /// Regression: the replica installed a peer's snapshot in place of the damaged entry, and dropped the records up to it.
 #[test]
 fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers() {
