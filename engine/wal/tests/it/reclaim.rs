@@ -368,6 +368,32 @@ fn an_opening_begins_behind_what_nothing_tells_of() {
     assert!(opened > 30 && older > 10, "{opened} opened, of {older} the first batch names an older one");
 }
 
+/// Regression: the scrubber looked for a successor that tells where the segment ends, and skipped the segment.
+#[test]
+fn the_newest_segment_is_scrubbed_when_it_is_exactly_full() {
+    let make = |entries: u64| {
+        let options = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny() };
+        let mut rig = Rig::new(13, options);
+        rig.open().unwrap();
+        stream(&mut rig, 1, entries, 4);
+        rig.rest(Duration::from_secs(1));
+        rig
+    };
+    let ends_full = |entries: u64| {
+        let mut rig = make(entries);
+        rig.close();
+        let all = batches(&mut rig);
+        let (_, offset, last) = all.last().unwrap();
+        let (file, earlier, _) = all[all.len() - 5].clone();
+        (offset + u64::from(last.total_len) == tiny().segment_bytes).then_some((entries, file, earlier))
+    };
+    let (entries, file, offset) = (10..80).find_map(ends_full).expect("some log fills its segment");
+    let mut rig = make(entries);
+    assert!(rig.world.make_unreadable(NODE, &file, offset, 4096));
+    rig.rest(Duration::from_secs(25));
+    assert!(rig.wal().scrubbed().last.contains(&format!("byte {offset}")), "{:?}", rig.wal().scrubbed());
+}
+
 /// Each start begins a segment. If the previous start's segment holds little, its records are rewritten and it is
 /// reclaimed at once. Nothing else runs in this test that could free space later.
 #[test]

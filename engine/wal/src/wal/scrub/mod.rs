@@ -377,8 +377,8 @@ impl Scrubber {
         // An epoch's first batch follows the last proven batch of the previous epoch, wherever that lies.
         let link = self.link.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, known.epoch));
         let link = link.map(|(_, _, link)| link);
-        // A segment that is still written is verified up to where it was when the pass was begun.
-        let open = base == core.active.base() && self.until < known.end();
+        // The newest segment is verified up to where it was when the pass was begun. It has no successor, even if full.
+        let open = base == core.active.base();
         let ends = if open { Ends::At(self.until) } else { Ends::Unknown };
         self.verifier = Some(Verifier::new(known, ends, link));
         self.by_page = 0;
