@@ -249,11 +249,11 @@ impl Wal {
                 Pending::Batch(seq) => self.written(seq, result.map(|_| ()), events),
                 Pending::Making => self.made(io, result),
                 Pending::Read(job) => {
-                    self.read_done(io, job, result);
+                    self.read_done(io, *job, result);
                     self.resume_reads(io);
                 }
                 Pending::OpenForRead(job) => {
-                    self.opened_for_read(io, job, result);
+                    self.opened_for_read(io, *job, result);
                     self.resume_reads(io);
                 }
                 Pending::Verify => {

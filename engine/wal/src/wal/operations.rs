@@ -12,8 +12,9 @@ pub(super) enum Pending {
     Batch(u64),
     /// A step of preparing segments.
     Making,
-    Read(ReadJob),
-    OpenForRead(ReadJob),
+    /// A job is large, and each batch moves a value of this type.
+    Read(Box<ReadJob>),
+    OpenForRead(Box<ReadJob>),
     /// The read-back of a part of a checkpoint.
     Verify,
     /// The opening of a segment whose header has a damaged copy.

@@ -447,7 +447,11 @@ impl Wal {
             Some(_) => self.submit_read(io, job),
             None => {
                 let path = entry.path.clone();
-                self.core.submit(io, Pending::OpenForRead(job), Op::Open { path, mode: OpenMode::Read });
+                self.core.submit(
+                    io,
+                    Pending::OpenForRead(Box::new(job)),
+                    Op::Open { path, mode: OpenMode::Read },
+                );
             }
         }
     }
@@ -459,7 +463,7 @@ impl Wal {
         let op =
             Op::Read { file, offset: job.extent.0 - job.base.0, buffer: io.buffers().take(job.extent_bytes) };
         self.core.stats.disk_reads += 1;
-        self.core.submit(io, Pending::Read(job), op);
+        self.core.submit(io, Pending::Read(Box::new(job)), op);
     }
 
     pub(crate) fn opened_for_read(&mut self, io: &mut dyn Io, job: ReadJob, result: Result<Output, IoError>) {
