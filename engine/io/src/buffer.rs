@@ -38,13 +38,42 @@ pub struct BufferPool {
 
 #[derive(Debug)]
 struct Shared {
-    free: [Mutex<Vec<Region>>; CLASSES],
-    /// Maximum idle bytes kept for reuse in each class.
+    idle: Mutex<Idle>,
+    /// Maximum bytes of idle buffers that are kept for reuse.
     idle_bytes_max: usize,
     /// Bytes of buffers that are in use.
     live: AtomicUsize,
     /// Memory that is registered with a ring.
     arena: Option<Mutex<Arena>>,
+}
+
+/// The buffers that wait to be used again.
+#[derive(Debug, Default)]
+struct Idle {
+    classes: [Vec<Region>; CLASSES],
+    bytes: usize,
+}
+
+impl Idle {
+    fn take(&mut self, class: usize) -> Option<Region> {
+        let region = self.classes[class].pop()?;
+        self.bytes -= region.capacity;
+        Some(region)
+    }
+
+    /// Keeps `region` within `bytes_max`, or as the only one. Other classes make room first, so that sizes that are no
+    /// longer used do not stay.
+    fn keep(&mut self, class: usize, region: Region, bytes_max: usize) {
+        while self.bytes > 0 && self.bytes + region.capacity > bytes_max {
+            let others = (0..CLASSES).filter(|other| *other != class);
+            let largest = others.max_by_key(|other| self.classes[*other].len() << other);
+            if largest.and_then(|largest| self.take(largest)).is_none() {
+                return;
+            }
+        }
+        self.bytes += region.capacity;
+        self.classes[class].push(region);
+    }
 }
 
 /// Owned page-aligned memory.
@@ -137,7 +166,7 @@ impl Drop for Region {
 }
 
 impl BufferPool {
-    /// A pool that keeps at most `idle_bytes_max` bytes of each size class for reuse.
+    /// A pool that keeps at most `idle_bytes_max` bytes for reuse, or one larger buffer.
     pub fn new(idle_bytes_max: usize) -> BufferPool {
         BufferPool::with(idle_bytes_max, None)
     }
@@ -149,7 +178,7 @@ impl BufferPool {
 
     fn with(idle_bytes_max: usize, arena: Option<Mutex<Arena>>) -> BufferPool {
         let live = AtomicUsize::new(0);
-        BufferPool { shared: Arc::new(Shared { free: Default::default(), idle_bytes_max, live, arena }) }
+        BufferPool { shared: Arc::new(Shared { idle: Mutex::default(), idle_bytes_max, live, arena }) }
     }
 
     /// The total capacity in bytes of the buffers in use, owned or frozen.
@@ -164,7 +193,7 @@ impl BufferPool {
         let capacity = len.next_power_of_two();
         let region = self
             .take_of_arena(capacity)
-            .or_else(|| class_of(capacity).and_then(|class| lock(&self.shared.free[class]).pop()))
+            .or_else(|| class_of(capacity).and_then(|class| lock(&self.shared.idle).take(class)))
             .or_else(|| self.take_of_new_slab(capacity))
             .unwrap_or_else(|| Region::new(capacity));
         self.shared.live.fetch_add(region.capacity, Ordering::Relaxed);
@@ -204,10 +233,7 @@ impl BufferPool {
             return;
         }
         if let Some(class) = class_of(region.capacity) {
-            let mut free = lock(&self.shared.free[class]);
-            if (free.len() + 1) * region.capacity <= self.shared.idle_bytes_max.max(region.capacity) {
-                free.push(region);
-            }
+            lock(&self.shared.idle).keep(class, region, self.shared.idle_bytes_max);
         }
     }
 }
@@ -299,7 +325,18 @@ mod tests {
         assert_eq!(pool.live_bytes(), 20 * PAGE_BYTES);
         drop(held);
         assert_eq!(pool.live_bytes(), 0, "what is kept for reuse is not in use");
-        assert_eq!(lock(&pool.shared.free[0]).len(), 8);
+        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8);
+    }
+
+    #[test]
+    fn all_sizes_share_the_bound_and_the_newest_size_stays() {
+        let pool = BufferPool::new(64 * PAGE_BYTES);
+        for class in [0, 3, 1, 4, 2] {
+            drop((0..100).map(|_| pool.take(PAGE_BYTES << class)).collect::<Vec<_>>());
+            let idle = lock(&pool.shared.idle);
+            assert_eq!(idle.classes.iter().map(Vec::len).sum::<usize>(), 64 >> class);
+            assert_eq!((idle.classes[class].len(), idle.bytes), (64 >> class, 64 * PAGE_BYTES));
+        }
     }
 
     #[test]
@@ -313,7 +350,7 @@ mod tests {
                 buffer.freeze()
             })
             .collect();
-        assert_eq!(lock(&pool.shared.free[0]).len(), 0, "one slab held them all");
+        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 0, "one slab held them all");
         let starts: std::collections::BTreeSet<_> = held.iter().map(|b| b.as_ptr() as usize).collect();
         let span = starts.last().unwrap() - starts.first().unwrap();
         assert_eq!((starts.len(), span), (held.len(), SLAB_BYTES - PAGE_BYTES), "and none overlaps another");

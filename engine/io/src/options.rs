@@ -89,7 +89,7 @@ pub struct IoOptions {
     /// Bytes of buffer memory to register with the kernel, which locks them. Less is used if the limit on locked memory
     /// requires it. 0 registers none.
     pub registered_bytes: usize,
-    /// Bytes of idle buffers kept for reuse, in each size class.
+    /// Bytes of idle buffers kept for reuse.
     pub pool_idle_bytes: usize,
     /// The time for which the kernel may lack memory for submissions before the waiting writes fail.
     pub starved_max: Duration,

@@ -31,7 +31,7 @@ pub struct WorldConfig {
     pub poll_ns: (u64, u64),
     /// The limit on one node's operations in flight. Exceeding it is a bug in the node.
     pub in_flight_max: usize,
-    /// Idle bytes that each size class of a node's buffer pool keeps.
+    /// Idle bytes that a node's buffer pool keeps.
     pub pool_idle_bytes: usize,
 }
 
