@@ -164,6 +164,7 @@ LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
 CODES |= {30: 'full', 31: 'full', 32: 'reused', 40: 'mismatch', 42: 'beyond', 43: 'diverged', 44: 'sealed', 45: 'deleted', 46: 'quota', 47: 'unfenced'}
+NOT_THE_PROTOCOL = 3  # a code of Refused
 UNKNOWN, UNSENT = Answer(code='unknown'), Answer(code='unsent')
 
 
@@ -228,7 +229,7 @@ def patience(staleness=0, token=(0, 0, 0, 0), seconds=1):
     return checked(struct.pack('<6Q8x', seconds * 1_000_000, int(staleness * 1e6), *token))
 
 
-# A request is its kind, the fields f1 to f4, and its payload.
+# A request is its kind, the fields f1 to f4, its payload, and perhaps its metadata.
 
 
 def open_session(partition, key):
@@ -238,9 +239,9 @@ def open_session(partition, key):
 def append(partition, batch, session=b'', sequence=0, fence=None):
     """`batch` is a list of records. `session` is the `extra` of the answer to `open_session`. A fence is (resource, token)."""
     framed, payload = (0, batch[0]) if len(batch) == 1 else (1, encode(*batch))
-    conditions = checked(bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q8x', fence[1])) if fence else b''
+    conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q', fence[1]) if fence else b''
     head = crc(payload) | len(batch) << 32 | framed << 56
-    return 44 if fence else 32, partition, int.from_bytes(session, 'little'), sequence, head, conditions + payload
+    return 44 if fence else 32, partition, int.from_bytes(session, 'little'), sequence, head, payload, conditions
 
 
 def read(partition, first, level='linearizable', most=2 << 20, wait=b''):
@@ -344,6 +345,9 @@ class Connection:
                 elif kind == ANSWERS:
                     for request, answer, _ in answers(meta):
                         self.resolve(request, answer)
+            if got[1][0] == NOT_THE_PROTOCOL:
+                for request in list(self.pending):
+                    self.resolve(request, Answer(code='invalid', extra=got[2]))
 
     def resolve(self, request, answer):
         if future := self.pending.pop(request, None):
@@ -360,12 +364,12 @@ class Connection:
 
     def send(self, request):
         """The future of the answer. It must not be cancelled."""
-        number, (kind, *fields, payload) = next(self.numbers), request
+        number, kind, fields, (payload, *meta) = next(self.numbers), request[0], request[1:5], request[5:]
         future = self.pending[number] = asyncio.get_running_loop().create_future()
         if self.writer.is_closing():
             self.close()
         else:
-            self.writer.write(frame(kind, (number, *fields), payload=payload))
+            self.writer.write(frame(kind, (number, *fields), *meta, payload=payload))
         return future
 
     async def ask(self, request, seconds=5, silence=5):
