@@ -309,11 +309,13 @@ impl Commits {
         Ok(())
     }
 
-    /// Checks a report that a session's next sequence is `expected`. The sequences before it must be committed.
+    /// Checks a report that a session's next sequence is `expected`. The sequences before it must be committed or
+    /// [decided](Self::decided).
     pub(crate) fn gap(&self, partition: u64, session: u64, expected: u64) -> Verdict {
         let log = self.logs.get(&partition);
-        let before =
-            expected == 1 || log.is_some_and(|log| log.sessions.contains_key(&(session, expected - 1)));
+        let before = expected == 1
+            || log.is_some_and(|log| log.sessions.contains_key(&(session, expected - 1)))
+            || self.decided(partition).any(|entry| entry.session == Some((session, expected - 1)));
         ensure(21, before, || {
             format!(
                 "partition {partition}: session {session} was reported to be at sequence {expected}; the one before is not committed"
@@ -325,7 +327,11 @@ impl Commits {
     pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: Ident, offset: u64) -> Verdict {
         let found =
             self.record(partition, offset).map(|(_, entry, _)| entry).filter(|entry| entry.offset == offset);
-        let so = found.is_some_and(|entry| entry.session == Some(of) && entry.ident() != Some(own));
+        let is_other = |session, pieces| session == Some(of) && appends(pieces).next() != Some(own);
+        let so = match found {
+            Some(entry) => is_other(entry.session, &entry.pieces),
+            None => self.decided(partition).any(|it| it.offset == offset && is_other(it.session, &it.pieces)),
+        };
         ensure(21, so, || {
             format!(
                 "partition {partition}: {of:?} of {own:?} was reported to be used at offset {offset}: {found:?}"
@@ -654,6 +660,18 @@ mod tests {
         assert_eq!(number(commits.shown(0, 3, 1, &here)), 6, "on none");
         assert_eq!(number(commits.shown(0, 1, 2, &here)), 5, "another entry");
         assert_eq!((commits.len(0), commits.total()), (1, 1));
+    }
+
+    /// Seed 611000017: a leader committed, refused a request and left its partition in one turn.
+    #[test]
+    fn a_refusal_of_a_sequence_needs_its_entry_on_a_quorum_of_disks() {
+        let own = Ident { client: 2, number: 1, random: 0 };
+        for (nodes, holds) in [(&[1, 2][..], true), (&[1], false)] {
+            let commits = stored(&[(record(1, 1, 0, Some((9, 1)), 1), nodes)]);
+            assert_eq!(commits.reused(0, (9, 1), own, 0).is_ok(), holds);
+            assert_eq!(commits.gap(0, 9, 2).is_ok(), holds);
+            assert!(commits.reused(0, (9, 2), own, 0).is_err() && commits.gap(0, 9, 3).is_err());
+        }
     }
 
     #[test]
