@@ -94,6 +94,8 @@ struct Run {
     crashes: u64,
     /// Nodes that had a turn since this was emptied.
     turned: BTreeSet<u64>,
+    /// The nodes whose disk a trial has taken. The alarm of an earlier crash does not start them.
+    diskless: BTreeSet<u64>,
     /// Whether the faults are over. No operation fails any more.
     calm: bool,
     /// Whether nodes that stop stay down.
@@ -185,6 +187,7 @@ impl Run {
             dealt: Blow::names().map(|name| (name, 0)).collect(),
             crashes: 0,
             turned: BTreeSet::new(),
+            diskless: BTreeSet::new(),
             calm: false,
             closing: false,
             bootstrapped: BTreeSet::new(),
@@ -454,7 +457,10 @@ impl Run {
                     usize::try_from(tag - TAIL).ok().and_then(|n| tail::TailStage::ALL.get(n)).copied();
                 step.map_or(Ok(()), |step| self.go_on_with_tail(step))
             }
-            SimEvent::Alarm(tag) if (BOOT..HEAL).contains(&tag) => self.boot(tag - BOOT),
+            SimEvent::Alarm(tag) if (BOOT..HEAL).contains(&tag) => match tag - BOOT {
+                id if self.diskless.contains(&id) => Ok(()),
+                id => self.boot(id),
+            },
             SimEvent::Alarm(n) if !self.calm => self.strike(n),
             SimEvent::Alarm(_) => Ok(()),
         }
@@ -486,6 +492,7 @@ impl Run {
         if self.world.is_up(id) {
             return Ok(());
         }
+        self.diskless.remove(&id);
         // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
         self.draw_statement(id);

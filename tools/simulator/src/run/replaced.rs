@@ -117,6 +117,7 @@ impl Run {
         self.checkers.disk_is_new(id);
         self.lost.retain(|(node, _, _)| *node != id);
         self.cluster.joined.insert(id);
+        self.diskless.insert(id);
         Ok(())
     }
 
