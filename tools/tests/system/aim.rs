@@ -1,7 +1,8 @@
 //! Locates each kind of structure in a node's files, as targets for tests of damage.
 //!
 //! It reads the WAL with `wal dump`. Headers and footers, which a dump does not show, are found by the formats under
-//! `docs/formats`. It does not know which data is still live; everything that was written is a target.
+//! `docs/formats`. It does not know which data is still live. Every batch is a target, except those that no report
+//! would name by their own offset.
 
 use crate::clock::wait_for;
 use crate::command::tidelog;
@@ -64,7 +65,8 @@ fn look(data: &Path) -> Option<Targets> {
     let lines = said.json();
     let mut batch = None;
     let mut epoch_before = None;
-    let mut last_batch = None;
+    let mut last_batch: Option<(PathBuf, u64)> = None;
+    let (mut segment_end, mut next_offset, mut unnamed) = (0, 0, Vec::new());
     for line in &lines {
         let file = || PathBuf::from(line["file"].as_str().expect("a path"));
         let number = |field: &str| line[field].as_u64().expect("a number");
@@ -73,11 +75,21 @@ fn look(data: &Path) -> Option<Targets> {
         };
         match line["event"].as_str().expect("an event") {
             "segment" => {
+                // If the segment that tells where an epoch ends was reclaimed, the dump shows one batch beyond that end.
+                let prev_epoch_end = little(&file(), 64)? | little(&file(), 68)? << 32;
+                if epoch_before != Some(number("epoch")) && prev_epoch_end > segment_end {
+                    unnamed.extend(last_batch.clone());
+                }
+                (segment_end, next_offset) = (number("base_lsn") + number("bytes"), 8192);
                 add(Kind::SegmentHeader, file(), 0..76, 0);
                 add(Kind::SegmentHeaderCopy, file(), 4096..4096 + 76, 4096);
             }
             "batch" => {
                 let at = number("offset");
+                // A damaged header directly behind another one is reported with that one, as one range.
+                if std::mem::replace(&mut next_offset, at + number("bytes")) != at {
+                    unnamed.push((file(), at));
+                }
                 if epoch_before.is_some_and(|before| before != number("epoch"))
                     && let Some((file, at)) = last_batch.take()
                 {
@@ -126,7 +138,7 @@ fn look(data: &Path) -> Option<Targets> {
         targets.entry(Kind::Last).or_default().push(Target { file, bytes: at..at + 120, at });
     }
     targets.retain(|_, of_kind| {
-        of_kind.retain(|target| !target.bytes.is_empty());
+        of_kind.retain(|it| !it.bytes.is_empty() && !unnamed.contains(&(it.file.clone(), it.at)));
         !of_kind.is_empty()
     });
     Some(targets)
