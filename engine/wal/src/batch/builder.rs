@@ -630,7 +630,8 @@ mod tests {
                 if fits {
                     put_in.push((header, payload));
                 } else {
-                    prop_assert!(room < len, "room {} for {}", room, len);
+                    // A room of zero promises nothing, also for an empty payload.
+                    prop_assert!(room < len.max(1), "room {} for {}", room, len);
                     break;
                 }
             }
