@@ -149,9 +149,14 @@ fn damage_that_nobody_reads() {
     wait_whole(&cluster, 2);
     let place = scrub("last").expect("a status");
     assert!(place.as_str().expect("words").contains(".wal"), "{place}");
-    let passes = scrub("passes").and_then(|passes| passes.as_u64()).expect("a number");
-    wait_for("two more passes", || (scrub("passes")?.as_u64()? >= passes + 2).then_some(()));
-    assert_eq!(scrub("repaired").and_then(|n| n.as_u64()), Some(hits.len() as u64), "each once");
+    let repaired_after_two_passes = || {
+        let passes = scrub("passes").and_then(|passes| passes.as_u64()).expect("a number");
+        wait_for("two more passes", || (scrub("passes")?.as_u64()? >= passes + 2).then_some(()));
+        scrub("repaired").expect("a status")
+    };
+    // The counter also has the intact entries of the core that shared a damaged batch.
+    assert_eq!(repaired_after_two_passes(), repaired_after_two_passes(), "nothing is repaired again");
+    assert_eq!(cluster.node(2).log().matches("damage found;").count(), hits.len(), "each once");
     assert_eq!(payloads(&cluster, 2), lines);
     cluster.stop();
     for node in cluster.nodes() {
