@@ -347,11 +347,11 @@ impl PartitionReplica {
         None
     }
 
-    /// Returns the error for a read that depends on the end of the log, while damage hides the last committed entries.
-    /// A reader would take the lower bound for the end, and miss acknowledged records. A local read gets what is intact.
+    /// Returns the error for a read that depends on the end of the log, while damage hides the last committed entries
+    /// or the content of the base. A reader would take the lower bound for the end, and miss acknowledged records. A local read gets what is intact.
     fn unknown_end(&self, wanted: &PendingRead, bounds: Bounds) -> Option<RequestError> {
         let (log, high_water) = (self.replica.log(), self.replica.marks().high_water);
-        if !self.is_damaged() || log.end_after(high_water).is_some() {
+        if !self.is_damaged() && log.knows(high_water) || log.end_after(high_water).is_some() {
             return None;
         }
         let has_records = match wanted.from {

@@ -1,6 +1,7 @@
 //! Followers that need entries which their leader has removed.
 
 use super::*;
+use crate::platter::{self, Item, kind};
 use tidelog::internal::request::{Request, Until, WaitPolicy};
 use tidelog_net::client::{AppendOptions, Index, Level, Start};
 
@@ -105,5 +106,54 @@ fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
         s.heal();
         let Reply::Records(answer) = s.wait(barrier).unwrap() else { panic!("a read gets records") };
         assert!(answer.offsets.start >= done.offsets.end, "{answer:?}");
+    });
+}
+
+/// Regression: the replica knew only the position of its base, and gave the end of the log before it as its end.
+#[test]
+fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
+    scenario_with(Profile::leave_behind, |s| {
+        let leader = s.leader(P0);
+        let (client, behind) = (s.client_with(s.options(&[leader])), s.others(leader)[0]);
+        let marks = |node| s.run.borrow().cluster.replica(node, P0).map(|replica| replica.marks());
+        s.isolate(behind);
+        let first = s.wait(client.append(P0)).unwrap().position.index;
+        while marks(leader).expect("it runs").low_water <= first.next() {
+            s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
+        }
+        s.heal();
+        let is_marking = || s.run.borrow().cluster.replica(behind, P0).expect("it runs").is_marking();
+        s.until(PATIENCE, "the follower gets a base", is_marking);
+        s.isolate(behind);
+        s.pass(secs(1));
+        s.stop(behind);
+
+        let files = platter::files_of(&s.world, behind, 0).into_iter();
+        let mut items =
+            files.flat_map(|(path, _)| platter::items(&s.world.durable_contents(behind, &path).unwrap()));
+        let batch = items.find_map(|item| match item {
+            Item::Batch(batch) if batch.records.iter().any(|record| record.kind == kind::BASE) => {
+                Some(batch.lsn)
+            }
+            _ => None,
+        });
+        super::recovery::flip_first(s, behind, batch.expect("the base is written"), kind::BASE);
+        s.start(behind);
+        s.isolate(behind);
+        s.until(PATIENCE, "the follower opens its WAL", || marks(behind).is_some());
+        assert!(marks(behind).expect("it runs").high_water > first);
+
+        let end = || {
+            let (level, wait_policy) = (Level::Local, WaitPolicy::default());
+            let read =
+                Request::Read { partition: P0, from: Start::End, to: None, bytes_max: 1, level, wait_policy };
+            s.wait(client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind)))))
+        };
+        let refusal = end().unwrap_err().to_string();
+        assert!(refusal.contains("is damaged on this node"), "{refusal}");
+        s.heal();
+        let last = s.wait(client.append(P0)).unwrap();
+        s.converge();
+        assert!(matches!(end(), Ok(Reply::Records(answer)) if answer.bounds.end == last.offsets.end));
     });
 }

@@ -154,18 +154,19 @@ fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
 
 /// Corrupts the first data record of a batch.
 pub(super) fn flip_a_record(s: &Scenario, node: u64, batch: u64) {
+    flip_first(s, node, batch, kind::DATA);
+}
+
+/// Corrupts the payload of a batch's first record of a kind.
+pub(super) fn flip_first(s: &Scenario, node: u64, batch: u64, kind: u8) {
     let (path, base) = crate::rot::file(&s.world, (node, 0), batch).unwrap();
     let items = platter::items_at(&s.world.durable_contents(node, &path).unwrap());
     let records = items.into_iter().find_map(|(_, item)| match item {
         Item::Batch(found) if found.lsn == batch => Some(found.records),
         _ => None,
     });
-    let before: u64 = records
-        .unwrap()
-        .iter()
-        .take_while(|record| record.kind != kind::DATA)
-        .map(|record| record.bytes)
-        .sum();
+    let before: u64 =
+        records.unwrap().iter().take_while(|record| record.kind != kind).map(|record| record.bytes).sum();
     assert!(s.world.flip(node, path, batch - base + 128 + before + 64));
     s.run.borrow_mut().atlas.note((node, 0), batch);
 }
