@@ -14,6 +14,8 @@ pub struct Gather {
     small: BytesMut,
     /// Pieces, each with the offset in `small` at which it is inserted.
     pieces: Vec<(usize, Bytes)>,
+    /// The number of frames with such pieces. Each of them divides `small`.
+    runs: usize,
     bytes: usize,
 }
 
@@ -35,7 +37,7 @@ impl Gather {
 
     /// Returns an upper bound of the number of pieces so far.
     pub fn pieces(&self) -> usize {
-        2 * self.pieces.len() + 1
+        self.pieces.len() + self.runs + 1
     }
 
     /// Adds frames that are encoded already.
@@ -49,12 +51,15 @@ impl Gather {
     }
 
     /// Adds a frame whose payload lies in pieces. They are not copied.
-    pub fn frame_with(&mut self, kind: FrameKind, fields: [u64; 5], meta: &[u8], payload: &[Bytes]) {
-        let len = payload.iter().map(Bytes::len).sum();
+    pub fn frame_with<P>(&mut self, kind: FrameKind, fields: [u64; 5], meta: &[u8], payload: P)
+    where
+        P: AsRef<[Bytes]> + IntoIterator<Item = Bytes>,
+    {
+        let len = payload.as_ref().iter().map(Bytes::len).sum();
         put_frame_head(&mut self.small, kind, fields, meta, len);
-        for piece in payload.iter().filter(|p| !p.is_empty()) {
-            self.pieces.push((self.small.len(), piece.clone()));
-        }
+        let at = self.small.len();
+        self.runs += 1;
+        self.pieces.extend(payload.into_iter().filter(|piece| !piece.is_empty()).map(|piece| (at, piece)));
         self.bytes += len;
         self.pad(len);
     }
@@ -65,6 +70,7 @@ impl Gather {
         put_frame_head(&mut self.small, kind, fields, meta, len);
         if payload.len() > COPY_BYTES_MAX {
             self.pieces.push((self.small.len(), payload.clone()));
+            self.runs += 1;
             self.bytes += payload.len();
         } else {
             self.small.extend_from_slice(payload);
@@ -83,11 +89,12 @@ impl Gather {
             return Pieces::new();
         }
         let small = self.small.split().freeze();
+        let count = self.pieces();
+        (self.bytes, self.runs) = (0, 0);
         if self.pieces.is_empty() {
             return Pieces::from_buf([small]);
         }
-        let (mut out, mut at) = (Pieces::with_capacity(self.pieces()), 0);
-        self.bytes = 0;
+        let (mut out, mut at) = (Pieces::with_capacity(count), 0);
         for (end, piece) in self.pieces.drain(..) {
             if end > at {
                 out.push(small.slice(at..end));
@@ -112,7 +119,7 @@ mod tests {
         let mut gather = Gather::new();
         let (a, b) = (Bytes::from(vec![1u8; 100]), Bytes::from(vec![2u8; 28]));
         gather.frame(FrameKind::Keepalive, [0; 5], &[]);
-        gather.frame_with(FrameKind::Append, [0; 5], &[7; 64], &[a, b]);
+        gather.frame_with(FrameKind::Append, [0; 5], &[7; 64], [a, b]);
         gather.frame_copying(FrameKind::AppendRequest, [0; 5], &[], &Bytes::from_static(b"xyz"));
         assert_eq!(gather.bytes(), 64 + 128 + 128 + 128);
         let pieces = gather.finish();

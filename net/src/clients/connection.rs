@@ -333,7 +333,7 @@ impl ClientConnection {
             self.sending_read_bytes += large.bytes();
             match large {
                 Large::Records { fields, meta, records, .. } => {
-                    gather.frame_with(FrameKind::Records, fields, meta.as_flattened(), &records);
+                    gather.frame_with(FrameKind::Records, fields, meta.as_flattened(), records);
                 }
                 Large::Status { number, json } => {
                     gather.frame(FrameKind::StatusAnswer, [number, 0, 0, 0, 0], &json);

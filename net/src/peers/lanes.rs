@@ -3,20 +3,23 @@
 //! Every message without records is urgent. It takes 64 bytes, and all queued ones leave in one frame. Shard heartbeats
 //! keep their place among them, because a heartbeat describes the state after the messages before it. Bulk frames
 //! follow, as many as fit one bounded send. Their records are sent without copying.
+//!
+//! Small appends that follow each other share a frame, whatever their partitions are. A shared frame stays below the size
+//! of a large payload, for which the receiver would take an aligned buffer.
 
 use crate::wire::{
     FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_ends, encode_message, encode_shard_heartbeat,
-    shard_heartbeat_fields,
+    set_share, shard_heartbeat_fields,
 };
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
 use tidelog_io::Pieces;
-use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::QUEUE_KEPT;
 
-/// The most urgent messages in one frame, allowing for a slot of replica names with each.
+/// The most messages in one frame, allowing for a slot of replica names with each.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
 /// An encoded message, preceded by the names of its replicas if it has any.
@@ -45,12 +48,20 @@ enum Urgent {
     ShardHeartbeat(Box<ShardHeartbeat>),
 }
 
+/// A message with records.
 #[derive(Debug)]
-struct BulkFrame {
+struct Bulk {
     kind: FrameKind,
-    meta: Slots,
+    slots: Slots,
     records: Pieces,
-    bytes: usize,
+    record_bytes: usize,
+}
+
+impl Bulk {
+    /// The bytes of the message in a frame of its own.
+    fn bytes(&self) -> usize {
+        HEADER_BYTES + self.slots.bytes().len() + self.record_bytes
+    }
 }
 
 /// The queue of one channel.
@@ -60,10 +71,12 @@ pub(crate) struct Lanes {
     urgent: VecDeque<Urgent>,
     /// The number of shard heartbeats in `urgent`.
     shard_heartbeats: usize,
-    bulk: VecDeque<BulkFrame>,
+    bulk: VecDeque<Bulk>,
     gather: Gather,
     /// The messages of the frame that is being encoded.
     meta: Vec<u8>,
+    /// Their records.
+    records: Vec<Bytes>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
     /// The part of `bulk_bytes` that is being sent.
@@ -83,6 +96,7 @@ impl Lanes {
             bulk: VecDeque::new(),
             gather: Gather::new(),
             meta: Vec::new(),
+            records: Vec::new(),
             bulk_bytes: 0,
             sending: 0,
             sends: 0,
@@ -112,17 +126,17 @@ impl Lanes {
             }
             return room;
         }
-        let bytes = HEADER_BYTES + slots.bytes().len() + records;
+        let kind = match message.message {
+            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => FrameKind::Fetched,
+            PeerBody::Raft(_) => FrameKind::Append,
+        };
+        let bulk = Bulk { kind, slots, records: message.records, record_bytes: records };
         // A single message larger than the budget may still go when nothing else is queued.
         let room = self.bulk.len() < self.messages_max
-            && (self.bulk_bytes == 0 || self.bulk_bytes + bytes <= self.bytes_max);
+            && (self.bulk_bytes == 0 || self.bulk_bytes + bulk.bytes() <= self.bytes_max);
         if room {
-            self.bulk_bytes += bytes;
-            let kind = match message.message {
-                PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => FrameKind::Fetched,
-                PeerBody::Raft(_) => FrameKind::Append,
-            };
-            self.bulk.push_back(BulkFrame { kind, meta: slots, records: message.records, bytes });
+            self.bulk_bytes += bulk.bytes();
+            self.bulk.push_back(bulk);
         }
         room
     }
@@ -182,19 +196,45 @@ impl Lanes {
                 break;
             }
         }
-        let urgent = gather.bytes();
-        while let Some(frame) = self.bulk.front() {
-            let first = gather.bytes() == urgent;
-            let fits = gather.bytes() + frame.bytes <= SEND_BYTES_MAX
-                && gather.pieces() + 2 * frame.records.len() <= SEND_PIECES_MAX;
-            if !first && !fits {
-                break;
+        // The first message goes in any case.
+        let mut bytes_free = SEND_BYTES_MAX.saturating_sub(gather.bytes());
+        bytes_free = bytes_free.max(self.bulk.front().map_or(0, Bulk::bytes));
+        while self.take_frame(fields, &mut bytes_free) {}
+        self.gather.finish()
+    }
+
+    /// Moves the next bulk message into the send, with all that can share its frame. Returns `false` if it does not fit.
+    fn take_frame(&mut self, fields: [u64; 5], bytes_free: &mut usize) -> bool {
+        // The frame's head is one more piece.
+        let (pieces, is_first) = (self.gather.pieces() + 1, self.gather.pieces() == 1);
+        let fits = |next: &Bulk, taken: &[Bytes], bytes_free: usize| {
+            next.bytes() <= bytes_free && pieces + taken.len() + next.records.len() <= SEND_PIECES_MAX
+        };
+        let Some(mut last) = self.bulk.pop_front_if(|next| is_first || fits(next, &[], *bytes_free)) else {
+            return false;
+        };
+        let (kind, mut payload_bytes) = (last.kind, 0);
+        self.meta.clear();
+        for count in 1.. {
+            *bytes_free -= last.bytes();
+            self.sending += last.bytes();
+            payload_bytes += last.record_bytes;
+            self.records.extend(last.records);
+            let next = self.bulk.pop_front_if(|next| {
+                (kind, next.kind) == (FrameKind::Append, FrameKind::Append)
+                    && count < FRAME_MESSAGES_MAX
+                    && payload_bytes + next.record_bytes < LARGE_PAYLOAD_BYTES
+                    && fits(next, &self.records, *bytes_free)
+            });
+            if next.is_some() {
+                set_share(&mut last.slots.both[1], last.record_bytes as u32);
             }
-            gather.frame_with(frame.kind, fields, frame.meta.bytes(), &frame.records);
-            self.sending += frame.bytes;
-            self.bulk.pop_front();
+            self.meta.extend_from_slice(last.slots.bytes());
+            let Some(next) = next else { break };
+            last = next;
         }
-        gather.finish()
+        self.gather.frame_with(kind, fields, &self.meta, self.records.drain(..));
+        true
     }
 
     /// Releases the taken bytes, which the kernel has now accepted.
@@ -211,7 +251,7 @@ impl Lanes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::FrameHeader;
+    use crate::wire::{FrameHeader, decode_appends};
     use tidelog_consensus::{Append, Free, Message};
     use tidelog_types::{Generation, Index, PartitionId, Position};
 
@@ -267,6 +307,46 @@ mod tests {
         lanes.sent();
         let second = lanes.take(true, [0; 2]);
         assert_eq!(kinds(&second), [FrameKind::Messages, FrameKind::Append], "merged, and in front");
+    }
+
+    /// Returns the partitions and the bytes of records of each *Append* frame.
+    fn appends(send: &[Bytes]) -> Vec<Vec<(u64, usize)>> {
+        let (mut all, mut frames) = (Bytes::from(send.concat()), Vec::new());
+        while let Some(header) = FrameHeader::decode(&all).unwrap() {
+            let mut frame = all.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
+            let meta = frame.split_to(header.meta_padded());
+            let messages = decode_appends(&meta, frame).map(Result::unwrap);
+            frames.push(messages.map(|((partition, ..), records)| (partition.0, records.len())).collect());
+        }
+        frames
+    }
+
+    #[test]
+    fn small_appends_of_many_partitions_share_frames_and_a_large_one_has_its_own() {
+        let mut lanes = Lanes::new(64 << 20, 1000);
+        let (half, large) = (LARGE_PAYLOAD_BYTES / 2, LARGE_PAYLOAD_BYTES);
+        let frames = [vec![(1, 64), (2, 192), (1, half)], vec![(3, half)], vec![(4, large)], vec![(5, 64)]];
+        frames.iter().flatten().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
+        assert_eq!(appends(&lanes.take(true, [0; 2])), frames);
+        lanes.sent();
+        assert_eq!(lanes.bulk_bytes(), 0);
+    }
+
+    #[test]
+    fn a_send_of_shared_frames_keeps_its_bounds_and_the_order() {
+        for bytes in [64, 4096] {
+            let mut lanes = Lanes::new(64 << 20, 3000);
+            let queued: Vec<_> = (0..3000).map(|partition| (partition, bytes)).collect();
+            queued.iter().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
+            let mut arrived = Vec::new();
+            while !lanes.is_empty() {
+                let send = lanes.take(true, [0; 2]);
+                assert!(send.len() <= SEND_PIECES_MAX && send.concat().len() <= SEND_BYTES_MAX);
+                arrived.extend(appends(&send).concat());
+                lanes.sent();
+            }
+            assert_eq!(arrived, queued);
+        }
     }
 
     /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.

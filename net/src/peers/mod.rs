@@ -215,14 +215,27 @@ impl PeerNetwork {
                     self.close(cx, key);
                     break;
                 }
-                FrameKind::Messages => {
+                kind @ (FrameKind::Messages | FrameKind::Append | FrameKind::Fetched) => {
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
-                        for message in wire::decode_messages(inbound.meta()) {
-                            let (partition, ends, message) = message?;
+                        let mut deliver = |(partition, ends, message), records| {
                             channel.speaks_as(partition, ends)?;
-                            let message = PeerMessage { partition, ends, message, records: Pieces::new() };
+                            let message = PeerMessage { partition, ends, message, records };
                             cx.events.push(Event::Peer { from, message });
+                            Ok::<_, WireError>(())
+                        };
+                        let (payload, meta) = (inbound.payload(), inbound.meta());
+                        match kind {
+                            FrameKind::Messages => wire::decode_messages(meta)
+                                .try_for_each(|told| deliver(told?, Pieces::new()))?,
+                            FrameKind::Append => {
+                                wire::decode_appends(meta, payload).try_for_each(|append| {
+                                    append.and_then(|(told, records)| {
+                                        deliver(told, Pieces::from_buf([records]))
+                                    })
+                                })?
+                            }
+                            _ => deliver(wire::decode_fetched(meta)?, Pieces::from_buf([payload]))?,
                         }
                     }
                 }
@@ -231,19 +244,6 @@ impl PeerNetwork {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
                         let heartbeat = wire::decode_shard_heartbeat(&header, inbound.meta())?;
                         cx.events.push(Event::ShardHeartbeat { from, heartbeat });
-                    }
-                }
-                kind @ (FrameKind::Append | FrameKind::Fetched) => {
-                    let (partition, ends, message) = match kind {
-                        FrameKind::Append => wire::decode_append(inbound.meta())?,
-                        _ => wire::decode_fetched(inbound.meta())?,
-                    };
-                    channel.speaks_as(partition, ends)?;
-                    if let Some(from) = channel.peer() {
-                        self.openings.note_durable((from.node, from.shard), epoch, batch);
-                        let records = [inbound.payload()].into();
-                        let message = PeerMessage { partition, ends, message, records };
-                        cx.events.push(Event::Peer { from, message });
                     }
                 }
                 FrameKind::Keepalive => {}

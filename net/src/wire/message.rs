@@ -1,7 +1,11 @@
 //! Messages between replicas: 64 bytes each, in *Messages* frames and as metadata of *Append* frames.
 //!
 //! An extra 64-byte slot before a message names its two replicas, unless both are initial replicas of the partition.
+//!
+//! Appends of several partitions can share one frame. Each but the last states its *share*: how many bytes of the
+//! payload are its records. The last one has the rest.
 
+use bytes::Bytes;
 use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_protocol::frame::{Reader, WireError};
@@ -9,6 +13,8 @@ use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallM
 
 /// Length of a message.
 pub const SLOT_BYTES: usize = 64;
+/// The place of the share in a message.
+const SHARE: std::ops::Range<usize> = 4..8;
 
 const PRE_VOTE: u8 = 1;
 const PRE_VOTE_REPLY: u8 = 2;
@@ -120,6 +126,11 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
     )
 }
 
+/// States in an encoded append that `bytes` bytes of the frame's payload are its records, and that another append follows.
+pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
+    message[SHARE].copy_from_slice(&bytes.to_le_bytes());
+}
+
 fn snapshot_fields(message: &SnapshotMessage) -> Fields {
     match message {
         SnapshotMessage::Fetch { covered, at, above } => {
@@ -173,20 +184,29 @@ pub type Told = (PartitionId, Ends, PeerBody);
 
 /// The content of one 64-byte slot.
 enum Slot {
-    Message(PeerBody),
+    /// A message and its share.
+    Message(PeerBody, usize),
     Ends(Ends),
 }
 
-/// The message that `slots` begins with, and how many bytes it takes.
-fn decode_told(slots: &[u8]) -> Result<(Told, usize), WireError> {
-    let slot = |at: usize| slots.get(at..at + SLOT_BYTES).ok_or(WireError::Short).and_then(decode_slot);
-    Ok(match slot(0)? {
-        (partition, Slot::Message(message)) => ((partition, Ends::default(), message), SLOT_BYTES),
-        (partition, Slot::Ends(ends)) => match slot(SLOT_BYTES)? {
-            (of, Slot::Message(message)) if of == partition => ((partition, ends, message), 2 * SLOT_BYTES),
-            _ => return Err(WireError::Field("message behind its replicas")),
+/// Takes the first message off `slots`, and returns it with its share.
+fn take_told(slots: &mut &[u8]) -> Result<(Told, usize), WireError> {
+    let mut next = || decode_slot(slots.split_off(..SLOT_BYTES).ok_or(WireError::Short)?);
+    match next()? {
+        (partition, Slot::Message(message, share)) => Ok(((partition, Ends::default(), message), share)),
+        (partition, Slot::Ends(ends)) => match next()? {
+            (of, Slot::Message(message, share)) if of == partition => Ok(((partition, ends, message), share)),
+            _ => Err(WireError::Field("message behind its replicas")),
         },
-    })
+    }
+}
+
+/// Like [`take_told`], in a frame whose payload is not shared.
+fn take_unshared(slots: &mut &[u8]) -> Result<Told, WireError> {
+    match take_told(slots)? {
+        (told, 0) => Ok(told),
+        _ => Err(WireError::Field("share of a message")),
+    }
 }
 
 fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
@@ -197,7 +217,8 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         1 if matches!(code, PRE_VOTE_REPLY | VOTE_REPLY | APPEND | APPEND_REFUSED | MISSING) => true,
         _ => return Err(WireError::Field("granted")),
     };
-    r.zeros(6, "reserved bytes of a message")?;
+    r.zeros(2, "reserved bytes of a message")?;
+    let share = r.len()?;
     let partition = PartitionId(r.u64()?);
     let generation = Generation(r.u64()?);
     let words = [r.u64()?, r.u64()?, r.u64()?, r.u64()?, r.u64()?];
@@ -206,7 +227,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         let (from, to) = (Position::new(Index(a), generation), Position::new(Index(b), Generation(c)));
         let ends = Ends { from, to, directory: Incarnation(d) };
         // A directory is named only for a replica that an entry has added.
-        if e != 0 || d != 0 && to == Position::ZERO || ends == Ends::default() {
+        if share != 0 || e != 0 || d != 0 && to == Position::ZERO || ends == Ends::default() {
             return Err(WireError::Field("replicas of a message"));
         }
         return Ok((partition, Slot::Ends(ends)));
@@ -241,7 +262,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     if unused != 0 {
         return Err(WireError::Field("unused words of a message"));
     }
-    Ok((partition, Slot::Message(message)))
+    Ok((partition, Slot::Message(message, share)))
 }
 
 /// Decodes a Raft message. Also returns the bitwise OR of the words that it does not use.
@@ -313,44 +334,48 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
 /// # Errors
 /// At the first one that is not valid.
 pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<Told, WireError>> + use<'_> {
-    let mut rest = meta;
-    std::iter::from_fn(move || {
-        if rest.is_empty() {
-            return None;
-        }
-        let told = decode_told(rest);
-        // Decoding stops at the first invalid message.
-        rest = told.as_ref().ok().and_then(|(_, bytes)| rest.get(*bytes..)).unwrap_or_default();
-        Some(told.map(|(told, _)| told))
-    })
+    until_invalid(meta, take_unshared)
 }
 
 /// The message of a *Fetched* frame.
 ///
 /// # Errors
 /// If it is not one such message.
-pub fn decode_fetched(meta: &[u8]) -> Result<Told, WireError> {
-    match decode_only(meta)? {
+pub fn decode_fetched(mut meta: &[u8]) -> Result<Told, WireError> {
+    match take_unshared(&mut meta)? {
+        _ if !meta.is_empty() => Err(WireError::Short),
         found @ (_, _, PeerBody::Repair(Repair::Fetched { .. } | Repair::Base)) => Ok(found),
         found @ (_, _, PeerBody::Snapshot(SnapshotMessage::Piece { .. }) | PeerBody::Command) => Ok(found),
         _ => Err(WireError::Field("type of a fetched message")),
     }
 }
 
-/// The message of an *Append* frame.
+/// The messages of an *Append* frame, each with its records from `payload`.
 ///
 /// # Errors
-/// If it is neither one append message nor one with a base.
-pub fn decode_append(meta: &[u8]) -> Result<Told, WireError> {
-    match decode_only(meta)? {
-        found @ (_, _, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. }))) => Ok(found),
-        _ => Err(WireError::Field("type of an append's message")),
-    }
+/// At the first one that is neither an append nor a base, or whose share is not in the payload.
+pub fn decode_appends(
+    meta: &[u8],
+    mut payload: Bytes,
+) -> impl Iterator<Item = Result<(Told, Bytes), WireError>> + use<'_> {
+    let none = meta.is_empty().then_some(Err(WireError::Short));
+    none.into_iter().chain(until_invalid(meta, move |slots| {
+        let (told, share) = take_told(slots)?;
+        if !matches!(told.2, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. }))) {
+            return Err(WireError::Field("type of an append's message"));
+        }
+        match slots.is_empty() {
+            true if share == 0 => Ok((told, std::mem::take(&mut payload))),
+            false if (1..payload.len()).contains(&share) => Ok((told, payload.split_to(share))),
+            _ => Err(WireError::Field("share of a message")),
+        }
+    }))
 }
 
-fn decode_only(meta: &[u8]) -> Result<Told, WireError> {
-    match decode_told(meta)? {
-        (told, bytes) if bytes == meta.len() => Ok(told),
-        _ => Err(WireError::Short),
-    }
+/// Calls `take` until it has used up `slots`, or fails.
+fn until_invalid<T>(
+    mut slots: &[u8],
+    mut take: impl FnMut(&mut &[u8]) -> Result<T, WireError>,
+) -> impl Iterator<Item = Result<T, WireError>> {
+    std::iter::from_fn(move || (!slots.is_empty()).then(|| take(&mut slots).inspect_err(|_| slots = &[])))
 }

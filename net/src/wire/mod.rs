@@ -11,7 +11,7 @@ mod shard_heartbeat;
 
 pub use hello::PeerHello;
 pub use message::{
-    SLOT_BYTES, Told, decode_append, decode_fetched, decode_messages, encode_ends, encode_message,
+    SLOT_BYTES, Told, decode_appends, decode_fetched, decode_messages, encode_ends, encode_message, set_share,
 };
 pub use shard_heartbeat::{decode_shard_heartbeat, encode_shard_heartbeat, shard_heartbeat_fields};
 pub use tidelog_protocol::frame::*;

@@ -1,13 +1,14 @@
 //! The format of peers' frames: documented examples read by a decoder written from the document alone, round
 //! trips, and decoders on arbitrary bytes. `tidelog-protocol` tests the frames of clients.
 
+use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
 use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
-use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
 
 /// CRC32C bit by bit.
@@ -241,7 +242,7 @@ proptest! {
         let meta: Vec<u8> = messages.iter().flat_map(slots).collect();
         let decoded: Vec<_> = wire::decode_messages(&meta).collect::<Result<_, _>>().unwrap();
         for told @ (_, _, m) in &messages {
-            let alone = wire::decode_append(&slots(told));
+            let alone = wire::decode_appends(&slots(told), Bytes::new()).collect::<Result<Vec<_>, _>>();
             let bulk = matches!(m, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. })));
             prop_assert_eq!(alone.is_ok(), bulk);
             let alone = wire::decode_fetched(&slots(told));
@@ -254,6 +255,25 @@ proptest! {
             prop_assert_eq!(alone.is_ok(), bulk);
         }
         prop_assert_eq!(decoded, messages);
+    }
+
+    /// Each append but the last has a share, and each gets some of the payload.
+    #[test]
+    fn appends_divide_their_payload_or_are_refused(shares in prop::collection::vec(0u32..4, 0..4), bytes in 1u8..8) {
+        let base = PeerBody::Raft(Message::Free(Free::Base { generation: Generation(1), round: 0 }));
+        let meta = shares.iter().flat_map(|share| {
+            let mut slot = wire::encode_message(PartitionId(1), &base);
+            wire::set_share(&mut slot, *share);
+            slot
+        });
+        let (meta, payload): (Vec<u8>, Bytes) = (meta.collect(), (0..bytes).collect());
+        let records: Result<Vec<_>, _> = wire::decode_appends(&meta, payload.clone()).map(|append| Ok::<_, WireError>(append?.1)).collect();
+        let is_valid = matches!(shares.split_last(), Some((0, others)) if !others.contains(&0) && others.iter().sum::<u32>() < bytes.into());
+        prop_assert_eq!(records.is_ok(), is_valid);
+        if let Ok(records) = records {
+            prop_assert_eq!(records.concat(), payload);
+            prop_assert!(records.iter().zip(&shares).all(|(records, share)| [0, records.len()].contains(&(*share as usize))));
+        }
     }
 
     #[test]
@@ -323,7 +343,7 @@ proptest! {
         // Half of the time small numbers, which get further.
         let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
         let _ = wire::decode_messages(&bytes).count();
-        let _ = wire::decode_append(&bytes);
+        wire::decode_appends(&bytes, bytes.to_vec().into()).for_each(drop);
         let _ = wire::decode_fetched(&bytes);
         for kind in (0..=255).filter_map(FrameKind::from_code) {
             let header = FrameHeader::new(kind, fields);

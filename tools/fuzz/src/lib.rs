@@ -56,7 +56,7 @@ pub fn frame(data: &[u8]) {
         let _ = wire::decode_request(&header, meta, payload.clone());
         let _ = wire::decode_records(&header, meta, payload.clone());
         let _ = wire::decode_status(&header, meta);
-        let _ = wire::decode_append(meta);
+        wire::decode_appends(meta, payload.clone()).for_each(drop);
         let _ = wire::decode_fetched(meta);
         let _ = wire::decode_shard_heartbeat(&header, meta);
         let _ = wire::decode_client_hello(&header, meta);

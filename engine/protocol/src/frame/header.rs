@@ -141,7 +141,8 @@ impl FrameKind {
         match self {
             K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Answers => (META_BYTES_MAX, 0),
             K::Refused | K::ClientHello => (TEXT_BYTES_MAX, 0),
-            K::Append | K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
+            K::Append => (META_BYTES_MAX, APPEND_BYTES_MAX as u32),
+            K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive
             | K::Cancel
             | K::OpenSession

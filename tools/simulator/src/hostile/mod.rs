@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello};
+use tidelog::internal::transport::PeerBody;
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
@@ -265,7 +266,10 @@ impl Hostile {
                         self.greet(number);
                     }
                 }
-                FrameKind::Messages | FrameKind::Append => self.answer(number, header.kind, meta, cluster),
+                FrameKind::Messages | FrameKind::Append => {
+                    let payload = Bytes::copy_from_slice(&frame[64 + header.meta_padded()..]);
+                    self.answer(number, words::said(header.kind, meta, payload), cluster);
+                }
                 FrameKind::Refused => return self.close(number),
                 FrameKind::ClientHello => {
                     // Clients get garbage.
@@ -320,10 +324,9 @@ impl Hostile {
     }
 
     /// Sends false answers to a peer's messages.
-    fn answer(&mut self, number: u64, kind: FrameKind, meta: &[u8], cluster: &Cluster) {
+    fn answer(&mut self, number: u64, said: Vec<(PartitionId, PeerBody)>, cluster: &Cluster) {
         let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
-        for said in words::said(kind, meta) {
-            let (partition, message) = said;
+        for (partition, message) in said {
             let replica = cluster.replica(to, partition);
             if let Some(bytes) = words::reply(&mut self.random, &self.habits, replica, partition, &message)
                 && self.lines.get(&number).is_some_and(Line::has_room)

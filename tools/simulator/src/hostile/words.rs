@@ -5,7 +5,7 @@ use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair, Replica};
 use tidelog_net::internal::wire::{
-    FrameHeader, FrameKind, PeerHello, SLOT_BYTES, decode_append, decode_messages, encode_message,
+    FrameHeader, FrameKind, PeerHello, SLOT_BYTES, decode_appends, decode_messages, encode_message, set_share,
 };
 use tidelog_sim::Random;
 use tidelog_types::record::Extension;
@@ -164,10 +164,10 @@ fn seal(header: &mut [u8]) {
 }
 
 /// Returns the messages of a frame that can be decoded.
-pub(super) fn said(kind: FrameKind, meta: &[u8]) -> Vec<(PartitionId, PeerBody)> {
+pub(super) fn said(kind: FrameKind, meta: &[u8], payload: Bytes) -> Vec<(PartitionId, PeerBody)> {
     match kind {
         FrameKind::Append => {
-            decode_append(meta).ok().into_iter().map(|(of, _, message)| (of, message)).collect()
+            decode_appends(meta, payload).flatten().map(|((of, _, message), _)| (of, message)).collect()
         }
         _ => decode_messages(meta).filter_map(Result::ok).map(|(of, _, message)| (of, message)).collect(),
     }
@@ -513,7 +513,15 @@ impl Words<'_> {
         let (high_water, round) = (self.index(), self.round());
         let append = Append { generation, prev, count, high_water, round, frees: false };
         let append = PeerBody::Raft(Message::Free(Free::Append(append)));
-        frame(FrameKind::Append, &encode_message(self.partition, &append), &payload)
+        let mut message = encode_message(self.partition, &append);
+        if self.random.below(8) > 0 {
+            return frame(FrameKind::Append, &message, &payload);
+        }
+        // The append comes twice in one frame, and the first one may state a wrong share.
+        let (last, whole) = (message, payload.len() as u64);
+        let share = if self.random.coin() { whole } else { self.random.below(3 * whole + 1) };
+        set_share(&mut message, share as u32);
+        frame(FrameKind::Append, &[message, last].concat(), &payload.repeat(2))
     }
 
     fn fetched(&mut self) -> Bytes {
