@@ -3,6 +3,7 @@
 use crate::IoError;
 use crate::sys::{Errno, check, misuse};
 use std::mem;
+use std::sync::OnceLock;
 
 fn refuse(errno: Errno, core: impl ToString) -> IoError {
     misuse("pin", core, std::io::Error::from_raw_os_error(errno).to_string())
@@ -13,11 +14,7 @@ fn refuse(errno: Errno, core: impl ToString) -> IoError {
 /// # Errors
 /// If the system call fails.
 pub fn cores() -> Result<Vec<usize>, IoError> {
-    // SAFETY: an all-zero set is a valid, empty set.
-    let mut set: libc::cpu_set_t = unsafe { mem::zeroed() };
-    // SAFETY: `set` is valid for writing during the call.
-    check(unsafe { libc::sched_getaffinity(0, mem::size_of_val(&set), &mut set) })
-        .map_err(|errno| refuse(errno, "this thread"))?;
+    let set = cores_of(0).map_err(|errno| refuse(errno, "this thread"))?;
     let count = libc::CPU_SETSIZE as usize;
     // SAFETY: every core asked for is below the size of the set.
     Ok((0..count).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
@@ -41,18 +38,50 @@ pub fn pin_to_core(core: usize) -> Result<(), IoError> {
         .map_err(|errno| refuse(errno, format_args!("core {core}")))
 }
 
-/// Lets the calling thread run on every core that the process's main thread may use. A thread inherits the affinity of
-/// its creator, which may be pinned. If the system refuses, nothing changes.
-pub fn unpin() {
+/// The cores of the main thread when the program was loaded.
+static FIRST_CORES: OnceLock<libc::cpu_set_t> = OnceLock::new();
+
+/// The loader calls this before `main`, which may pin its thread.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static NOTE_FIRST_CORES: extern "C" fn() = {
+    extern "C" fn note() {
+        if let Ok(set) = cores_of(0) {
+            FIRST_CORES.get_or_init(|| set);
+        }
+    }
+    note
+};
+
+/// The affinity of a thread. 0 is the calling one.
+fn cores_of(thread: libc::pid_t) -> Result<libc::cpu_set_t, Errno> {
     // SAFETY: an all-zero set is a valid, empty set.
     let mut set: libc::cpu_set_t = unsafe { mem::zeroed() };
-    let bytes = mem::size_of_val(&set);
-    // SAFETY: `set` is valid for writing during the first call, and for reading during the second. The id of
-    // the process is that of its first thread.
-    let done = unsafe {
-        check(libc::sched_getaffinity(libc::getpid(), bytes, &mut set))
-            .and_then(|_| check(libc::sched_setaffinity(0, bytes, &set)))
-    };
+    // SAFETY: `set` is valid for writing during the call.
+    check(unsafe { libc::sched_getaffinity(thread, mem::size_of_val(&set), &mut set) }).map(|_| set)
+}
+
+/// Lets the calling thread run on every core of the process. A thread inherits the affinity of its creator, which may
+/// be pinned. The cores of the process are those of its main thread. If that is pinned to one core, they are the ones
+/// with which the program began. If the system refuses, nothing changes.
+///
+/// # Examples
+/// ```
+/// let all = tidelog_io::cores()?;
+/// tidelog_io::pin_to_core(all[0])?; // this is the main thread
+/// tidelog_io::unpin();
+/// assert_eq!(tidelog_io::cores()?, all);
+/// # Ok::<(), tidelog_io::IoError>(())
+/// ```
+pub fn unpin() {
+    // The id of the process is that of its first thread.
+    let done = cores_of(std::process::id().cast_signed()).and_then(|main| {
+        // SAFETY: the set is initialised, and only read.
+        let is_pinned = unsafe { libc::CPU_COUNT(&main) } == 1;
+        let set = FIRST_CORES.get().filter(|_| is_pinned).unwrap_or(&main);
+        // SAFETY: `set` is valid for reading during the call.
+        check(unsafe { libc::sched_setaffinity(0, mem::size_of_val(set), set) })
+    });
     if done.is_err() {
         tracing::debug!("a background thread keeps the cores of the thread that started it");
     }

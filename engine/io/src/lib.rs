@@ -34,6 +34,7 @@ pub mod conformance;
 mod cores;
 mod directory;
 mod foreground;
+mod guest;
 mod host;
 mod lock;
 mod op;
@@ -59,6 +60,7 @@ pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, give_way, pin_to_core, unpin};
 pub use foreground::{Begun, Foreground};
+pub use guest::{Guest, Next, Visit, wait_readable};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
 pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};
 pub use op::{
@@ -111,6 +113,12 @@ pub trait Io {
 
     /// Returns a waker, with which another thread ends a wait in [`Io::poll`].
     fn waker(&self) -> Waker;
+
+    /// Ends the use of the back-end: waits for the file operations in flight, for a bounded time, and discards their
+    /// completions. Returns `false` if one of them may still reach the disk. Only the drop may follow.
+    fn end(&mut self) -> bool {
+        true
+    }
 }
 
 /// Wakes a shard's thread out of its wait. Cheap when it is not waiting.

@@ -65,14 +65,22 @@ impl IoPlan {
     /// See [`BackEndError`].
     pub fn open(&self) -> Result<Box<dyn Io>, BackEndError> {
         crate::parking::let_callers_spin(self.options.spin);
-        match open_back_end(self.back_end, &self.options) {
+        self.open_with(|back_end| open_back_end(back_end, &self.options))
+    }
+
+    /// Calls `open` with the planned back-end, and again with blocking calls if the plan allows that fallback.
+    pub(crate) fn open_with<T>(
+        &self,
+        open: impl Fn(BackEnd) -> Result<T, BackEndError>,
+    ) -> Result<T, BackEndError> {
+        match open(self.back_end) {
             // Some kernels count rings as locked memory, which other shards may have used up since the trial.
             Err(error @ BackEndError::Memory) if self.auto => {
                 tracing::warn!(
                     "io_uring is not available: {}. This shard uses blocking calls",
                     error.cause()
                 );
-                open_back_end(BackEnd::Blocking, &self.options)
+                open(BackEnd::Blocking)
             }
             opened => opened,
         }

@@ -12,6 +12,8 @@ use tidelog_types::Monotonic;
 /// The default limit of polling before a sleep. It covers waking another thread, also on a virtual machine, and that
 /// thread's reaction.
 pub(crate) const DEFAULT: Duration = Duration::from_micros(50);
+/// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
+pub(crate) const UNTIMED: Duration = Duration::from_micros(110);
 /// The allowance for the sleeper's own wake-up latency, which a poll would not have had.
 const WAKING: Duration = Duration::from_micros(20);
 /// The score from which polling is worthwhile. A wait that ended in time adds one, and any other subtracts two, so at

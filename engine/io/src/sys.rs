@@ -141,6 +141,20 @@ pub fn monotonic() -> Monotonic {
     Monotonic((at.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(at.tv_nsec as u64))
 }
 
+/// Maximum time for which the end of a back-end waits for its operations.
+pub(crate) const FAREWELL: core::time::Duration = core::time::Duration::from_secs(10);
+
+/// Waits up to `time_max` until `fd` is readable, and returns whether it is. A signal ends the wait early.
+pub(crate) fn is_readable(fd: std::os::fd::BorrowedFd<'_>, time_max: core::time::Duration) -> bool {
+    let mut watched = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    let time = libc::timespec {
+        tv_sec: libc::time_t::try_from(time_max.as_secs()).unwrap_or(libc::time_t::MAX),
+        tv_nsec: time_max.subsec_nanos().into(),
+    };
+    // SAFETY: `watched` and `time` live in this stack frame, which outlives the call.
+    unsafe { libc::ppoll(&mut watched, 1, &time, std::ptr::null()) > 0 }
+}
+
 /// Sleeps, for waits that have nothing to poll.
 pub(crate) fn pause(time: core::time::Duration) {
     let time = libc::timespec {

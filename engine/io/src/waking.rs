@@ -2,7 +2,7 @@
 
 use crate::Waker;
 use crate::sys::{self, Errno};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 mod rest;
@@ -12,13 +12,25 @@ mod atomic {
 }
 
 /// The polling thread's side of the wake-up mechanism.
+#[derive(Clone)]
 pub(crate) struct WakeFd {
     shared: Arc<Shared>,
+    /// The waker that is handed out instead of this one's.
+    redirected: Option<Waker>,
 }
 
 struct Shared {
     rest: rest::Rest,
     event: OwnedFd,
+}
+
+impl Shared {
+    fn signal(&self) {
+        let one = 1u64.to_ne_bytes();
+        // The write cannot fail: the counter is read long before it is full, and a write of 8 bytes is never short.
+        // SAFETY: `one` is valid for reading 8 bytes during the call.
+        unsafe { libc::write(self.event.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+    }
 }
 
 impl WakeFd {
@@ -28,12 +40,28 @@ impl WakeFd {
         let fd = sys::check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | flags) })?;
         // SAFETY: the descriptor is new and has no other owner.
         let event = unsafe { OwnedFd::from_raw_fd(fd) };
-        Ok(WakeFd { shared: Arc::new(Shared { rest: rest::Rest::new(), event }) })
+        Ok(WakeFd { shared: Arc::new(Shared { rest: rest::Rest::new(), event }), redirected: None })
     }
 
     /// The eventfd, which becomes readable when the sleeping thread is woken.
     pub(crate) fn fd(&self) -> RawFd {
         self.shared.event.as_raw_fd()
+    }
+
+    pub(crate) fn borrow_fd(&self) -> BorrowedFd<'_> {
+        self.shared.event.as_fd()
+    }
+
+    /// Makes the eventfd readable, without a wake-up of the poll.
+    pub(crate) fn signal(&self) {
+        self.shared.signal();
+    }
+
+    /// Resets the eventfd, which must be non-blocking.
+    pub(crate) fn silence(&self) {
+        let mut word = [0u8; 8];
+        // SAFETY: `word` is valid for writing its 8 bytes during the call. An empty counter is fine.
+        unsafe { libc::read(self.fd(), word.as_mut_ptr().cast(), word.len()) };
     }
 
     /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
@@ -51,15 +79,21 @@ impl WakeFd {
         self.shared.rest.get_up()
     }
 
+    /// Makes [`Self::waker`] return `waker`, for a back-end that never waits itself.
+    pub(crate) fn redirect(&mut self, waker: Waker) {
+        self.redirected = Some(waker);
+    }
+
     pub(crate) fn waker(&self) -> Waker {
+        self.redirected.clone().unwrap_or_else(|| self.waker_or(|| false))
+    }
+
+    /// Returns a waker that tries `shortcut` first. The shortcut returns whether it has ended the wait.
+    pub(crate) fn waker_or(&self, shortcut: impl Fn() -> bool + Send + Sync + 'static) -> Waker {
         let shared = Arc::clone(&self.shared);
         Waker::new(move || {
-            if shared.rest.wake() {
-                let one = 1u64.to_ne_bytes();
-                // The write cannot fail: the counter is read long before it is full, and a write of 8 bytes is never
-                // short.
-                // SAFETY: `one` is valid for reading 8 bytes during the call.
-                unsafe { libc::write(shared.event.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+            if shared.rest.wake() && !shortcut() {
+                shared.signal();
             }
         })
     }

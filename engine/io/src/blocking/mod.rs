@@ -5,9 +5,11 @@
 //! operations block its thread and everything else on it.
 
 mod files;
+mod hosted;
 mod sockets;
 
 use crate::capabilities::Capabilities;
+use crate::guest::system;
 use crate::resolver::Resolver;
 use crate::space::outlive_the_file_size_limit;
 use crate::sys::{self, Entropy};
@@ -19,6 +21,7 @@ use crate::{
 use crate::{IoTag, Wait, Waker};
 use core::time::Duration;
 use files::File;
+use hosted::SocketWatcher;
 use sockets::{Conn, Listener, Poller};
 use std::collections::VecDeque;
 use tidelog_types::{Clock, Monotonic};
@@ -42,6 +45,8 @@ pub struct BlockingIo {
     capabilities: Capabilities,
     resolver: Resolver,
     told_of_buffering: bool,
+    /// Only a guest has one.
+    watcher: Option<SocketWatcher>,
 }
 
 impl BlockingIo {
@@ -50,12 +55,6 @@ impl BlockingIo {
     /// # Errors
     /// If the system has no descriptors left.
     pub fn open(options: &IoOptions) -> Result<BlockingIo, BackEndError> {
-        let system = |what| {
-            move |errno| BackEndError::System {
-                what,
-                message: std::io::Error::from_raw_os_error(errno).to_string(),
-            }
-        };
         if let Err(errno) = sys::raise_descriptor_limit() {
             tracing::debug!(errno, "the limit on descriptors stays as it is");
         }
@@ -80,6 +79,7 @@ impl BlockingIo {
             capabilities: Capabilities { back_end, ring: None, sync, switched_off },
             resolver: Resolver::default(),
             told_of_buffering: false,
+            watcher: None,
         })
     }
 

@@ -37,6 +37,13 @@ impl Poller {
         Ok(poller)
     }
 
+    /// Returns an instance that reports `bell`, and each new event of `inner` without taking it.
+    pub(super) fn around(inner: &Poller, bell: &WakeFd) -> Result<Poller, Errno> {
+        let poller = Poller::new(bell)?;
+        poller.add(inner.fd.as_raw_fd(), LISTENER, (libc::EPOLLIN | libc::EPOLLET) as u32)?;
+        Ok(poller)
+    }
+
     fn add(&self, fd: RawFd, data: u64, events: u32) -> Result<(), Errno> {
         let mut event = libc::epoll_event { events, u64: data };
         // SAFETY: the event is valid for reading during the call.
@@ -44,7 +51,7 @@ impl Poller {
     }
 
     /// Waits for events and returns their number. A signal ends the wait early.
-    fn wait(&mut self, left: Option<Duration>) -> usize {
+    pub(super) fn wait(&mut self, left: Option<Duration>) -> usize {
         if self.precise {
             match self.wait_precisely(left) {
                 Err(libc::ENOSYS) => self.precise = false,
@@ -278,12 +285,12 @@ impl BlockingIo {
     }
 
     /// Waits for edges and queues their sockets.
-    pub(super) fn watch(&mut self, left: Option<Duration>) {
+    pub(super) fn watch(&mut self, left: Option<Duration>) -> usize {
         let count = self.poller.wait(left);
         for at in 0..count {
             let libc::epoll_event { events, u64: data } = self.poller.events[at];
             if data == BELL {
-                self.silence_bell();
+                self.bell.silence();
             } else if data & LISTENER != 0 {
                 self.hope_for_listener(data & !LISTENER);
             } else if let Some(conn) = self.conns.get_mut(data) {
@@ -293,12 +300,7 @@ impl BlockingIo {
                 self.hope_for_conn(data);
             }
         }
-    }
-
-    fn silence_bell(&self) {
-        let mut word = [0u8; 8];
-        // SAFETY: `word` is valid for writing its 8 bytes during the call. An empty counter is fine.
-        unsafe { libc::read(self.bell.fd(), word.as_mut_ptr().cast(), word.len()) };
+        count
     }
 
     /// Tries the pending operations of the queued sockets.

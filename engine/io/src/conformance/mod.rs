@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use tidelog_types::limits::PAGE_BYTES;
 
 /// The environment of one check. Each check gets a fresh one.
-pub struct Setup {
+pub struct Setup<'a> {
     /// The back-end.
-    pub io: Box<dyn Io>,
+    pub io: Box<dyn Io + 'a>,
     /// A directory for this back-end alone. It is empty or missing, and its parent exists.
     pub dir: PathBuf,
     /// The address to listen on (port 0 means any), if the back-end has sockets.
@@ -44,18 +44,20 @@ type Check = (&'static str, fn(&mut Bench));
 mod counting;
 mod files;
 mod forbid;
+mod held_file;
 mod sockets;
 mod turns;
 
 pub use counting::{Counting, allocated, allocations};
 pub use forbid::{IO_URING_SETUP, forbid};
+pub use held_file::HeldFile;
 
 /// Runs every check, each on a [`Setup`] of its own. Checks of sockets and of the waker are left out where
 /// the setup says that there are none.
 ///
 /// # Panics
 /// If the back-end violates a guarantee. The message begins with the check's name.
-pub fn run_all(make: &mut dyn FnMut() -> Setup) {
+pub fn run_all<'a>(make: &mut dyn FnMut() -> Setup<'a>) {
     for (name, check) in files::CHECKS.iter().chain(sockets::CHECKS).chain(turns::CHECKS) {
         let setup = make();
         let skipped = (name.starts_with("sockets") && setup.listen.is_none())
@@ -73,16 +75,16 @@ pub fn run_all(make: &mut dyn FnMut() -> Setup) {
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A test harness that submits operations and verifies that each completes exactly once.
-struct Bench {
+struct Bench<'a> {
     name: &'static str,
-    setup: Setup,
+    setup: Setup<'a>,
     next: u64,
     waiting: BTreeSet<IoTag>,
     done: BTreeMap<IoTag, Result<Output, IoError>>,
 }
 
-impl Bench {
-    fn new(name: &'static str, setup: Setup) -> Bench {
+impl<'a> Bench<'a> {
+    fn new(name: &'static str, setup: Setup<'a>) -> Bench<'a> {
         let mut bench = Bench { name, setup, next: 0, waiting: BTreeSet::new(), done: BTreeMap::new() };
         let path = bench.setup.dir.clone();
         bench.ok(Op::CreateDir { path });

@@ -14,6 +14,8 @@
 //! The back-end must be used and dropped on the thread that opened it.
 
 mod files;
+mod hosted;
+mod leaving;
 mod loans;
 mod polled;
 mod ring;
@@ -23,7 +25,7 @@ mod sockets;
 use crate::capabilities::{Capabilities, SwitchedOff};
 use crate::resolver::Resolver;
 use crate::space::{SpaceQuery, outlive_the_file_size_limit};
-use crate::spin::{self, SpinPolicy};
+use crate::spin::{self, SpinPolicy, UNTIMED};
 use crate::sys::{self, Entropy};
 use crate::table::Table;
 use crate::waking::WakeFd;
@@ -34,6 +36,7 @@ use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
+use leaving::Farewell;
 use loans::{LOANS_MAX, Loans};
 use polled::PolledRing;
 use ring::{Ring, Stay};
@@ -49,13 +52,6 @@ use tidelog_types::{Clock, Monotonic};
 const BELL: u64 = u64::MAX;
 const CANCELLATION: u64 = u64::MAX - 1;
 
-/// Maximum time for which `drop` waits for the kernel.
-const FAREWELL: Duration = Duration::from_secs(10);
-/// Maximum time for which `drop` then waits for peers to acknowledge zero-copy sends.
-const LOANS_FAREWELL: Duration = Duration::from_millis(250);
-
-/// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
-const UNTIMED: Duration = Duration::from_micros(110);
 /// The thread pauses for `REST` after `SLEEPLESS` without a pause. The limit is `SLEEPLESS_SLOW` instead once file
 /// operations have been in flight for that long.
 const SLEEPLESS: Duration = Duration::from_millis(100);
@@ -113,6 +109,7 @@ pub struct UringIo {
     resolver: Resolver,
     told_of_buffering: bool,
     leaving: bool,
+    farewell: Farewell,
 }
 
 impl UringIo {
@@ -191,6 +188,7 @@ impl UringIo {
             resolver: Resolver::default(),
             told_of_buffering: false,
             leaving: false,
+            farewell: Farewell::NotBegun,
             options: options.clone(),
         })
     }
@@ -358,7 +356,7 @@ impl UringIo {
         let entry = opcode::Read::new(types::Fd(self.bell.fd()), word.cast(), size_of::<u64>() as u32)
             .build()
             .user_data(BELL);
-        // SAFETY: the word is on the heap, has no other user, and outlives the read (see `drop`).
+        // SAFETY: the word is on the heap, has no other user, and outlives the read (see `leaving`).
         unsafe { self.ring.push(&[entry]) };
     }
 
@@ -525,54 +523,8 @@ impl Io for UringIo {
     fn waker(&self) -> Waker {
         self.bell.waker()
     }
-}
 
-impl Drop for UringIo {
-    fn drop(&mut self) {
-        self.leaving = true;
-        self.shut_down_sockets();
-        self.ring.enter(Stay::No);
-        let mut pending: Vec<u64> = self
-            .slots
-            .occupied()
-            .filter(|(_, slot)| !slot.work.is_of_files())
-            .map(|(at, _)| u64::from(at) << 1)
-            .collect();
-        if self.bell_armed {
-            pending.push(BELL);
-        }
-        for user_data in pending {
-            let entry = opcode::AsyncCancel::new(user_data).build().user_data(CANCELLATION);
-            // SAFETY: a cancellation points to nothing.
-            if !unsafe { self.ring.offer(&[entry]) } {
-                break; // the queue is full: the loop below waits for the rest
-            }
-        }
-        let deadline = sys::monotonic().after(FAREWELL);
-        while self.slots.in_use() > 0 || self.bell_armed {
-            let left = deadline.since(sys::monotonic());
-            if left.is_zero() || self.is_starved() {
-                tracing::warn!(
-                    operations = self.slots.in_use(),
-                    "the kernel did not finish in time: buffers are leaked"
-                );
-                // The kernel may still write into the buffers, and nothing will report when it has stopped.
-                std::mem::forget(std::mem::replace(&mut self.slots, Slots::new(0)));
-                Box::leak(std::mem::take(&mut self.bell_word));
-                std::mem::forget(self.pool.clone());
-                return;
-            }
-            let stay = Stay::AtMost(left);
-            self.ring.enter(self.polled.as_ref().and_then(|polled| polled.shorten(stay)).unwrap_or(stay));
-            self.settle_all();
-        }
-        self.conns = Table::new(0);
-        let deadline = sys::monotonic().after(LOANS_FAREWELL);
-        while !self.loans.is_empty()
-            && let left @ Stay::AtMost(_) = stay(Wait::Until(deadline))
-        {
-            self.ring.enter(left);
-            self.settle_all();
-        }
+    fn end(&mut self) -> bool {
+        self.wait_for_kernel()
     }
 }

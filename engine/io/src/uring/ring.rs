@@ -11,7 +11,7 @@ use core::time::Duration;
 use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{Builder, IoUring, Probe, cqueue, opcode};
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use tidelog_types::Monotonic;
 
 /// The maximum number of kernel worker threads for operations that would block.
@@ -211,6 +211,27 @@ impl Ring {
     /// Whether an enter would find completions, without entering the kernel.
     pub(super) fn has_news(&mut self) -> bool {
         self.has_completions() || self.ring.submission().taskrun()
+    }
+
+    /// Makes the ring signal `eventfd` at each completion, and when task work begins to wait.
+    pub(super) fn signal(&self, eventfd: RawFd) -> std::io::Result<()> {
+        self.ring.submitter().register_eventfd(eventfd)
+    }
+
+    /// Whether the ring has nothing to submit, to run or to reap. Only then does its next event signal the eventfd.
+    pub(super) fn is_quiet(&mut self) -> bool {
+        if self.has_news() || !self.ring.submission().is_empty() {
+            return false;
+        }
+        // One enter runs a limited amount of deferred work, and the kernel need not flag the rest. The ring's own
+        // descriptor shows it.
+        // SAFETY: the ring owns the descriptor, and outlives the call.
+        let has_work =
+            sys::is_readable(unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }, Duration::ZERO);
+        if has_work {
+            self.enter(Stay::AtMost(Duration::ZERO));
+        }
+        !has_work
     }
 
     /// Submits the queued entries, runs deferred task work, and waits for a completion as `stay` says. A signal may cut

@@ -2,6 +2,7 @@
 
 mod conformance;
 mod dial;
+mod guest;
 mod host;
 mod leaving;
 mod scratch;
