@@ -11,6 +11,7 @@
 //! | keep a state that follows the log | [`StateMachine`], [`Engine::open_with`], [`LocalReplica::attach`] |
 //! | hear of leadership, of the disk and of the node's end | [`Engine::events`] |
 //! | watch a node's counters | [`Engine::metrics`] |
+//! | run the shards on the program's own executor | [`Engine::hosted`], [`Shard`] |
 //! | configure a node | [`config`] |
 //!
 //! This crate has no network: it opens a single node. `tidelog_net::open` returns the same [`Engine`] for a
@@ -45,6 +46,7 @@ mod snapshot;
 pub use api::change::{Ended, Serves};
 pub use api::engine::{Engine, no_machines};
 pub use api::local_replica::LocalReplica;
+pub use api::opening::Opening;
 pub use mailbox::events::{Event, Events};
 pub use mailbox::machine::{Detached, MachineError, MachineRefusal, Moving};
 pub use mailbox::marks::{Leadership, Marks};
@@ -53,13 +55,13 @@ pub use model::error::{Error as EngineError, RecoveryReason};
 pub use model::partition_name::PartitionName;
 pub use model::state_machine::{self, StateMachine};
 pub use node::data_dir::init;
-pub use runtime::{Ready, io_plan};
+pub use runtime::{Ready, Shard, UnstartedShard, io_plan};
 pub use shard::MachineFactory;
 #[doc(inline)]
 pub use tidelog_api::public::*;
 pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
-pub use tidelog_io::{AlignedBuf, BufferPool};
+pub use tidelog_io::{AlignedBuf, BufferPool, Next};
 
 pub(crate) use tidelog_protocol as request;
 

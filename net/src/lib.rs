@@ -42,7 +42,7 @@ pub mod internal {
     }
 }
 
-pub use open::{open, open_with};
+pub use open::{hosted, open, open_with};
 pub use tidelog_client as client;
 #[doc(hidden)]
 pub use tidelog_client::wire::{ClientCore, ClientRequest};

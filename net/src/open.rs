@@ -7,7 +7,7 @@ use tidelog::MachineFactory;
 use tidelog::config::Config;
 use tidelog::internal::engine::MakeTransport;
 use tidelog::no_machines;
-use tidelog::{Engine, EngineError, Error};
+use tidelog::{Engine, EngineError, Error, Opening, UnstartedShard};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_io::descriptor_limit;
 
@@ -55,21 +55,49 @@ pub fn open(config: Config) -> Result<Engine, EngineError> {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, EngineError> {
+    Engine::on_threads(hosted(config, machines)?)
+}
+
+/// Prepares a node, as [`open_with`] does, whose shards the program runs on its own threads. See [`Engine::hosted`] and
+/// [`tidelog::Shard`]. Each shard serves its peers and clients in its turns.
+///
+/// # Errors
+/// As [`open`]. The [`Opening`] has the errors of the recovery.
+///
+/// # Examples
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// let mut config = tidelog::config::Config::single(dir.path());
+/// config.node.shards = 2;
+/// let (opening, shards) = tidelog_net::hosted(config, tidelog::no_machines())?;
+/// assert_eq!(shards.len(), 2); // send each to its thread, with a clone of `opening`
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn hosted(
+    config: Config,
+    machines: MachineFactory,
+) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
     descriptors::check(&config, descriptor_limit())?;
     let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
-    let transport = transport(&config);
-    let engine = Engine::start(config, transport, machines)?;
-    if let Some(own) = engine.ready().address {
-        // The node's own hello names the other nodes.
-        let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
-            Ok(client) => Ok(client.cluster()),
-            Err(error) => {
-                Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
-            }
-        };
-        engine.forward_through(Box::new(connect), began_alone);
-    }
-    Ok(engine)
+    Engine::prepare(
+        &config,
+        transport(&config),
+        machines,
+        Box::new(move |engine| forward(engine, began_alone)),
+    )
+}
+
+/// Makes the handles of a node forward the requests that it cannot serve.
+fn forward(engine: &Engine, began_alone: bool) {
+    let Some(own) = engine.ready().address else { return };
+    // The node's own hello names the other nodes.
+    let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
+        Ok(client) => Ok(client.cluster()),
+        Err(error) => {
+            Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
+        }
+    };
+    engine.forward_through(Box::new(connect), began_alone);
 }
 
 /// Returns every reason for which [`open`] would refuse this configuration now. Nothing on the disk changes, and the

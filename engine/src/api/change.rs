@@ -175,7 +175,7 @@ mod tests {
             life_cycle.say_serving(Ok(()));
             waits.join().unwrap().unwrap();
             assert_eq!(poll(), Poll::Ready(Ok(())));
-            scope.spawn(|| life_cycle.run(|| Ok(()))).join().unwrap();
+            scope.spawn(|| life_cycle.end(Ok(()))).join().unwrap();
         });
         let ended = serves().wait().unwrap_err();
         assert!(matches!(

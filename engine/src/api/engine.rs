@@ -1,4 +1,4 @@
-//! [`Engine`]: a node on threads of its own, one for each shard.
+//! [`Engine`]: a node whose shards run on threads of their own, or on the program's ([`Engine::hosted`]).
 //!
 //! **Life cycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the
 //! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Cluster`], [`Partition`],
@@ -12,6 +12,7 @@
 use crate::api::backend::{Connect, Embedded, Forwarder, Shared};
 use crate::api::change::{Ended, Serves};
 use crate::api::local_replica::LocalReplica;
+use crate::api::opening::{Finish, Opening};
 use crate::config::Config;
 use crate::mailbox::events::Events;
 use crate::mailbox::inbox::{Commands, Inbox, inbox};
@@ -23,7 +24,7 @@ use crate::model::error::Error;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
 use crate::request::{NodeStatus, Reply, Request};
-use crate::runtime::{self, MakeTransport, Ready};
+use crate::runtime::{self, MakeTransport, Ready, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
 use tidelog_api::backend::{Clock, Via, send};
@@ -82,27 +83,58 @@ impl Engine {
     /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn open_with(mut config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+    pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+        Engine::on_threads(Engine::hosted(config, machines)?)
+    }
+
+    /// Prepares a single node, as [`Self::open_with`] does, whose shards the program runs on its own threads. Returns
+    /// the future of the engine, and the shards in their order. [`Shard`](crate::Shard) has an example.
+    ///
+    /// This call checks the configuration, and creates and locks the data directory, with blocking calls. The shards do
+    /// all else in their turns. `node.cores`, `io.spin` and `io.polled` have no effect on them.
+    ///
+    /// # Errors
+    /// If the configuration names more nodes, or the directory cannot be used. The [`Opening`] has the errors of the
+    /// recovery.
+    pub fn hosted(
+        mut config: Config,
+        machines: MachineFactory,
+    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
         if config.cluster.nodes.len() > 1 {
             let why = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
             return Err(Error::Config { why: why.into() });
         }
         config.node.create = true;
-        Engine::start(config, Box::new(|_| Ok(Box::new(NoTransport))), machines)
+        Engine::prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines, Box::new(|_| {}))
     }
 
-    /// Opens a node over a transport. The network crate calls this.
+    /// Prepares a node over a transport. The network crate calls this.
     ///
     /// # Errors
-    /// As [`Self::open`], and the transport's own.
+    /// As [`Self::hosted`], and the transport's own.
     #[doc(hidden)]
-    pub fn start(
-        config: Config,
+    pub fn prepare(
+        config: &Config,
         transport: MakeTransport,
         machines: MachineFactory,
-    ) -> Result<Engine, Error> {
-        let (inboxes, ready) = runtime::start(config, transport, machines)?;
-        Ok(Engine { owner: Arc::new(Owner { shared: Shared::new(inboxes, Clock::default()), ready }) })
+        finish: Finish,
+    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
+        let (assembly, shards) = runtime::prepare(config, transport, machines)?;
+        Ok((Opening::new(assembly, finish), shards))
+    }
+
+    /// Hosts each shard of a prepared node on a thread of its own, and waits until the node is open.
+    ///
+    /// # Errors
+    /// The reason why the node ended before it was open.
+    #[doc(hidden)]
+    pub fn on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
+        let spawned = runtime::spawn(shards);
+        spawned.and(opening.wait_for_threads())
+    }
+
+    pub(super) fn new(inboxes: Inboxes, ready: Ready) -> Engine {
+        Engine { owner: Arc::new(Owner { shared: Shared::new(inboxes, Clock::default()), ready }) }
     }
 
     /// Makes the handles forward requests that this node cannot serve. The network crate calls this, once.
@@ -130,6 +162,11 @@ impl Engine {
     /// This node's own replica of the partition with this [id](Partition::id).
     pub fn replica(&self, id: PartitionId) -> LocalReplica {
         LocalReplica::new(&self.owner.shared, id)
+    }
+
+    /// The number of the shard that holds this node's replica of a partition, if the node has one. It never changes.
+    pub fn shard_of(&self, id: PartitionId) -> u32 {
+        self.owner.shared.inboxes.shard_of(id) as u32
     }
 
     /// Short for [`Cluster::request_queue`].

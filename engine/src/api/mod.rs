@@ -6,3 +6,4 @@ pub(crate) mod backend;
 pub(crate) mod change;
 pub(crate) mod engine;
 pub(crate) mod local_replica;
+pub(crate) mod opening;

@@ -24,7 +24,7 @@ impl Inboxes {
     }
 
     /// The number of the shard that holds a partition.
-    fn shard_of(&self, partition: PartitionId) -> usize {
+    pub(crate) fn shard_of(&self, partition: PartitionId) -> usize {
         if self.others.is_empty() {
             return 0;
         }

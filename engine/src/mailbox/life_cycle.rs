@@ -7,18 +7,17 @@
 //! | stopping | everything in flight is answered and the WAL is closed |
 //! | ended | never: the outcome stays, and everyone who asks gets the same |
 //!
-//! Only the node's thread writes the outcome, after it has released everything: WAL, ring, state machines, and the lock
+//! The last shard to end writes the outcome, after the node has released everything: WAL, ring, state machines, and the lock
 //! of the directory. Any number of threads may wait for the outcome. The directory can be opened again then.
 //!
 //! State machines and wakers run on the node's own thread. A call there that waits for the node would wait
 //! for itself: [`LifeCycle::wait`] returns an error, and other waiting calls panic.
 
 use crate::mailbox::events::{Event, EventHub};
-use crate::mailbox::own_thread::{enter_node_thread, on_shard_thread};
+use crate::mailbox::own_thread::on_shard_thread;
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::Error;
 use atomic_waker::AtomicWaker;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Context;
@@ -30,7 +29,7 @@ pub(crate) type Serving = Result<(), String>;
 #[derive(Debug, Default)]
 pub(crate) struct LifeCycle {
     stop: AtomicBool,
-    /// The wakers of the shards, if there are several.
+    /// The wakers of the shards.
     shards: Mutex<Vec<Waker>>,
     outcome: Mutex<Option<Result<(), Error>>>,
     /// `None` before the node's first turn.
@@ -53,7 +52,7 @@ impl LifeCycle {
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(Waker::wake);
     }
 
-    /// Registers a shard to be woken when the node is asked to stop. Used by nodes with several shards.
+    /// Registers a shard to be woken when the node is asked to stop.
     pub(crate) fn enlist(&self, shard: Waker) {
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).push(shard);
     }
@@ -62,11 +61,8 @@ impl LifeCycle {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Runs the node to its end on this thread, and stores the outcome.
-    pub(crate) fn run(&self, node: impl FnOnce() -> Result<(), Error>) {
-        enter_node_thread();
-        let outcome = catch_unwind(AssertUnwindSafe(node))
-            .unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }));
+    /// Stores the outcome of the node, which has released everything.
+    pub(crate) fn end(&self, outcome: Result<(), Error>) {
         *self.lock() = Some(outcome.clone());
         self.ended.notify_all();
         self.wake_tasks();
@@ -108,7 +104,8 @@ impl LifeCycle {
         self.wake_tasks();
     }
 
-    fn wake_tasks(&self) {
+    /// Wakes the tasks that wait for any change of the node.
+    pub(crate) fn wake_tasks(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         waiting.iter().filter_map(Weak::upgrade).for_each(|waker| waker.wake());
     }

@@ -22,7 +22,7 @@ pub(crate) mod metrics;
 pub(crate) mod origin;
 /// The node's own threads, on which nothing may wait for the node.
 pub(crate) mod own_thread {
-    pub(crate) use tidelog_api::backend::{assert_may_wait, enter_node_thread, on_shard_thread};
+    pub(crate) use tidelog_api::backend::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
 }
 pub(crate) mod pin;
 pub(crate) mod replica_table;

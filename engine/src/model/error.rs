@@ -82,6 +82,15 @@ pub enum Error {
         "the node's own thread cannot wait for the node's end: call close() or join() on another thread, or stop(), which does not wait"
     )]
     OwnThread,
+    /// The program dropped a [`Shard`](crate::Shard) or an [`UnstartedShard`](crate::UnstartedShard) before its end.
+    /// Acknowledged records are in the log.
+    #[error(
+        "shard {shard} was dropped before it had ended: call stop(), and turn every shard until it has ended"
+    )]
+    Dropped {
+        /// The shard's number.
+        shard: u32,
+    },
     /// The configuration is wrong.
     #[error("{why}")]
     Config {

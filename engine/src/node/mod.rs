@@ -1,7 +1,7 @@
 //! The node: it opens the shards of a process, and gives them what they have in common.
 //!
-//! Every shard is driven through a [`Node`] of its own, which has no thread. The engine calls [`Node::turn`] on one
-//! thread for each shard, the simulator on its only one.
+//! Every shard is driven through a [`Node`] of its own, which has no thread. The engine calls [`Node::turn`] on the
+//! thread of each shard's host, the simulator on its only one.
 //!
 //! A shard sees its node only as an immutable `NodeView`, and reports to it in events (`ShardEvent`). The `Coordinator`
 //! on shard 0 handles the events and replaces the view. Each other shard has a `Subscriber`, which exchanges both with
@@ -145,6 +145,11 @@ impl Node {
     /// The shard, for checkers and measurements.
     pub fn shard(&self) -> &Shard {
         &self.shard
+    }
+
+    /// Stops the restores of state machines after the last turn, and waits for their thread through `io`.
+    pub(crate) fn end_restores(&mut self, io: &mut dyn Io) {
+        self.shard.end_restores(io);
     }
 
     /// Begins a clean stop of the shard: new work is refused, work in flight drains, and the WAL is closed.

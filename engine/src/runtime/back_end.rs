@@ -1,8 +1,7 @@
-//! Opening the I/O back-end that the configuration asks for.
+//! The choice of the I/O back-end that the configuration asks for.
 
 use crate::config::{self, Config};
-use crate::model::error::Error;
-use tidelog_io::{BackEnd, Io, IoOptions, IoPlan, Storage, SwitchedOff, SyncMode};
+use tidelog_io::{BackEnd, IoOptions, IoPlan, Storage, SwitchedOff, SyncMode};
 use tidelog_types::filled;
 
 /// Returns the I/O back-end and options that a node with this configuration uses on this host: what `io.backend`,
@@ -52,12 +51,4 @@ pub(super) fn plan(config: &Config) -> IoPlan {
     let IoOptions { sync, polled, .. } = plan.options;
     tracing::debug!(backend = %plan.back_end, %sync, sync_reason = plan.sync_reason, polled, "I/O");
     plan
-}
-
-/// Opens the back-end of the calling thread's shard.
-///
-/// # Errors
-/// If the host does not allow the back-end. The error says what to change.
-pub(super) fn open(plan: &IoPlan) -> Result<Box<dyn Io>, Error> {
-    plan.open().map_err(|e| Error::Host { why: e.to_string() })
 }

@@ -2,7 +2,7 @@
 //!
 //! The checks change nothing on the disk. They do not read the WAL, so recovery can still refuse a node.
 
-use super::{MakeTransport, back_end, take_core};
+use super::{MakeTransport, back_end};
 use crate::config::Config;
 use crate::model::error::Error;
 use crate::model::options::Options;
@@ -28,14 +28,22 @@ pub fn refusals(config: &Config, transport: &MakeTransport) -> Vec<Error> {
         all.extend(ended.err());
         all
     };
-    // The checks pin their thread to a core.
-    std::thread::scope(|scope| match std::thread::Builder::new().spawn_scoped(scope, check) {
-        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-        Err(error) => vec![Error::Host { why: format!("cannot start a thread: {error}") }],
+    on_own_thread(check).unwrap_or_else(|error| vec![error])
+}
+
+/// Calls `checks` on a thread that has all cores of the process, whichever the calling thread has.
+pub(super) fn on_own_thread<T: Send>(checks: impl FnOnce() -> T + Send) -> Result<T, Error> {
+    let run = || {
+        tidelog_io::unpin();
+        checks()
+    };
+    std::thread::scope(|scope| match std::thread::Builder::new().spawn_scoped(scope, run) {
+        Ok(thread) => Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
+        Err(error) => Err(Error::Host { why: format!("cannot start a thread: {error}") }),
     })
 }
 
-/// Runs the checks as the thread of shard 0. `refuse` gets each refusal, and ends the checks by returning an error.
+/// Runs the checks. `refuse` gets each refusal, and ends the checks by returning an error.
 pub(super) fn run(
     config: &Config,
     options: &Options,
@@ -52,9 +60,12 @@ pub(super) fn run(
         );
         refuse(Error::Config { why })?;
     }
-    options.check_cores().and_then(|()| take_core(options)).or_else(&mut *refuse)?;
-    let mut io = back_end::open(plan).or_else(|error| {
-        refuse(error)?;
+    options.check_cores().or_else(&mut *refuse)?;
+    // The kernel releases locked memory late, and the shards need it.
+    let mut trial = plan.clone();
+    trial.options.registered_bytes = 0;
+    let mut io = trial.open().or_else(|error| {
+        refuse(Error::Host { why: error.to_string() })?;
         open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(|e| Error::Host { why: e.to_string() })
     })?;
     // A node that is started twice also finds its address taken, so the lock is the refusal to report.

@@ -114,6 +114,11 @@ impl Machines {
         self.restores.begin(io, restore)
     }
 
+    /// See [`Restores::end`].
+    pub(super) fn end_restores(&mut self, io: &mut dyn Io) {
+        self.restores.end(io);
+    }
+
     /// Takes a restore that has ended, for [`Self::restored`].
     pub(super) fn next_restored(&mut self) -> Option<Restored> {
         self.restores.next()

@@ -418,6 +418,10 @@ impl Shard {
         self.stop.begin(self.clock.now, self.options.election_timeout);
     }
 
+    pub(crate) fn end_restores(&mut self, io: &mut dyn Io) {
+        self.machines.end_restores(io);
+    }
+
     /// Whether the node was asked to stop.
     pub(crate) fn is_to_stop(&self) -> bool {
         self.stop.has_begun() || self.inbox.life_cycle.is_stopping()

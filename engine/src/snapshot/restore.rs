@@ -13,13 +13,13 @@ use crate::mailbox::life_cycle::words;
 use crate::mailbox::own_thread::enter_node_thread;
 use crate::model::state_machine::StateMachine;
 use crate::replica::Restore;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded, unbounded};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidelog_io::{BackEnd, Completion, Foreground, Io, IoOptions, Waker, give_way, open_back_end};
+use tidelog_io::{BackEnd, Completion, Foreground, Io, IoOptions, Wait, Waker, give_way, open_back_end};
 use tidelog_types::{Index, PartitionId};
 
 /// Longest time for which the end of a node waits for the thread: a disk that hangs, or a state machine, may
@@ -102,21 +102,40 @@ impl Restores {
         }
         self.done.1.try_recv().ok().inspect(|_| self.begun -= 1)
     }
-}
 
-impl Drop for Restores {
-    /// Stops the restores and waits for the thread, so that a node that has ended holds no state machines. A thread
-    /// that does not end is left running, since it only reads.
-    fn drop(&mut self) {
+    /// Stops the restores and waits for the thread, so that a node that has ended holds no state machines. The wait
+    /// polls `io`, so it blocks no host, and discards the completions.
+    pub(crate) fn end(&mut self, io: &mut dyn Io) {
+        let until = io.moment().after(END_MAX);
+        self.stop(|ended| {
+            while ended.try_recv() == Err(TryRecvError::Empty) {
+                if io.moment() >= until {
+                    return false;
+                }
+                io.poll(Wait::Until(until), &mut Vec::new());
+            }
+            true
+        });
+    }
+
+    /// Stops the thread. `wait` returns whether it has ended. A thread that has not is left running, since it only reads.
+    fn stop(&mut self, wait: impl FnOnce(&Receiver<()>) -> bool) {
         if let Some(Thread { jobs, stops, ended }) = self.thread.take() {
             stops.store(true, Ordering::Release);
             drop(jobs);
-            if ended.recv_timeout(END_MAX) == Err(RecvTimeoutError::Timeout) {
+            if !wait(&ended) {
                 tracing::warn!(
                     "a state machine is still being restored from its snapshot; the node ends without it"
                 );
             }
         }
+    }
+}
+
+impl Drop for Restores {
+    /// The thread still runs here only after a panic.
+    fn drop(&mut self) {
+        self.stop(|ended| ended.recv_timeout(END_MAX) != Err(RecvTimeoutError::Timeout));
     }
 }
 
@@ -127,13 +146,14 @@ impl Thread {
         let stopping = Arc::clone(&stops);
         let (ends, ended) = bounded::<()>(0);
         let run = move || {
-            let _ends = ends;
             enter_node_thread();
             give_way();
             for job in waiting {
                 drop(done.send(beside(&data_dir, job, &|| stopping.load(Ordering::Acquire))));
                 waker.wake();
             }
+            drop((done, ends));
+            waker.wake();
         };
         std::thread::Builder::new().name("tidelog-restore".into()).spawn(run)?;
         Ok(Thread { jobs, stops, ended })

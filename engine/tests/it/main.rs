@@ -6,6 +6,7 @@ mod deadlines;
 mod doors;
 mod events;
 mod golden;
+mod hosted;
 mod life_cycle;
 mod logs;
 mod marks;
