@@ -1,0 +1,27 @@
+//! A thread-per-core server on tokio-uring. Its arguments are a node's configuration file and the first UDP port.
+
+mod server;
+
+use std::rc::Rc;
+use tokio_uring::net::UdpSocket;
+
+fn main() -> server::Outcome {
+    server::main(|shard, opening, address| {
+        tokio_uring::start(async {
+            let number = shard.number();
+            tokio_uring::spawn(tidelog_hosts::tokio::run(shard.start()?));
+            let replica = server::replica_of(number, opening).await?;
+            let socket = Rc::new(UdpSocket::bind(address).await?);
+            let mut buffer = vec![0; server::DATAGRAM_BYTES];
+            loop {
+                let received;
+                (received, buffer) = socket.recv_from(buffer).await;
+                let (bytes, from) = received?;
+                let (record, replica, socket) = (buffer[..bytes].to_vec(), replica.clone(), socket.clone());
+                tokio_uring::spawn(async move {
+                    socket.send_to(server::answer(&replica, record).await, from).await
+                });
+            }
+        })
+    })
+}

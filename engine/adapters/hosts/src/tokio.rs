@@ -1,0 +1,47 @@
+//! The host for tokio and tokio-uring. The runtime needs its I/O driver and its timers.
+
+use std::future::poll_fn;
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::task::Poll;
+use tidelog::{Next, Shard};
+use tokio::io::{Interest, unix::AsyncFd};
+
+/// Turns the shard until it has ended.
+///
+/// # Errors
+/// If the runtime cannot watch the shard's descriptor. The shard is then dropped.
+pub async fn run(shard: Shard) -> std::io::Result<()> {
+    run_with(shard, |shard| shard.turn(crate::BUDGET)).await
+}
+
+/// Like [`run`], with a function that runs each turn: for another budget, or to count turns.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
+    let readiness = AsyncFd::with_interest(shard.readiness_as::<OwnedFd>()?, Interest::READABLE)?;
+    let mut timer = pin!(tokio::time::sleep(std::time::Duration::ZERO));
+    loop {
+        // Each poll is a turn, because the requests of this thread wake only the task.
+        let busy = poll_fn(|cx| {
+            shard.wake_through(cx.waker());
+            while let Poll::Ready(ready) = readiness.poll_read_ready(cx) {
+                ready?.clear_ready();
+            }
+            let time = match turn(&mut shard) {
+                Next::IdleUntil(time) => time.into(),
+                next => return Poll::Ready(std::io::Result::Ok(next)),
+            };
+            // A timer that is early costs one turn, which is less than moving it each time.
+            if timer.is_elapsed() || time < timer.deadline() {
+                timer.as_mut().reset(time);
+            }
+            timer.as_mut().poll(cx).map(|()| Ok(Next::Again))
+        });
+        if busy.await? == Next::Ended {
+            return Ok(());
+        }
+        tokio::task::yield_now().await;
+    }
+}
