@@ -90,8 +90,17 @@ impl Error {
         }
     }
 
-    /// Whether a request that is safe to repeat should be sent again.
-    pub(crate) const fn is_worth_a_retry(&self) -> bool {
+    /// Whether a request that is safe to repeat, such as a read or a trim, should be sent again after a pause. Unlike
+    /// [`Self::is_passing`], this includes unknown outcomes and partitions that a node does not know yet. It excludes an
+    /// embedded node that has stopped.
+    ///
+    /// # Examples
+    /// ```
+    /// use tidelog_api::{Error, RequestError};
+    /// assert!(Error::Unknown { why: "the connection broke".into() }.is_worth_a_retry());
+    /// assert!(!Error::Refused(RequestError::LogDeleted).is_worth_a_retry());
+    /// ```
+    pub const fn is_worth_a_retry(&self) -> bool {
         match self {
             // Only an embedded node reports this, and it does not come back.
             Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }) => false,
