@@ -1,0 +1,100 @@
+//! Garbage collection, deletion and clones.
+
+use crate::fixture::*;
+use slatedb::admin::CloneSourceSpec;
+use slatedb::config::{
+    CheckpointOptions, CheckpointScope, GarbageCollectorDirectoryOptions, GarbageCollectorOptions,
+};
+use slatedb::wal::WalAdmin;
+use slatedb::{DbReader, DbReaderMode, Settings};
+use std::sync::Arc;
+use std::time::Duration;
+
+#[tokio::test]
+async fn the_collector_keeps_referenced_and_young_batches() {
+    let fixture = Fixture::new();
+    let db = fixture.open().await;
+    put(&db, "a", "1").await.unwrap();
+    put(&db, "b", "2").await.unwrap();
+    assert_eq!(fixture.collect(Duration::ZERO, false).await, 0);
+    flush_memtable(&db).await;
+    let options = CheckpointOptions::default();
+    // This checkpoint needs no batch, so it holds none.
+    db.create_checkpoint(CheckpointScope::Durable, &options).await.unwrap();
+    put(&db, "checkpoint", "3").await.unwrap();
+    let checkpoint = db.create_checkpoint(CheckpointScope::Durable, &options).await.unwrap().id;
+    put(&db, "d", "4").await.unwrap();
+    put(&db, "e", three_pieces()).await.unwrap();
+    flush_memtable(&db).await;
+    put(&db, "logged", "6").await.unwrap();
+
+    assert_eq!(fixture.collect(Duration::ZERO, true).await, 0);
+    assert_eq!(fixture.collect(Duration::from_secs(86_400), false).await, 0);
+    assert_eq!(fixture.collect(Duration::ZERO, false).await, 2);
+    let reader = DbReader::builder(PATH, fixture.store.clone()).with_wal_reader(Arc::new(fixture.wal()));
+    let reader = reader.with_reader_mode(DbReaderMode::Checkpoint(checkpoint)).build().await.unwrap();
+    assert!(reader.get("checkpoint").await.unwrap().is_some() && reader.get("d").await.unwrap().is_none());
+
+    // SlateDB also references the last flushed batch, "e". All its pieces stay.
+    fixture.admin(PATH).delete_checkpoint(checkpoint).await.unwrap();
+    assert_eq!(fixture.collect(Duration::ZERO, false).await, 4);
+    assert_eq!(keys(&fixture.open().await).await, ["a", "b", "checkpoint", "d", "e", "logged"]);
+}
+
+#[tokio::test]
+async fn a_database_trims_its_log_by_itself() {
+    let (fixture, time) = (Fixture::new(), Duration::from_millis(10));
+    let wal_options =
+        Some(GarbageCollectorDirectoryOptions { interval: Some(time), min_age: time, dry_run: false });
+    let garbage_collector_options = Some(GarbageCollectorOptions { wal_options, ..Default::default() });
+    let settings = Settings { garbage_collector_options, ..settings() };
+    let db = fixture.wal().db_builder(fixture.store.clone(), settings).build().await.unwrap();
+    for key in ["a", "b", "c"] {
+        put(&db, key, "1").await.unwrap();
+    }
+    flush_memtable(&db).await;
+    eventually(async || fixture.bounds().await.start.0 == 2).await;
+}
+
+#[tokio::test]
+async fn the_deletion_of_a_database_deletes_its_log_and_no_other() {
+    let fixture = Fixture::new();
+    let db = fixture.open().await;
+    put(&db, "a", "1").await.unwrap();
+    abandon(db).await;
+    let (wal, other, listed) = (fixture.wal(), "other".into(), "Tidelog log wal".to_owned());
+    assert_fails(wal.delete_wal(&other, false).await, "not of other");
+    let collector = wal.garbage_collector(&other);
+    assert_fails(collector.collect(vec![(2..).into()], Duration::ZERO, false).await, "not of other");
+    assert!(fixture.admin(PATH).delete_db(false).await.unwrap().contains(&listed));
+    assert_eq!(fixture.bounds().await.start.0, 0);
+
+    assert!(fixture.admin(PATH).delete_db(true).await.unwrap().contains(&listed));
+    assert!(fixture.engine.cluster().open_log(LOG).await.is_err());
+    assert!(wal.delete_wal(&PATH.into(), false).await.unwrap().is_empty());
+    assert!(keys(&fixture.open().await).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_clone_is_refused_unless_the_tables_have_all_writes() {
+    let fixture = Fixture::new();
+    let db = fixture.open().await;
+    let clone = async |path| {
+        let checkpoint =
+            db.create_checkpoint(CheckpointScope::Durable, &CheckpointOptions::default()).await?;
+        let source = CloneSourceSpec::with_checkpoint(PATH, checkpoint.id);
+        fixture.admin(path).create_clone_builder_from_source(source).build().await
+    };
+    put(&db, "a", "1").await.unwrap();
+    assert!(!fixture.wal().is_empty(&PATH.into(), 0, 1).await.unwrap());
+    assert!(fixture.wal().is_empty(&PATH.into(), 1, 1).await.unwrap());
+    assert_fails(clone("refused").await, "Flush the memtable");
+
+    db.put("b", "2").await.unwrap();
+    flush_memtable(&db).await;
+    clone("clone").await.unwrap();
+    let open = || fixture.open_with(fixture.wal_of("wal-of-clone", "clone"));
+    put(&open().await.unwrap(), "c", "3").await.unwrap();
+    assert_eq!(keys(&open().await.unwrap()).await, ["a", "b", "c"]);
+    assert_eq!(keys(&db).await, ["a", "b"]);
+}

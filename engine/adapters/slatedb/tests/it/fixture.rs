@@ -1,0 +1,170 @@
+//! One embedded node and one object store.
+
+use async_trait::async_trait;
+use slatedb::admin::Admin;
+use slatedb::config::{
+    CloseOptions, FlushOptions, FlushType, GarbageCollectorDirectoryOptions, GarbageCollectorOptions,
+};
+use slatedb::object_store::{ObjectStore, memory::InMemory};
+use slatedb::wal::{WalError, WalEvent, WalIterator, WriterInit, WriterInitResult, WriterManifest};
+use slatedb::{Db, Settings};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tempfile::TempDir;
+use tidelog::config::Config;
+use tidelog::{Bounds, Engine, Partition};
+use tidelog_slatedb::TidelogWal;
+
+pub(crate) const LOG: &str = "wal";
+pub(crate) const PATH: &str = "db";
+
+pub(crate) struct Fixture {
+    pub(crate) engine: Engine,
+    pub(crate) store: Arc<dyn ObjectStore>,
+    dir: TempDir,
+}
+
+fn start(dir: &TempDir) -> Engine {
+    let text = format!(
+        "profile = [\"laptop\"]\n[node]\nid = 1\ndata_dir = {:?}\ncreate = true\n[cluster]\nname = \"test\"\n\
+         nodes = [{{ id = 1, address = \"127.0.0.1:7101\" }}]\npartitions = 1\n\
+         [wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n",
+        dir.path().join("node")
+    );
+    Engine::open(Config::parse(&text, "the test").unwrap()).unwrap()
+}
+
+/// Nothing happens in the background. So a writer learns only from the log that it is fenced.
+pub(crate) fn settings() -> Settings {
+    Settings {
+        manifest_poll_interval: Duration::from_secs(3600),
+        compactor_options: None,
+        garbage_collector_options: None,
+        ..Settings::default()
+    }
+}
+
+impl Fixture {
+    pub(crate) fn new() -> Fixture {
+        let dir = TempDir::new().unwrap();
+        Fixture { engine: start(&dir), store: Arc::new(InMemory::new()), dir }
+    }
+
+    /// Starts the node again after it was closed.
+    pub(crate) fn restart(&mut self) {
+        self.engine = start(&self.dir);
+    }
+
+    pub(crate) fn wal(&self) -> TidelogWal {
+        self.wal_of(LOG, PATH)
+    }
+
+    pub(crate) fn wal_of(&self, log: &str, path: &str) -> TidelogWal {
+        TidelogWal::new(self.engine.cluster(), log, path).timeout(Duration::from_secs(300))
+    }
+
+    pub(crate) async fn open(&self) -> Db {
+        self.open_with(self.wal()).await.unwrap()
+    }
+
+    pub(crate) async fn open_with(&self, wal: TidelogWal) -> Result<Db, slatedb::Error> {
+        wal.db_builder(self.store.clone(), settings()).build().await
+    }
+
+    /// Opens the database with a wrapper around its WAL.
+    pub(crate) async fn open_through(&self, init: impl WriterInit) -> Result<Db, slatedb::Error> {
+        Db::builder(PATH, self.store.clone())
+            .with_settings(settings())
+            .with_wal_writer(Box::new(init))
+            .build()
+            .await
+    }
+
+    /// Opens the database, and records the events of its WAL before SlateDB gets them.
+    pub(crate) async fn open_observed(&self, wal: TidelogWal) -> (Db, Arc<Mutex<Vec<WalEvent>>>) {
+        let events = Arc::default();
+        (self.open_through(Observed(wal, Arc::clone(&events))).await.unwrap(), events)
+    }
+
+    pub(crate) async fn partition(&self) -> Partition {
+        self.engine.cluster().open_log(LOG).await.unwrap().partition(0)
+    }
+
+    pub(crate) async fn bounds(&self) -> Bounds {
+        self.partition().await.describe().await.unwrap().bounds
+    }
+
+    pub(crate) fn admin(&self, path: &str) -> Admin {
+        Admin::builder(path, self.store.clone()).with_wal_admin(Arc::new(self.wal())).build()
+    }
+
+    /// Runs SlateDB's collector once. Returns the start of the log.
+    pub(crate) async fn collect(&self, min_age: Duration, dry_run: bool) -> u64 {
+        let wal_options = Some(GarbageCollectorDirectoryOptions { interval: None, min_age, dry_run });
+        self.admin(PATH)
+            .run_gc_once(GarbageCollectorOptions { wal_options, ..Default::default() })
+            .await
+            .unwrap();
+        self.bounds().await.start.0
+    }
+}
+
+struct Observed(TidelogWal, Arc<Mutex<Vec<WalEvent>>>);
+
+#[async_trait]
+impl WriterInit for Observed {
+    async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
+        let (result, events) = (self.0.fence_and_init(manifest).await?, Arc::clone(&self.1));
+        result.wal_writer.observer().subscribe(Arc::new(move |event| events.lock().unwrap().push(event)))?;
+        Ok(result)
+    }
+}
+
+pub(crate) async fn put(db: &Db, key: &str, value: impl AsRef<[u8]>) -> Result<(), slatedb::Error> {
+    db.put(key, value).await?.await_durable().await
+}
+
+pub(crate) async fn flush_memtable(db: &Db) {
+    db.flush_with_options(FlushOptions { flush_type: FlushType::MemTable }).await.unwrap();
+}
+
+/// Ends a database without a flush, so that its last writes are only in the log.
+pub(crate) async fn abandon(db: Db) {
+    db.close_with_options(CloseOptions { flush_type: None }).await.unwrap();
+}
+
+pub(crate) async fn keys(db: &Db) -> Vec<String> {
+    let (mut rows, mut keys) = (db.scan(..).await.unwrap(), Vec::new());
+    while let Some(row) = rows.next().await.unwrap() {
+        keys.push(String::from_utf8(row.key.to_vec()).unwrap());
+    }
+    keys
+}
+
+/// Returns the id and the keys of the next batch, as in `3: a b`.
+pub(crate) async fn next(batches: &mut Box<dyn WalIterator>) -> Result<Option<String>, WalError> {
+    Ok(batches.next().await?.map(|batch| {
+        let keys: Vec<_> = batch.rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect();
+        format!("{}: {}", batch.last_consumed_wal_file_id, keys.join(" "))
+    }))
+}
+
+/// A value that takes three records.
+pub(crate) fn three_pieces() -> Vec<u8> {
+    vec![3; 600 << 10]
+}
+
+#[track_caller]
+pub(crate) fn assert_fails<T>(result: Result<T, impl std::fmt::Display>, words: &str) {
+    let Err(error) = result else { panic!("it succeeded instead of failing with {words:?}") };
+    assert!(error.to_string().contains(words), "{error}");
+}
+
+pub(crate) async fn eventually(holds: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(300), wait).await.expect("the condition never held");
+}

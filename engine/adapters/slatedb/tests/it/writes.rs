@@ -1,0 +1,211 @@
+//! Replay, fencing, reports and failures of the writer.
+
+use crate::fixture::*;
+use async_trait::async_trait;
+use slatedb::config::{PutOptions, Ttl, WriteOptions};
+use slatedb::wal::{WalError, WalEvent, WriterInit, WriterInitResult, WriterManifest};
+use slatedb::{CloseReason, ErrorKind, WriteBatch};
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog::{AppendOptions, Fence, LogChange, LogOptions, Offset};
+use tidelog_slatedb::TidelogWal;
+use tokio::sync::Barrier;
+
+const FENCED: ErrorKind = ErrorKind::Closed(CloseReason::Fenced);
+
+#[tokio::test]
+async fn a_replay_restores_the_writes_behind_the_last_table() {
+    let mut fixture = Fixture::new();
+    let db = fixture.open().await;
+    put(&db, "deleted", "1").await.unwrap();
+    put(&db, "flushed", "2").await.unwrap();
+    flush_memtable(&db).await;
+    db.delete("deleted").await.unwrap();
+    let expiring = PutOptions { ttl: Ttl::ExpireAfterMillis(1 << 40) };
+    db.put_with_options("logged", "3", &expiring, &WriteOptions::default()).await.unwrap();
+    db.flush().await.unwrap();
+    let logged = db.get_key_value("logged").await.unwrap();
+    abandon(db).await;
+    fixture.engine.close().unwrap();
+    fixture.restart();
+
+    // A replay from the start would fail now.
+    fixture.partition().await.trim(Offset(2)).await.unwrap();
+    let db = fixture.open().await;
+    assert_eq!(keys(&db).await, ["flushed", "logged"]);
+    assert_eq!(db.get_key_value("logged").await.unwrap(), logged);
+}
+
+#[tokio::test]
+async fn a_later_writer_fences_the_earlier_one_in_the_log() {
+    let fixture = Fixture::new();
+    let (first, events) = fixture.open_observed(fixture.wal()).await;
+    put(&first, "before", "1").await.unwrap();
+    let second = fixture.open().await;
+    assert_eq!(put(&first, "too late", "2").await.unwrap_err().kind(), FENCED);
+    let Some(WalEvent::WalClosed(status)) = events.lock().unwrap().pop() else { panic!("the WAL is open") };
+    assert!(matches!(status.closed_reason, Some(WalError::Fenced)) && status.last_flushed_wal_id == 1);
+    assert_eq!(fixture.partition().await.describe().await.unwrap().writer_token, Some(2));
+
+    put(&second, "after", "3").await.unwrap();
+    abandon(second).await;
+    assert_eq!(keys(&fixture.open().await).await, ["after", "before"]);
+}
+
+/// A writer that pauses between its fences of the manifest and of the log.
+struct Paused(TidelogWal, Arc<Barrier>);
+
+#[async_trait]
+impl WriterInit for Paused {
+    async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
+        self.1.wait().await;
+        self.1.wait().await;
+        self.0.fence_and_init(manifest).await
+    }
+}
+
+#[tokio::test]
+async fn a_writer_that_was_overtaken_while_it_opened_does_not_fence_its_successor() {
+    let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
+    let (slow, successor) =
+        tokio::join!(fixture.open_through(Paused(fixture.wal(), barrier.clone())), async {
+            barrier.wait().await;
+            let successor = fixture.open().await;
+            barrier.wait().await;
+            successor
+        });
+    assert_eq!(slow.err().map(|error| error.kind()), Some(FENCED));
+    put(&successor, "a", "1").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_write_between_the_two_fences_is_replayed() {
+    let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
+    let first = fixture.open().await;
+    put(&first, "before", "1").await.unwrap();
+    let (second, ()) = tokio::join!(fixture.open_through(Paused(fixture.wal(), barrier.clone())), async {
+        barrier.wait().await;
+        put(&first, "between", "2").await.unwrap();
+        barrier.wait().await;
+    });
+    assert_eq!(keys(&second.unwrap()).await, ["before", "between"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_are_reported_in_order_and_before_their_flush_ends() {
+    let fixture = Fixture::new();
+    let (db, events) = fixture.open_observed(fixture.wal()).await;
+    let (mut id, mut expected) = (0, Vec::new());
+    for number in 0..300 {
+        let (value, records) = if number % 100 == 50 { (three_pieces(), 3) } else { (vec![1], 1) };
+        id += records;
+        expected.push((id, Some(db.put(format!("{number}"), value).await.unwrap().seqnum())));
+    }
+    db.flush().await.unwrap();
+    assert_eq!(events.lock().unwrap().len(), expected.len());
+    assert_eq!(fixture.bounds().await.end.0, id);
+    db.close().await.unwrap();
+
+    let mut events = events.lock().unwrap();
+    let Some(WalEvent::WalClosed(last)) = events.pop() else { panic!("the WAL is open") };
+    assert!(matches!(last.closed_reason, Some(WalError::Closed)));
+    assert_eq!((last.estimated_bytes, last.buffered_wal_entries_count), (0, 0));
+    let reported = events.iter().map(|event| match event {
+        WalEvent::WalFlushed(status) => (status.last_flushed_wal_id, status.last_flushed_seq),
+        WalEvent::WalClosed(_) => panic!("the WAL closed twice"),
+    });
+    assert_eq!(reported.collect::<Vec<_>>(), expected);
+}
+
+#[tokio::test]
+async fn a_batch_above_two_mebibytes_is_replayed_whole_or_not_at_all() {
+    let value: Vec<u8> = (0..3 << 20).map(|at| (at % 251) as u8).collect();
+    let batch = |name: &str| {
+        let mut batch = WriteBatch::new();
+        batch.put(format!("{name} 1"), "small");
+        batch.put(format!("{name} 2"), &value);
+        batch.put(format!("{name} 3"), &value);
+        batch
+    };
+    // The quota ends the writer in the middle of the batch.
+    let (fixture, options) = (Fixture::new(), LogOptions::until_trimmed().quota(4 << 20));
+    fixture.engine.cluster().create_log(LOG, options).await.unwrap();
+    let db = fixture.open().await;
+    assert_fails(async { db.write(batch("torn")).await?.await_durable().await }.await, "quota");
+    assert!(fixture.bounds().await.end.0 > 1, "some pieces are in the log");
+
+    fixture.engine.cluster().alter_log(LOG, LogChange::new().quota(None)).await.unwrap();
+    let db = fixture.open_with(fixture.wal().buffer_bytes(1 << 20)).await.unwrap();
+    assert!(keys(&db).await.is_empty());
+    db.write(batch("whole")).await.unwrap().await_durable().await.unwrap();
+    abandon(db).await;
+    let db = fixture.open().await;
+    assert_eq!(keys(&db).await, ["whole 1", "whole 2", "whole 3"]);
+    assert!(db.get("whole 3").await.unwrap().unwrap() == value);
+}
+
+#[tokio::test]
+async fn a_write_waits_while_the_buffer_is_full() {
+    let fixture = Fixture::new();
+    let (db, events) = fixture.open_observed(fixture.wal().buffer_bytes(4096)).await;
+    let value = [0; 1000];
+    let mut writes = tokio::task::JoinSet::new();
+    for number in 0..200 {
+        let db = db.clone();
+        writes.spawn(async move { put(&db, &format!("{number}"), value).await.unwrap() });
+    }
+    writes.join_all().await;
+    let events = events.lock().unwrap();
+    assert_eq!(events.len(), 200);
+    // Each event has just released one batch, which is as much as the buffer may be exceeded by.
+    for event in events.iter() {
+        assert!(matches!(event, WalEvent::WalFlushed(status) if status.estimated_bytes < 4096), "{event:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_stops_closes_the_database() {
+    let mut fixture = Fixture::new();
+    let db = fixture.open().await;
+    put(&db, "durable", "1").await.unwrap();
+    fixture.engine.close().unwrap();
+    assert_eq!(put(&db, "refused", "2").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(db.status().close_reason.is_some() && db.flush().await.is_err());
+    fixture.restart();
+    assert_eq!(keys(&fixture.open().await).await, ["durable"]);
+}
+
+#[tokio::test]
+async fn a_record_of_another_program_ends_the_writer_and_the_replay() {
+    let fixture = Fixture::new();
+    let db = fixture.open().await;
+    let as_the_writer = AppendOptions::new().fence(Fence::writer(1));
+    assert!(fixture.partition().await.append("without a fence").await.is_err());
+    fixture.partition().await.append_with(as_the_writer, "stray").await.unwrap();
+    assert_fails(put(&db, "a", "1").await, "ends at offset 2 instead of 1");
+    assert_fails(fixture.open_with(fixture.wal()).await, "offset 0 is no piece of a write batch");
+}
+
+#[tokio::test]
+async fn a_log_that_does_not_fit_the_manifest_is_refused() {
+    let (fixture, name) = (Fixture::new(), "other");
+    let (cluster, db) = (fixture.engine.cluster(), fixture.open().await);
+    put(&db, "a", "1").await.unwrap();
+    assert_fails(fixture.open_with(fixture.wal_of(LOG, "another db")).await, "belongs to another database");
+    put(&db, "b", "2").await.unwrap();
+    flush_memtable(&db).await;
+    put(&db, "c", "3").await.unwrap();
+    abandon(db).await;
+
+    let open = || fixture.open_with(fixture.wal_of(name, PATH));
+    assert_fails(open().await, "records up to offset 3 are needed");
+    assert!(cluster.open_log(name).await.is_err(), "no log was created");
+    cluster.create_log(name, LogOptions::until_trimmed()).await.unwrap();
+    assert_fails(open().await, "records up to offset 3 are needed");
+    cluster.alter_log(name, LogChange::new().retention_age(Some(Duration::from_secs(60)))).await.unwrap();
+    assert_fails(open().await, "has a retention");
+    assert_fails(fixture.open_with(fixture.wal_of("a/b", PATH)).await, "Tidelog log \"a/b\"");
+
+    fixture.partition().await.trim(Offset(3)).await.unwrap();
+    assert_fails(fixture.open_with(fixture.wal()).await, "truncated");
+}

@@ -1,0 +1,85 @@
+//! A process that opens the database and writes until it fails. It prints the number of each durable batch, and at
+//! last its error.
+
+use crate::processes::PATIENCE;
+use slatedb::config::{GarbageCollectorDirectoryOptions, GarbageCollectorOptions};
+use slatedb::object_store::local::LocalFileSystem;
+use slatedb::{CloseReason, Db, ErrorKind, Settings, WriteBatch};
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog_client::Cluster;
+use tidelog_slatedb::TidelogWal;
+
+pub(crate) const LOG: &str = "wal";
+pub(crate) const FENCED: &str = "fenced";
+/// The batches that are under way at a time.
+const WINDOW: u64 = 8;
+
+/// Returns the number of rows of a batch, and the bytes of each value. Some batches have more than 2 MiB.
+pub(crate) fn shape(batch: u64) -> (u64, usize) {
+    match batch % 32 {
+        13 => (3, 800 << 10),
+        even if even % 2 == 0 => (1, 100),
+        _ => (2, 48 << 10),
+    }
+}
+
+pub(crate) fn value(key: &str, bytes: usize) -> Vec<u8> {
+    key.repeat(bytes / key.len()).into_bytes()
+}
+
+pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::Error> {
+    let interval = Some(Duration::from_millis(200));
+    let collector = GarbageCollectorOptions {
+        wal_options: Some(GarbageCollectorDirectoryOptions {
+            interval,
+            min_age: Duration::ZERO,
+            dry_run: false,
+        }),
+        // The local file system lacks the conditional update that the collection of manifests needs.
+        manifest_options: None,
+        compactions_options: None,
+        compacted_options: None,
+        ..Default::default()
+    };
+    let settings = Settings {
+        manifest_poll_interval: Duration::from_secs(3600),
+        l0_sst_size_bytes: 6 << 20,
+        max_unflushed_bytes: 16 << 20,
+        l0_max_ssts: 10_000,
+        l0_max_ssts_per_key: 10_000,
+        compactor_options: None,
+        garbage_collector_options: Some(collector),
+        ..Settings::default()
+    };
+    let store = Arc::new(LocalFileSystem::new_with_prefix(store).unwrap());
+    TidelogWal::new(cluster, LOG, "db").timeout(PATIENCE).db_builder(store, settings).build().await
+}
+
+async fn write(name: &str, cluster: Cluster, store: &Path) -> Result<Infallible, slatedb::Error> {
+    let (db, mut open) = (open(cluster, store).await?, std::collections::VecDeque::new());
+    let mut number = 0;
+    loop {
+        let ((rows, bytes), mut batch) = (shape(number), WriteBatch::new());
+        for key in (0..rows).map(|row| format!("{name}/{number}/{row}")) {
+            batch.put(&key, value(&key, bytes));
+        }
+        open.push_back((number, db.write(batch).await?));
+        number += 1;
+        if let Some((durable, write)) = open.pop_front_if(|(first, _)| number - *first >= WINDOW) {
+            write.await_durable().await?;
+            // This panics when the test is gone, which ends the process.
+            println!("{durable}");
+        }
+    }
+}
+
+pub(crate) async fn run(name: &str, store: &Path, addresses: &[String]) {
+    let Err(error) = write(name, tidelog_client::connect(addresses).unwrap(), store).await;
+    match error.kind() {
+        ErrorKind::Closed(CloseReason::Fenced) => println!("{FENCED}"),
+        _ => println!("{error:?}"),
+    }
+}
