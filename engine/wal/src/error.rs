@@ -27,6 +27,9 @@ pub enum BusyWhy {
     Space,
     /// A write or a sync failed. Do not retry; reopen the WAL.
     Failed,
+    /// The payload exceeds [`tidelog_types::limits::PAYLOAD_BYTES_MAX`], so no reader would accept the record. Do not
+    /// retry; split the payload.
+    TooLarge,
 }
 
 /// The operation that failed the WAL, and its file.

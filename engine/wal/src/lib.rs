@@ -1,5 +1,9 @@
 //! One shard's write-ahead log, for many partitions.
 //!
+//! **This crate is an internal part of Tidelog. Programs use `LocalLog` of the crate `tidelog-local`.** [`Wal`] trusts
+//! its caller. The caller must hold the lock of the directory ([`tidelog_io::lock_directory`]): two openings at once
+//! lose data. A call that breaks a rule of Tidelog's replication protocol is a bug of the caller, and panics.
+//!
 //! Replicas submit entries, hard state and truncations with tickets. The WAL puts them into a growing batch, makes the
 //! batches durable in order with one aligned write each, and reports the tickets. It finds entries by partition and
 //! by index, offset or time, serves recent ones from memory and older ones from the disk, and replays itself when it is opened.

@@ -474,7 +474,8 @@ impl Opening<'_, '_> {
                         };
                         // A batch that cannot be told from a torn write counts as damaged: its entries keep their
                         // places, but cannot be read.
-                        let goes_on = matches!(finding.verdict, Verdict::Damaged | Verdict::Suspect);
+                        let goes_on = finding.verdict == Verdict::Suspect
+                            || finding.verdict == Verdict::Damaged && !self.options.refuses_damage;
                         if let Some((end, _)) = evidence.end.filter(|_| finding.verdict != Verdict::Torn) {
                             judged.state.files.set_written(end);
                         }

@@ -5,14 +5,14 @@
 use crate::batch::builder::Growing;
 use crate::batch::layout::{Class, Shape, whole_pages};
 use crate::batch::spans::EntrySpan;
-use crate::error::Busy;
+use crate::error::{Busy, BusyWhy};
 use crate::format::Boundary;
 use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
 use crate::wal::wal_core::records_in;
 use bytes::Bytes;
-use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES, RECORD_ALIGN};
+use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES, PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,
@@ -70,6 +70,7 @@ impl Wal {
         shape: Shape,
         put: impl FnOnce(&mut Growing) -> usize,
     ) -> Result<(), Busy> {
+        refuse_oversized(payload)?;
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
         debug_assert_eq!(header.check(payload), Ok(()), "the caller has verified the payload");
@@ -477,6 +478,7 @@ impl Wal {
         snapshot: bool,
         base: &[u8],
     ) -> Result<(), Busy> {
+        refuse_oversized(base)?;
         let kind = if keeps { RecordKind::KnownBase } else { RecordKind::Base };
         let header = RecordHeader {
             index: start.index,
@@ -677,6 +679,11 @@ const CONFIGURATION_BYTES_MAX: usize = 4096;
 fn class_of(kind: RecordKind, payload_bytes: usize) -> Class {
     let payload_max = if matches!(kind, RecordKind::Configuration) { CONFIGURATION_BYTES_MAX } else { 0 };
     if kind.has_reserved_space() && payload_bytes <= payload_max { Class::Control } else { Class::Bulk }
+}
+
+/// Refuses a payload that would fit a batch, but whose record would be invalid.
+fn refuse_oversized(payload: &[u8]) -> Result<(), Busy> {
+    if payload.len() > PAYLOAD_BYTES_MAX { Err(Busy { why: BusyWhy::TooLarge, room: 0 }) } else { Ok(()) }
 }
 
 /// Asserts that an entry follows the last one, in a generation that the hard state has reached.

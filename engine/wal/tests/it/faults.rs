@@ -553,3 +553,17 @@ fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
     let [(SlowCause::Device, Slow { batches: 1, lost })] = slow[..] else { panic!("{slow:?}") };
     assert!(lost > Duration::from_millis(45), "{lost:?}");
 }
+
+#[test]
+fn a_payload_above_the_limit_of_a_record_is_refused() {
+    let options = Options { segment_bytes: 16 << 20, batch_bytes_max: 4 << 20, ..tiny() };
+    let mut rig = Rig::new(1, options);
+    rig.open().unwrap();
+    let largest = tidelog_types::limits::PAYLOAD_BYTES_MAX;
+    assert_eq!(rig.entry(0, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
+    assert_eq!(rig.begin(0, 5, false, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
+    rig.entry(0, &vec![2; largest]).unwrap();
+    rig.close();
+    rig.open().unwrap();
+    assert_eq!(rig.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
+}
