@@ -10,8 +10,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// The product is every `src` folder outside of these, without its test modules.
-const NOT_PRODUCT: [&str; 6] = [
+const NOT_PRODUCT: [&str; 7] = [
     "bench",
+    "engine/adapters",
     "engine/consensus/differential",
     "engine/sim",
     "tools/fuzz",

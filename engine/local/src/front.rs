@@ -1,0 +1,348 @@
+//! The front: the state that the callers of a log share with its thread, under one lock.
+//!
+//! The front gives writes their order and their numbers, from 1 on, and shows them to readers at once. It does no I/O.
+//! Wakers and callbacks are the caller's code, so they run and are dropped only outside the lock.
+
+use crate::Error;
+use crate::batch::Batch;
+use crate::journal::RECORD_BYTES_MAX;
+use crate::options::{Options, READS_MAX};
+use crate::recent::Recent;
+use crate::table::{Effect, Extent, Table};
+use bytes::Bytes;
+use futures_channel::oneshot;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::thread::ThreadId;
+use tidelog_types::PartitionId;
+
+pub(crate) type Callback = Box<dyn FnOnce(Result<(), Error>) + Send>;
+pub(crate) type Entries = Result<Vec<Bytes>, Error>;
+
+/// The front of one log.
+pub(crate) struct Front {
+    state: Mutex<State>,
+    /// The last write that is durable. It changes under the lock, and is also read without it.
+    durable: AtomicU64,
+    /// Wakes the log's thread.
+    bell: tidelog_io::Waker,
+    thread: ThreadId,
+    chunk_bytes: usize,
+    pending_bytes_max: usize,
+}
+
+struct State {
+    /// The groups after all writes, durable or not.
+    table: Table,
+    recent: Recent,
+    /// The work that the log's thread has not taken yet.
+    work: Work,
+    /// The size and the waiter of each write after the last durable one.
+    pending: VecDeque<(usize, Option<Waiter>)>,
+    pending_bytes: usize,
+    /// The writers that wait for fewer pending bytes.
+    blocked: Vec<Waker>,
+    /// The reads that were queued and are not answered yet.
+    reads: usize,
+    disk_is_full: bool,
+    /// The error of all further calls. No write becomes durable once it is set.
+    ended: Option<Error>,
+}
+
+/// Work for the log's thread.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) writes: Vec<Batch>,
+    pub(crate) reads: Vec<DiskRead>,
+    /// Whether no further work will come.
+    pub(crate) closing: bool,
+}
+
+/// A read whose first entries are not in memory.
+pub(crate) struct DiskRead {
+    pub(crate) group: u64,
+    pub(crate) partition: PartitionId,
+    /// The entries on the disk, which are all durable.
+    pub(crate) extents: VecDeque<Extent>,
+    /// The entries after those.
+    pub(crate) recent: Vec<Bytes>,
+    pub(crate) bytes_max: usize,
+    pub(crate) answer: oneshot::Sender<Entries>,
+}
+
+/// The entries of a read, or the promise of them.
+#[derive(Debug)]
+pub(crate) enum Found {
+    Now(Vec<Bytes>),
+    Later(oneshot::Receiver<Entries>),
+}
+
+/// The party that waits for a write.
+pub(crate) enum Waiter {
+    Task(Waker),
+    Callback(Callback),
+}
+
+impl Waiter {
+    pub(crate) fn tell(self, result: Result<(), Error>) {
+        match self {
+            Waiter::Task(waker) => waker.wake(),
+            Waiter::Callback(callback) => callback(result),
+        }
+    }
+}
+
+/// The entries of a read so far. They stay within a number of bytes, except for the first.
+#[derive(Debug)]
+pub(crate) struct Gathered {
+    pub(crate) entries: Vec<Bytes>,
+    pub(crate) bytes_left: usize,
+}
+
+impl Gathered {
+    pub(crate) const fn new(bytes_max: usize) -> Gathered {
+        Gathered { entries: Vec::new(), bytes_left: bytes_max }
+    }
+
+    /// Adds the entry if it fits. Returns whether it did.
+    pub(crate) fn add(&mut self, entry: Bytes) -> bool {
+        let fits = self.entries.is_empty() || entry.len() <= self.bytes_left;
+        if fits {
+            self.bytes_left = self.bytes_left.saturating_sub(entry.len());
+            self.entries.push(entry);
+        }
+        fits
+    }
+}
+
+impl Front {
+    /// The front of a log that the calling thread drives.
+    pub(crate) fn new(table: Table, options: &Options, chunk_bytes: usize, bell: tidelog_io::Waker) -> Front {
+        let state = State {
+            table,
+            recent: Recent::new(options.cache_bytes),
+            work: Work::default(),
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            blocked: Vec::new(),
+            reads: 0,
+            disk_is_full: false,
+            ended: None,
+        };
+        Front {
+            state: Mutex::new(state),
+            durable: AtomicU64::new(0),
+            bell,
+            thread: std::thread::current().id(),
+            chunk_bytes,
+            pending_bytes_max: options.pending_bytes_max,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the state of a log that still takes calls.
+    fn lock_open(&self) -> Result<MutexGuard<'_, State>, Error> {
+        let state = self.lock();
+        match &state.ended {
+            Some(error) => Err(error.clone()),
+            None if state.work.closing => Err(Error::Closed),
+            None => Ok(state),
+        }
+    }
+
+    pub(crate) fn is_own_thread(&self) -> bool {
+        std::thread::current().id() == self.thread
+    }
+
+    pub(crate) fn is_durable(&self, write: u64) -> bool {
+        write <= self.durable.load(Ordering::Acquire)
+    }
+
+    // The calls of the handles.
+
+    /// Takes the batch if there is room, and returns the number of its write.
+    pub(crate) fn write(&self, batch: &mut Batch, waker: &Waker) -> Poll<Result<u64, Error>> {
+        batch.divide(self.chunk_bytes);
+        let mut guard = self.lock_open()?;
+        let state = &mut *guard;
+        if state.pending_bytes >= self.pending_bytes_max {
+            if !state.blocked.iter().any(|known| known.will_wake(waker)) {
+                state.blocked.push(waker.clone());
+            }
+            return Poll::Pending;
+        }
+        if state.disk_is_full && (!batch.entries.is_empty() || batch.bytes > RECORD_BYTES_MAX) {
+            return Poll::Ready(Err(Error::DiskFull));
+        }
+        state.table.check(&batch.changes)?;
+        state.table.check_size(&batch.changes)?;
+        let durable = self.durable.load(Ordering::Relaxed);
+        let write = durable + state.pending.len() as u64 + 1;
+        let mut entries = batch.entries.as_slice();
+        for (group, change) in &batch.changes {
+            if let Effect::Placed(partition, extent) = state.table.apply(*group, change) {
+                let own;
+                (own, entries) = entries.split_at(extent.count as usize);
+                state.recent.add(write, partition, extent, own);
+            }
+        }
+        state.recent.shrink(durable);
+        // An empty batch takes memory too.
+        let bytes = batch.bytes + size_of::<Batch>();
+        state.pending.push_back((bytes, None));
+        state.pending_bytes += bytes;
+        state.work.writes.push(std::mem::take(batch));
+        let is_first = state.work.writes.len() == 1;
+        drop(guard);
+        if is_first {
+            self.bell.wake();
+        }
+        Poll::Ready(Ok(write))
+    }
+
+    /// Leaves `waiter` with a write. If the write has ended, its result is returned with the waiter.
+    pub(crate) fn wait(&self, write: u64, waiter: Waiter) -> Option<(Waiter, Result<(), Error>)> {
+        let mut state = self.lock();
+        let Some(at) = write.checked_sub(self.durable.load(Ordering::Relaxed) + 1) else {
+            return Some((waiter, Ok(())));
+        };
+        if let Some(error) = &state.ended {
+            return Some((waiter, Err(error.clone())));
+        }
+        let replaced = state.pending[at as usize].1.replace(waiter);
+        drop(state);
+        drop(replaced);
+        None
+    }
+
+    /// Looks at the groups as they are after all writes.
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&Table) -> T) -> Result<T, Error> {
+        Ok(look(&self.lock_open()?.table))
+    }
+
+    /// Begins a read. Its entries are fixed here: no later write changes them.
+    pub(crate) fn read(&self, id: u64, range: Range<u64>, bytes_max: usize) -> Result<Found, Error> {
+        let mut guard = self.lock_open()?;
+        let state = &mut *guard;
+        let Some(group) = state.table.group(id).filter(|_| !range.is_empty()) else {
+            return Ok(Found::Now(Vec::new()));
+        };
+        if range.start < group.bounds().start {
+            return Err(Error::Purged { group: id, first: group.bounds().start });
+        }
+        let (partition, mut extents, mut found) =
+            (group.partition(), VecDeque::new(), Gathered::new(bytes_max));
+        for extent in group.extents(range) {
+            let mut recent = state.recent.of(partition, extent);
+            let older = extent.count - recent.len() as u64;
+            extents.extend(extent.within(&(extent.first..extent.first + older)));
+            if !recent.all(|entry| found.add(entry.clone())) {
+                break;
+            }
+        }
+        if extents.is_empty() {
+            return Ok(Found::Now(found.entries));
+        }
+        if state.reads >= READS_MAX {
+            return Err(Error::TooManyReads);
+        }
+        state.reads += 1;
+        let (answer, later) = oneshot::channel();
+        state.work.reads.push(DiskRead {
+            group: id,
+            partition,
+            extents,
+            recent: found.entries,
+            bytes_max,
+            answer,
+        });
+        drop(guard);
+        self.bell.wake();
+        Ok(Found::Later(later))
+    }
+
+    /// Refuses further calls. The log's thread ends when it has done its work.
+    pub(crate) fn close(&self) {
+        let mut state = self.lock();
+        state.work.closing = true;
+        let blocked = std::mem::take(&mut state.blocked);
+        drop(state);
+        blocked.into_iter().for_each(Waker::wake);
+        self.bell.wake();
+    }
+
+    /// The reason why the log has ended.
+    pub(crate) fn end_reason(&self) -> Error {
+        self.lock().ended.clone().unwrap_or(Error::Closed)
+    }
+
+    // The calls of the log's thread.
+
+    /// Exchanges the new work for `empty`, whose memory is used again.
+    pub(crate) fn take_work(&self, empty: &mut Work) {
+        let work = &mut self.lock().work;
+        std::mem::swap(work, empty);
+        work.closing = empty.closing;
+    }
+
+    pub(crate) fn note_answered(&self) {
+        self.lock().reads -= 1;
+    }
+
+    pub(crate) fn note_full(&self, is_full: bool) {
+        self.lock().disk_is_full = is_full;
+    }
+
+    /// Reports the writes up to `last` as durable. Returns the number that the last write will have when each of their
+    /// writers has written again.
+    pub(crate) fn note_durable(&self, last: u64) -> u64 {
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        let count = last - self.durable.swap(last, Ordering::Release);
+        let awaited = last + state.pending.len() as u64;
+        let mut waiters = Vec::with_capacity(count as usize);
+        for (bytes, waiter) in state.pending.drain(..count as usize) {
+            state.pending_bytes -= bytes;
+            waiters.extend(waiter);
+        }
+        waiters.extend(state.blocked.drain(..).map(Waiter::Task));
+        drop(guard);
+        tell(waiters, &Ok(()));
+        awaited
+    }
+
+    /// Ends the log, and gives `error` to everybody who waits. The first error stays.
+    pub(crate) fn end(&self, error: Error) {
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        let error = state.ended.get_or_insert(error).clone();
+        let mut waiters: Vec<_> = state.pending.drain(..).filter_map(|(_, waiter)| waiter).collect();
+        waiters.extend(state.blocked.drain(..).map(Waiter::Task));
+        let unserved =
+            (std::mem::take(&mut state.work), std::mem::replace(&mut state.recent, Recent::new(0)));
+        drop(guard);
+        drop(unserved);
+        tell(waiters, &Err(error));
+    }
+}
+
+/// Tells the waiters in order. A callback that panics keeps no other waiter from its result.
+fn tell(waiters: Vec<Waiter>, result: &Result<(), Error>) {
+    for waiter in waiters {
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| waiter.tell(result.clone()))).is_err() {
+            tracing::error!("a callback of a local log has panicked");
+        }
+    }
+}
+
+impl std::fmt::Debug for Front {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Front").field("durable", &self.durable).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,276 @@
+//! The handle of a log, its thread, and the futures of its calls.
+
+use crate::driver::Driver;
+use crate::front::{Found, Front, Waiter};
+use crate::{Batch, Error, Options, identity};
+use bytes::Bytes;
+use std::ops::Range;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::task::{Context, Poll, ready};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tidelog_io::{DirectoryLock, Io, IoOptions, IoPlan, Storage};
+
+/// The longest sleep of an idle log's thread.
+const IDLE_WAIT: Duration = Duration::from_secs(60);
+
+/// A write-ahead log with many groups. Clones are handles of the same log, and any thread may use them. Dropping the last
+/// one [closes](Self::close) the log.
+///
+/// The log has one thread, which uses io_uring where that is allowed. Its futures work with any executor. The
+/// [crate's page](crate) has the guarantees and an example.
+#[derive(Clone, Debug)]
+pub struct LocalLog(Arc<Owner>);
+
+#[derive(Debug)]
+struct Owner {
+    front: Arc<Front>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl LocalLog {
+    /// Opens the log in `options.dir`, or creates it, and locks the directory. The call blocks. It reads only the end of
+    /// the log, from the newest checkpoint on. Everything that the log then shows is durable.
+    ///
+    /// # Errors
+    /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::Damaged`] or [`Error::Io`].
+    pub fn open(options: Options) -> Result<LocalLog, Error> {
+        options.check()?;
+        let options = Options { dir: std::path::absolute(&options.dir).map_err(Error::io)?, ..options };
+        let (opened, result) = mpsc::sync_channel(1);
+        let run = move || match open_locked(&options) {
+            Ok((lock, mut driver)) => {
+                let _ = opened.send(Ok(driver.front()));
+                while driver.turn(IDLE_WAIT) {}
+                drop(driver);
+                drop(lock);
+            }
+            Err(error) => _ = opened.send(Err(error)),
+        };
+        let thread =
+            std::thread::Builder::new().name("tidelog-local".into()).spawn(run).map_err(Error::io)?;
+        let front =
+            result.recv().map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
+        Ok(LocalLog(Arc::new(Owner { front, thread: Mutex::new(Some(thread)) })))
+    }
+
+    /// Applies a batch, which every reader sees on return. The result tells when it is durable; the write goes on if that
+    /// is dropped. The call blocks only while [`Options::pending_bytes_max`] bytes wait for the disk.
+    ///
+    /// # Errors
+    /// [`Error::NotNext`], [`Error::IndexOverflow`], [`Error::MetadataFull`], [`Error::DiskFull`], [`Error::OwnThread`],
+    /// [`Error::Failed`] or [`Error::Closed`]. The batch has changed nothing then.
+    pub fn write(&self, batch: Batch) -> Result<Durable, Error> {
+        block_on(&self.0.front, self.write_async(batch))
+    }
+
+    /// Like [`Self::write`], but the wait for room does not block the thread. The batch is applied when the future
+    /// returns, and not at all if it is dropped earlier.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    ///
+    /// # Examples
+    /// ```
+    /// use tidelog_local::{Batch, Error, LocalLog};
+    /// async fn vote(log: &LocalLog, group: u64, node: u64) -> Result<(), Error> {
+    ///     let mut batch = Batch::new();
+    ///     batch.put(group, "vote", node.to_le_bytes());
+    ///     let durable = log.write_async(batch).await?;
+    ///     durable.await
+    /// }
+    /// ```
+    pub async fn write_async(&self, mut batch: Batch) -> Result<Durable, Error> {
+        let front = &self.0.front;
+        let write = std::future::poll_fn(|cx| front.write(&mut batch, cx.waker())).await?;
+        Ok(Durable { front: Arc::clone(front), write })
+    }
+
+    /// Reads the entries of `range` that the group has at this call; later writes do not change the result. The read ends
+    /// early before an entry that would exceed `bytes_max` in all, but never before the first. Its errors are those of
+    /// [`Reading::wait`].
+    ///
+    /// # Examples
+    /// ```
+    /// # fn replay(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {
+    /// let mut left = log.bounds(7)?;
+    /// while !left.is_empty() {
+    ///     let entries = log.read(7, left.clone(), 1 << 20).wait()?;
+    ///     left.start += entries.len() as u64;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn read(&self, group: u64, range: Range<u64>, bytes_max: usize) -> Reading {
+        let front = &self.0.front;
+        Reading { found: front.read(group, range, bytes_max), front: Arc::clone(front) }
+    }
+
+    /// The indexes of the group's entries. Without entries the range is empty, and begins at the highest index to which
+    /// the group was purged, or at 0.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Closed`].
+    pub fn bounds(&self, group: u64) -> Result<Range<u64>, Error> {
+        self.0.front.look(|table| table.group(group).map_or(0..0, |group| group.bounds()))
+    }
+
+    /// The value of a key of the group.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Closed`].
+    pub fn get(&self, group: u64, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
+        let key = key.as_ref();
+        self.0.front.look(|table| table.group(group)?.get(key).map(<[u8]>::to_vec))
+    }
+
+    /// The groups that exist, in ascending order.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Closed`].
+    pub fn groups(&self) -> Result<Vec<u64>, Error> {
+        self.0.front.look(|table| table.groups().map(|(id, _)| id).collect())
+    }
+
+    /// Closes the log for all handles. The call blocks until all writes are durable and the directory is unlocked.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] if the log has failed; it is closed then too. [`Error::OwnThread`] in a callback; the log then
+    /// closes after the callback.
+    pub fn close(&self) -> Result<(), Error> {
+        self.0.close()
+    }
+}
+
+impl Owner {
+    fn close(&self) -> Result<(), Error> {
+        self.front.close();
+        if self.front.is_own_thread() {
+            return Err(Error::OwnThread);
+        }
+        // A second caller waits for the lock, and so for the thread's end.
+        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        // After a panic, the front has the error.
+        let _ = thread.take().map(JoinHandle::join);
+        match self.front.end_reason() {
+            Error::Closed => Ok(()),
+            error => Err(error),
+        }
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        // Each write has reported its own result.
+        let _ = self.close();
+    }
+}
+
+fn open_locked(options: &Options) -> Result<(DirectoryLock, Driver), Error> {
+    let mut wanted = IoOptions::default();
+    wanted.connections_max = IoOptions::small().connections_max;
+    let mut io = IoPlan::new(None, wanted, &Storage::of(&options.dir)).open().map_err(Error::io)?;
+    identity::create_directory(&mut *io, &options.dir)?;
+    let lock = tidelog_io::lock_directory(&options.dir).map_err(Error::of_lock)?;
+    Ok((lock, Driver::open(io, options)?))
+}
+
+/// Opens a log on `io`, without a lock and without a thread. The calling thread must turn the driver.
+///
+/// # Errors
+/// As [`LocalLog::open`].
+pub fn open_unlocked(mut io: Box<dyn Io>, options: &Options) -> Result<(LocalLog, Driver), Error> {
+    options.check()?;
+    identity::create_directory(&mut *io, &options.dir)?;
+    let driver = Driver::open(io, options)?;
+    Ok((LocalLog(Arc::new(Owner { front: driver.front(), thread: Mutex::new(None) })), driver))
+}
+
+/// Waits for `future`, unless the wait would block the thread that ends it.
+fn block_on<T>(front: &Front, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let mut future = pin!(future);
+    let poll = |cx: &mut Context<'_>| match future.as_mut().poll(cx) {
+        Poll::Pending if front.is_own_thread() => Poll::Ready(Err(Error::OwnThread)),
+        other => other,
+    };
+    tidelog_io::wait_on_this_thread(None, poll).expect("a wait without a time-out ends with a value")
+}
+
+/// A future that ends when a write, and with it every earlier one, is durable.
+#[derive(Debug)]
+pub struct Durable {
+    front: Arc<Front>,
+    write: u64,
+}
+
+impl Durable {
+    /// Blocks until the write is durable.
+    ///
+    /// # Errors
+    /// [`Error::Failed`], after which the write may or may not be in the log. [`Error::OwnThread`] in a callback.
+    pub fn wait(self) -> Result<(), Error> {
+        block_on(&Arc::clone(&self.front), self)
+    }
+
+    /// Calls `callback` once, with the result of [`Self::wait`]. It runs at once if the write has ended. Otherwise it runs
+    /// on the log's thread, in the order of the writes, and delays the log while it runs.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn send(log: &tidelog_local::LocalLog, batch: tidelog_local::Batch) -> Result<(), tidelog_local::Error> {
+    /// let (acknowledge, acknowledgements) = std::sync::mpsc::channel();
+    /// log.write(batch)?.then(move |result| _ = acknowledge.send(result));
+    /// # Ok(()) }
+    /// ```
+    pub fn then(self, callback: impl FnOnce(Result<(), Error>) + Send + 'static) {
+        if let Some((waiter, result)) = self.front.wait(self.write, Waiter::Callback(Box::new(callback))) {
+            waiter.tell(result);
+        }
+    }
+}
+
+impl Future for Durable {
+    type Output = Result<(), Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if self.front.is_durable(self.write) {
+            return Poll::Ready(Ok(()));
+        }
+        let ended = self.front.wait(self.write, Waiter::Task(cx.waker().clone()));
+        ended.map_or(Poll::Pending, |(_, result)| Poll::Ready(result))
+    }
+}
+
+/// A future with the entries of a [read](LocalLog::read). It is ready at once if they are in memory.
+#[derive(Debug)]
+#[must_use = "the entries are the result of this future"]
+pub struct Reading {
+    front: Arc<Front>,
+    found: Result<Found, Error>,
+}
+
+impl Reading {
+    /// Blocks until the entries are read. The first has the index at which the range begins.
+    ///
+    /// # Errors
+    /// [`Error::Purged`], [`Error::Damaged`], [`Error::Io`], [`Error::TooManyReads`], [`Error::OwnThread`],
+    /// [`Error::Failed`] or [`Error::Closed`].
+    pub fn wait(self) -> Result<Vec<Bytes>, Error> {
+        block_on(&Arc::clone(&self.front), self)
+    }
+}
+
+impl Future for Reading {
+    type Output = Result<Vec<Bytes>, Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Reading { front, found } = self.get_mut();
+        Poll::Ready(match found {
+            Ok(Found::Now(entries)) => Ok(std::mem::take(entries)),
+            Ok(Found::Later(answer)) => {
+                ready!(Pin::new(answer).poll(cx)).unwrap_or_else(|_| Err(front.end_reason()))
+            }
+            Err(error) => Err(error.clone()),
+        })
+    }
+}

@@ -1,0 +1,8 @@
+//! The integration tests of the local log.
+
+mod calls;
+mod faults;
+mod kernel;
+mod power;
+mod rig;
+mod space;

@@ -1,0 +1,101 @@
+//! The space on the disk, and the memory of writes that wait for it.
+
+use crate::rig::{NODE, Rig, SEGMENT_BYTES, Step};
+use std::pin::pin;
+use std::task::{Context, Waker};
+use std::time::Duration;
+use tidelog_local::{Batch, Error};
+
+#[test]
+fn purges_and_dropped_groups_keep_the_disk_flat() {
+    let mut rig = Rig::opened(1);
+    // A quiet group must not hold its segment, nor those after it.
+    rig.append(0, &[100]).unwrap();
+    let mut most = 0;
+    for round in 0..400u64 {
+        rig.append(1, &[8000]).and_then(|()| rig.append(100 + round, &[8000])).unwrap();
+        rig.write([(1, Step::Purge(round.saturating_sub(3))), (99 + round, Step::Drop)]).unwrap();
+        rig.settle();
+        most = most.max(rig.world.disk_used(NODE));
+    }
+    assert!(rig.world.disk_written(NODE) > 35 * SEGMENT_BYTES);
+    assert!(most <= 14 * SEGMENT_BYTES, "{} segments", most / SEGMENT_BYTES);
+    rig.cut_power();
+    assert_eq!(rig.recover("at the end"), 0);
+}
+
+#[test]
+fn a_purge_frees_a_full_disk() {
+    let mut rig = Rig::new(1);
+    rig.world.set_capacity(NODE, Some(12 * SEGMENT_BYTES));
+    rig.open().unwrap();
+    let refusal = (0..1000).find_map(|_| {
+        rig.settle();
+        rig.append(1, &[8000]).err()
+    });
+    assert!(refusal.as_ref().unwrap().to_string().contains("the disk is full"), "{refusal:?}");
+    rig.recover("on a full disk");
+    let end = rig.model()[&1].bounds().end;
+    assert!(end > 100);
+    rig.write([(1, Step::Purge(end))]).unwrap();
+    rig.settle();
+    rig.rest(Duration::from_secs(5));
+    for _ in 0..50 {
+        rig.append(1, &[8000]).unwrap();
+        rig.settle();
+    }
+    rig.check();
+}
+
+#[test]
+fn a_full_disk_refuses_entries() {
+    let mut rig = Rig::opened(1);
+    rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
+    let refusal = (0..1000).find_map(|_| {
+        rig.rest(Duration::from_millis(20));
+        rig.append(1, &[8000]).err()
+    });
+    assert_eq!(refusal, Some(Error::DiskFull));
+    rig.write([(1, Step::Put("a", "a vote".into()))]).unwrap();
+    rig.settle();
+    assert_eq!(rig.unacknowledged(), 0);
+}
+
+#[test]
+fn a_write_that_overfills_the_disk_fails_the_log() {
+    let mut rig = Rig::opened(1);
+    rig.world.set_capacity(NODE, Some(8 * SEGMENT_BYTES));
+    rig.append(1, &[8000]).unwrap();
+    rig.settle();
+    rig.append(1, &[10 * SEGMENT_BYTES as usize]).unwrap();
+    rig.settle();
+    assert!(matches!(rig.log().bounds(1), Err(Error::Failed { message }) if message.contains("is full")));
+    assert_eq!(rig.recover("on a full disk"), 1);
+    // The remains of the write give their space back.
+    rig.rest(Duration::from_secs(5));
+    for _ in 0..20 {
+        rig.append(1, &[8000]).unwrap();
+        rig.settle();
+    }
+    rig.check();
+}
+
+#[test]
+fn writers_wait_while_the_disk_hangs() {
+    let mut rig = Rig::new(1);
+    rig.options.pending_bytes_max = 20_000;
+    rig.open().unwrap();
+    rig.world.hang_disk(NODE, Duration::from_secs(10));
+    (0..3).for_each(|_| rig.append(1, &[8000]).unwrap());
+    let (log, mut batch) = (rig.log(), Batch::new());
+    batch.put(2, "a", "late");
+    assert_eq!(log.write(batch.clone()).unwrap_err(), Error::OwnThread);
+    let mut write = pin!(log.write_async(batch));
+    rig.rest(Duration::from_secs(5));
+    assert!(write.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    // The entries exceed the cache, and are read from memory all the same.
+    assert_eq!(log.read(1, 0..3, usize::MAX).wait().unwrap().len(), 3);
+    assert_eq!((rig.unacknowledged(), log.get(2, "a")), (3, Ok(None)));
+    rig.run(write).unwrap();
+    assert_eq!(log.get(2, "a"), Ok(Some(b"late".into())));
+}
