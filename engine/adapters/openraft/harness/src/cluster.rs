@@ -1,0 +1,96 @@
+//! Three processes in a temporary directory.
+
+use crate::network::{Peer, Request};
+use crate::{Record, Result};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+
+pub const NODES: [u64; 3] = [1, 2, 3];
+/// The pause before a failed request is repeated.
+pub const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// Only a cluster that is broken makes no progress for this long.
+pub const PATIENCE: Duration = Duration::from_secs(180);
+/// A deposed leader may never answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+pub struct Cluster {
+    program: PathBuf,
+    store: String,
+    nodes: Vec<Child>,
+    dir: TempDir,
+}
+
+impl Cluster {
+    pub fn start(program: &Path, parent: &Path, store: &str) -> Result<Cluster> {
+        let dir = tempfile::tempdir_in(parent)?;
+        let mut cluster = Cluster { program: program.into(), store: store.into(), nodes: Vec::new(), dir };
+        for node in NODES {
+            cluster.nodes.push(cluster.spawn(node)?);
+        }
+        Ok(cluster)
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    fn spawn(&self, node: u64) -> Result<Child> {
+        let mut command = Command::new(&self.program);
+        command.arg("node").arg(self.dir()).args([&node.to_string(), &self.store]);
+        Ok(command.stdin(Stdio::piped()).spawn()?)
+    }
+
+    /// Sends SIGKILL to a node. It is an error if the node has ended by itself.
+    pub fn kill(&mut self, node: u64) -> Result<()> {
+        let process = &mut self.nodes[node as usize - 1];
+        match process.try_wait()? {
+            Some(status) => Err(format!("node {node} has ended by itself: {status}").into()),
+            None => Ok(process.kill()?),
+        }
+    }
+
+    pub fn restart(&mut self, node: u64) -> Result<()> {
+        self.nodes[node as usize - 1].wait()?;
+        self.nodes[node as usize - 1] = self.spawn(node)?;
+        Ok(())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for process in &mut self.nodes {
+            let _ = process.kill().and_then(|()| process.wait());
+        }
+    }
+}
+
+/// A client that finds the leader by trying.
+pub struct Client {
+    peers: [Peer; 3],
+    /// The node that is asked first.
+    pub leader: u64,
+}
+
+impl Client {
+    pub fn new(dir: &Path) -> Client {
+        Client { peers: NODES.map(|node| Peer::new(dir, node)), leader: 1 }
+    }
+
+    pub fn peer(&mut self, node: u64) -> &mut Peer {
+        &mut self.peers[node as usize - 1]
+    }
+
+    /// Repeats a record until it is acknowledged. Returns its writer's count.
+    pub async fn write(&mut self, record: Record) -> u64 {
+        loop {
+            let call = self.peer(self.leader).call(Request::Write(record.clone()));
+            if let Ok(Ok(count)) = tokio::time::timeout(ANSWER_WAIT, call).await {
+                return count;
+            }
+            self.leader = self.leader % 3 + 1;
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+}

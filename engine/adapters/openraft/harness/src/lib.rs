@@ -1,0 +1,33 @@
+//! A small replicated service on openraft, as real processes. The tests kill them, and `compare` measures them.
+
+pub mod cluster;
+pub mod machine;
+pub mod network;
+pub mod node;
+mod rival;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+openraft::declare_raft_types!(pub Types: D = Record, R = u64, Node = openraft::EmptyNode);
+
+/// A writer's record. Each writer numbers its records from 1.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Record {
+    pub writer: u64,
+    pub number: u64,
+    pub payload: Bytes,
+}
+
+impl std::fmt::Display for Record {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "record {} of writer {}", self.number, self.writer)
+    }
+}
+
+/// Runs a future on this thread.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+}

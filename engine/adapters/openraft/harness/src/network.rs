@@ -1,0 +1,118 @@
+//! Requests and their answers over Unix sockets. A frame is a length of four bytes and a value.
+
+use crate::machine::Counts;
+use crate::{Record, Types};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    Append(AppendEntriesRequest<Types>),
+    Vote(VoteRequest<Types>),
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Counts),
+    /// The answer is the writer's count.
+    Write(Record),
+    /// The answer is the node's [`Counts`].
+    Counts,
+    /// The answer is a [`Round`](crate::node::Round).
+    Measure {
+        writers: u64,
+        time: Duration,
+    },
+}
+
+pub fn socket(dir: &Path, node: u64) -> PathBuf {
+    dir.join(format!("{node}.socket"))
+}
+
+pub fn frame(value: &impl Serialize) -> Vec<u8> {
+    let mut frame = vec![0; 4];
+    rmp_serde::encode::write_named(&mut frame, value).expect("a vector takes any value");
+    let len = u32::try_from(frame.len() - 4).expect("a frame is small");
+    frame[..4].copy_from_slice(&len.to_be_bytes());
+    frame
+}
+
+pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+    let mut bytes = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut bytes).await?;
+    rmp_serde::from_slice(&bytes).map_err(io::Error::other)
+}
+
+/// A connection to a node, which is made again after an error.
+pub struct Peer {
+    socket: PathBuf,
+    stream: Option<UnixStream>,
+}
+
+impl Peer {
+    pub fn new(dir: &Path, node: u64) -> Peer {
+        Peer { socket: socket(dir, node), stream: None }
+    }
+
+    pub async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
+        // A call that fails or is dropped takes its connection with it.
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => UnixStream::connect(&self.socket).await?,
+        };
+        stream.write_all(&frame(&request)).await?;
+        let answer: Result<T, String> = receive(&mut stream).await?;
+        self.stream = Some(stream);
+        answer.map_err(io::Error::other)
+    }
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Counts;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        Ok(self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error))?)
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        Ok(self.call(Request::Vote(request)).await.map_err(|error| Unreachable::new(&error))?)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<Types>,
+        snapshot: SnapshotOf<Types, Counts>,
+        _: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let request = Request::Snapshot(vote, snapshot.meta, snapshot.snapshot);
+        Ok(self.call(request).await.map_err(|error| Unreachable::new(&error))?)
+    }
+}
+
+/// The directory with the sockets of all nodes.
+pub struct Network(pub PathBuf);
+
+impl RaftNetworkFactory<Types> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, node: u64, _: &EmptyNode) -> Peer {
+        Peer::new(&self.0, node)
+    }
+}

@@ -1,0 +1,125 @@
+//! One node of three.
+
+use crate::machine::Machine;
+use crate::network::{Network, Request, frame, receive, socket};
+use crate::rival::Rival;
+use crate::{Record, Result, Types};
+use bytes::Bytes;
+use openraft::storage::RaftLogStorage;
+use openraft::type_config::alias::SnapshotOf;
+use openraft::{Config, SnapshotPolicy};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tidelog_openraft::{LocalLog, LogStore, Options};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{UnixListener, UnixStream};
+
+type Raft = openraft::Raft<Types, Machine>;
+
+const WARM_UP: Duration = Duration::from_millis(300);
+
+/// The result of a measurement.
+#[derive(Serialize, Deserialize)]
+pub struct Round {
+    pub records_per_s: f64,
+    pub p50: Duration,
+    pub p99: Duration,
+}
+
+/// Runs the node `id` in `dir`. The store `tidelog-small` changes its files and purges its log all the time.
+pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
+    let mut options = Options::new(dir.join(format!("{id}.log")));
+    let mut config = Config {
+        heartbeat_interval: 200,
+        election_timeout_min: 1000,
+        election_timeout_max: 2000,
+        install_snapshot_timeout: 5000,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(50_000),
+        ..Config::default()
+    };
+    match store {
+        "tidelog" => {}
+        "tidelog-small" => {
+            (options.segment_bytes, options.cache_bytes) = (1 << 20, 64 << 10);
+            (config.election_timeout_min, config.election_timeout_max) = (500, 1000);
+            (config.snapshot_policy, config.max_in_snapshot_log_to_keep) =
+                (SnapshotPolicy::LogsSinceLast(200), 50);
+        }
+        "raft-log" => return serve(dir, id, config, Rival::open(&options.dir, None)?).await,
+        "raft-log-no-wait" => {
+            return serve(dir, id, config, Rival::open(&options.dir, Some(Duration::ZERO))?).await;
+        }
+        _ => return Err(format!("there is no store {store:?}").into()),
+    }
+    serve(dir, id, config, LogStore::new(LocalLog::open(options)?, 1)).await
+}
+
+async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<Types>) -> Result<()> {
+    let machine = Machine::open(dir.join(format!("{id}.snapshot")))?;
+    let raft =
+        Raft::new(id, Arc::new(config.validate()?), Network(dir.into()), store, machine.clone()).await?;
+    if id == 1 && !raft.is_initialized().await? {
+        raft.initialize(BTreeSet::from([1, 2, 3])).await?;
+    }
+    let _ = std::fs::remove_file(socket(dir, id));
+    let (listener, watch) = (UnixListener::bind(socket(dir, id))?, raft.wait(None));
+    let mut failed = std::pin::pin!(watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => _ = tokio::spawn(converse(accepted?.0, raft.clone(), machine.clone())),
+            metrics = &mut failed => return Err(format!("openraft has stopped: {metrics:?}").into()),
+        }
+    }
+}
+
+async fn converse(mut stream: UnixStream, raft: Raft, machine: Machine) -> Result<()> {
+    fn answer(result: std::result::Result<impl Serialize, impl ToString>) -> Vec<u8> {
+        frame(&result.map_err(|error| error.to_string()))
+    }
+    loop {
+        let answer = match receive(&mut stream).await? {
+            Request::Append(request) => answer(raft.append_entries(request).await),
+            Request::Vote(request) => answer(raft.vote(request).await),
+            Request::Snapshot(vote, meta, snapshot) => {
+                answer(raft.install_full_snapshot(vote, SnapshotOf::<Types, _> { meta, snapshot }).await)
+            }
+            Request::Write(record) => answer(raft.client_write(record).await.map(|written| written.data)),
+            Request::Counts => answer(Result::Ok(machine.counts())),
+            Request::Measure { writers, time } => answer(measure(&raft, writers, time).await),
+        };
+        stream.write_all(&answer).await?;
+    }
+}
+
+/// Measures a closed loop of records of 1 KiB.
+async fn measure(raft: &Raft, writers: u64, time: Duration) -> Result<Round> {
+    let (begin, payload) = (Instant::now() + WARM_UP, Bytes::from(vec![7; 1024]));
+    let write = |writer| {
+        let (raft, payload) = (raft.clone(), payload.clone());
+        tokio::spawn(async move {
+            let (mut latencies, mut number) = (Vec::new(), 0);
+            loop {
+                let sent = Instant::now();
+                number += 1;
+                raft.client_write(Record { writer, number, payload: payload.clone() }).await?;
+                match Instant::now() {
+                    now if now >= begin + time => return Result::Ok(latencies),
+                    now if now >= begin => latencies.push(now - sent),
+                    _ => {}
+                }
+            }
+        })
+    };
+    let mut latencies = Vec::new();
+    for task in (0..writers).map(write).collect::<Vec<_>>() {
+        latencies.extend(task.await??);
+    }
+    latencies.sort_unstable();
+    let at = |percent: usize| {
+        latencies.get(latencies.len() * percent / 100).copied().ok_or("nothing was acknowledged")
+    };
+    Ok(Round { records_per_s: latencies.len() as f64 / time.as_secs_f64(), p50: at(50)?, p99: at(99)? })
+}

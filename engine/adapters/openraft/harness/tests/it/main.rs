@@ -1,0 +1,5 @@
+//! The tests of the store.
+
+mod kills;
+mod power;
+mod suite;
