@@ -6,6 +6,7 @@ use crate::meter::Meter;
 use crate::{Args, Result};
 use bytes::Bytes;
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::time::Instant;
 
 /// Payloads that do not compress: pieces of one stretch of noise, which clones share. Payloads of whole pages are aligned.
@@ -32,6 +33,70 @@ impl Payloads {
         self.at = (self.at + self.step) % Self::STARTS;
         &self.noise[self.at..][..self.bytes]
     }
+}
+
+/// The Raft groups of one thread, which get its records in turn. Groups and indexes begin at 1.
+pub struct Groups {
+    first: u64,
+    count: u64,
+    records: u64,
+}
+
+impl Groups {
+    /// The share of `thread` in `groups`. It has at least one, because raft-engine lets only one thread write to a group.
+    pub fn of(args: &Args, thread: usize) -> Result<Groups> {
+        let groups = args.list::<u64>("groups")?.pop().unwrap_or(1);
+        let threads = args.get::<u64>("threads")?.min(args.get("writers")?);
+        let count = (groups + thread as u64) / threads;
+        Ok(Groups { first: 1 + thread as u64 * groups, count: count.max(1), records: 0 })
+    }
+
+    /// Returns the groups and the indexes of the next `records`.
+    pub fn take(&mut self, records: usize) -> impl Iterator<Item = (u64, Range<u64>)> + use<> {
+        let Groups { first, count, records: start } = *self;
+        self.records += records as u64;
+        let end = self.records;
+        (start..end.min(start + count)).map(move |record| {
+            let index = 1 + record / count;
+            (first + record % count, index..index + (end - record).div_ceil(count))
+        })
+    }
+}
+
+/// The records of one write that fills a log.
+const FILL_RECORDS: usize = 1024;
+
+/// The number of such writes that make `mib` MiB of payload.
+fn fill_writes(args: &Args) -> Result<usize> {
+    Ok((args.get::<usize>("mib")? << 20).div_ceil(FILL_RECORDS * args.get::<usize>("payload")?))
+}
+
+/// Fills a log. `write` makes a number of records durable.
+pub fn fill(
+    args: &Args,
+    mut write: impl FnMut(&mut Groups, &mut Payloads, usize) -> Result<()>,
+) -> Result<()> {
+    let (mut groups, mut payloads) = (Groups::of(args, 0)?, Payloads::new(args.get("payload")?)?);
+    (0..fill_writes(args)?).try_for_each(|_| write(&mut groups, &mut payloads, FILL_RECORDS))?;
+    println!("{{}}");
+    Ok(())
+}
+
+/// Prints the time in which a filled log opens, after a check that it has all its records.
+pub fn opening<L>(
+    args: &Args,
+    open: impl FnOnce(&Args) -> Result<L>,
+    last_index: impl Fn(&L, u64) -> Result<u64>,
+) -> Result<()> {
+    let begun = Instant::now();
+    let log = open(args)?;
+    let seconds = begun.elapsed().as_secs_f64();
+    let records = (1..=args.get("groups")?).map(|group| last_index(&log, group)).sum::<Result<u64>>()?;
+    if records != (fill_writes(args)? * FILL_RECORDS) as u64 {
+        return Err(format!("the log has only {records} records").into());
+    }
+    println!("{}", serde_json::json!({ "seconds": seconds }));
+    Ok(())
 }
 
 /// Measures an engine in this process. The writers are divided among `threads`, and each thread writes the records of its

@@ -9,6 +9,7 @@ mod etcd;
 mod floor;
 mod hub;
 mod load;
+mod local_log;
 mod meter;
 mod raft_log;
 mod raft_rs;
@@ -46,6 +47,12 @@ fn main() -> ExitCode {
         Some("floor") => floor::embedded(&args),
         Some("floor-node") => floor::node(&args),
         Some("raft-engine") => raft_log::embedded(&args),
+        Some("raft-engine-fill") => raft_log::fill(&args),
+        Some("raft-engine-open") => raft_log::reopen(&args),
+        Some("local-log") => local_log::threads(&args),
+        Some("local-log-futures") => local_log::futures(&args),
+        Some("local-log-fill") => local_log::fill(&args),
+        Some("local-log-open") => local_log::reopen(&args),
         Some("raft-rs-node") => raft_rs::node(&args),
         Some("client") => load::connections(&args),
         Some("etcd") => etcd::load(&args),

@@ -11,8 +11,8 @@ use std::time::Duration;
 /// The size of Tidelog's segments.
 const FILE_MIB: u64 = 64;
 /// Above this size, the engine reuses its files. `tidelog bench append` keeps as much by default.
-const KEEP_MIB: u64 = 128;
-const PURGE_EVERY: Duration = Duration::from_millis(20);
+pub const KEEP_MIB: u64 = 128;
+pub const PURGE_EVERY: Duration = Duration::from_millis(20);
 
 /// Tells raft-engine the type of the entries.
 #[derive(Clone)]
@@ -72,19 +72,53 @@ fn purge(engine: &Engine) -> Result<Infallible> {
     }
 }
 
-/// Measures one node. Each thread has a Raft group of its own, and the engine joins their writes.
+/// Measures one node. Each thread has Raft groups of its own, and the engine joins their writes.
 pub fn embedded(args: &Args) -> Result<()> {
     let engine = &open(args)?;
     load::threads(args, |thread, writers| {
-        let (mut batch, mut index) = (LogBatch::default(), 0);
+        let (mut batch, mut groups) = (LogBatch::default(), load::Groups::of(args, thread)?);
         Ok(move |payloads: &mut load::Payloads| {
-            let entry = |_| {
-                index += 1;
-                Entry { term: 1, index, data: Bytes::copy_from_slice(payloads.next()), ..Entry::default() }
-            };
-            batch.add_entries::<Entries>(1 + thread as u64, &(0..writers).map(entry).collect::<Vec<_>>())?;
+            add(&mut batch, &mut groups, payloads, writers)?;
             engine.write(&mut batch, true)?;
             Ok(())
         })
     })
+}
+
+fn add(
+    batch: &mut LogBatch,
+    groups: &mut load::Groups,
+    payloads: &mut load::Payloads,
+    count: usize,
+) -> Result<()> {
+    for (group, indexes) in groups.take(count) {
+        let entry = |index| Entry {
+            term: 1,
+            index,
+            data: Bytes::copy_from_slice(payloads.next()),
+            ..Entry::default()
+        };
+        batch.add_entries::<Entries>(group, &indexes.map(entry).collect::<Vec<_>>())?;
+    }
+    Ok(())
+}
+
+fn open_plain(args: &Args) -> Result<Engine> {
+    let dir = args.get("dir")?;
+    Ok(Engine::open(Config { dir, batch_compression_threshold: ReadableSize(0), ..Config::default() })?)
+}
+
+/// Writes a large log.
+pub fn fill(args: &Args) -> Result<()> {
+    let (engine, mut batch) = (open_plain(args)?, LogBatch::default());
+    load::fill(args, |groups, payloads, count| {
+        add(&mut batch, groups, payloads, count)?;
+        engine.write(&mut batch, true)?;
+        Ok(())
+    })
+}
+
+/// Measures the opening of that log.
+pub fn reopen(args: &Args) -> Result<()> {
+    load::opening(args, open_plain, |engine, group| Ok(engine.last_index(group).unwrap_or(0)))
 }

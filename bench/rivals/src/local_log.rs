@@ -1,0 +1,102 @@
+//! Tidelog's `LocalLog`, with its default settings and under the loads of raft-engine.
+
+use crate::load::{self, Groups, Payloads};
+use crate::meter::Meter;
+use crate::raft_log::{KEEP_MIB, PURGE_EVERY};
+use crate::{Args, Result};
+use bytes::Bytes;
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Instant;
+use tidelog_local::{Batch, LocalLog, Options};
+
+fn open(args: &Args) -> Result<LocalLog> {
+    Ok(LocalLog::open(Options::new(args.get::<String>("dir")?))?)
+}
+
+/// Opens a log that is purged as the one of raft-engine is.
+fn open_purged(args: &Args) -> Result<LocalLog> {
+    let (log, payload) = (open(args)?, args.get("payload")?);
+    let shared = log.clone();
+    std::thread::spawn(move || {
+        let Err(error) = purge(&shared, payload);
+        eprintln!("error: the local log cannot be purged: {error}");
+        std::process::exit(1)
+    });
+    Ok(log)
+}
+
+fn purge(log: &LocalLog, payload: u64) -> Result<Infallible> {
+    loop {
+        std::thread::sleep(PURGE_EVERY);
+        let (mut batch, mut bytes) = (Batch::new(), 0);
+        for group in log.groups()? {
+            let bounds = log.bounds(group)?;
+            bytes += (bounds.end - bounds.start) * payload;
+            batch.purge_to(group, bounds.end);
+        }
+        if bytes > KEEP_MIB << 20 {
+            log.write(batch)?;
+        }
+    }
+}
+
+/// The driver of raft-engine copies each payload too.
+fn batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Batch {
+    let mut batch = Batch::new();
+    for (group, indexes) in groups.take(count) {
+        batch.append(group, indexes.start, indexes.map(|_| Bytes::copy_from_slice(payloads.next())));
+    }
+    batch
+}
+
+/// Measures writers that block their threads.
+pub fn threads(args: &Args) -> Result<()> {
+    let log = &open_purged(args)?;
+    load::threads(args, |thread, writers| {
+        let mut groups = Groups::of(args, thread)?;
+        Ok(move |payloads: &mut Payloads| Ok(log.write(batch(&mut groups, payloads, writers))?.wait()?))
+    })
+}
+
+/// Measures writers that are tasks of one thread. Each write has one record.
+pub fn futures(args: &Args) -> Result<()> {
+    let (log, writers) = (open_purged(args)?, args.get::<usize>("writers")?);
+    let source = Rc::new(RefCell::new((Groups::of(args, 0)?, Payloads::new(args.get("payload")?)?)));
+    let (tasks, meter) = (tokio::task::LocalSet::new(), Meter::start(args)?);
+    let spawn = |_| {
+        let (log, source, mut samples) = (log.clone(), Rc::clone(&source), meter.samples());
+        tasks.spawn_local(async move {
+            loop {
+                let sent = Instant::now();
+                // Writers of one group must write in the order of their indexes, so nothing is awaited in between.
+                let durable = {
+                    let (groups, payloads) = &mut *source.borrow_mut();
+                    log.write(batch(groups, payloads, 1))?
+                };
+                durable.await?;
+                if !samples.acknowledged(sent, 1) {
+                    return Result::Ok(samples);
+                }
+            }
+        })
+    };
+    let (running, mut samples) = ((0..writers).map(spawn).collect::<Vec<_>>(), Vec::new());
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    for task in running {
+        samples.push(tasks.block_on(&runtime, task)??);
+    }
+    meter.finish(samples)
+}
+
+/// Writes a large log.
+pub fn fill(args: &Args) -> Result<()> {
+    let log = open(args)?;
+    load::fill(args, |groups, payloads, count| Ok(log.write(batch(groups, payloads, count))?.wait()?))
+}
+
+/// Measures the opening of that log.
+pub fn reopen(args: &Args) -> Result<()> {
+    load::opening(args, open, |log, group| Ok(log.bounds(group)?.end.saturating_sub(1)))
+}
