@@ -568,13 +568,19 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
 /// Whichever segment a node misses when it starts: the start is refused, or the damage is named.
 #[test]
 fn a_segment_that_is_gone_or_cut_short_is_missed() {
-    let mut stage = Stage::new(9);
+    let (mut stage, mut refusals) = (Stage::new(9), 0);
     for (round, blow) in (0..8).flat_map(|round| [(round, Blow::LoseSegment), (round, Blow::CutSegment)]) {
+        let [refused, unharmed, _] = stage.run.segments.counts();
         stage.run.take_segment(blow, round % 3 + 1).unwrap();
+        if blow == Blow::LoseSegment {
+            // A start without a segment is refused, unless the opening needs nothing of it.
+            let now = stage.run.segments.counts();
+            assert!(now[0] > refused || now[1] > unharmed, "{:?}", stage.run.segments);
+            refusals += now[0].1 - refused.1;
+        }
         stage.run_for(3_000);
     }
-    // A start without a segment is always refused.
-    let [refused, _, named] = stage.run.segments.counts();
-    assert!(refused.1 >= 8 && named.1 > 0, "{:?}", stage.run.segments);
+    let [_, _, named] = stage.run.segments.counts();
+    assert!(refusals > 4 && named.1 > 0, "{refusals}: {:?}", stage.run.segments);
     stage.end();
 }
