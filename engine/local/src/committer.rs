@@ -244,7 +244,7 @@ impl Tickets {
         // The WAL knows a record by index and generation. An opening may cut an index off, and gives it again in a new
         // epoch.
         let (generation, prev_generation) = (Generation(wal.epoch()), wal.last(partition).generation);
-        if prev_generation < generation {
+        if prev_generation < generation && wal.hard_state(partition).0 < generation {
             wal.append_hard_state(self.next(), partition, generation, None)?;
         }
         let header = RecordHeader {
