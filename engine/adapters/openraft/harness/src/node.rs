@@ -38,6 +38,8 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
         election_timeout_max: 2000,
         install_snapshot_timeout: 5000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(50_000),
+        // With the default, this version of openraft loses acknowledged writes. The store's README says how.
+        enable_leader_restore: Some(false),
         ..Config::default()
     };
     match store {
@@ -69,7 +71,7 @@ async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<T
     let mut failed = std::pin::pin!(watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
     loop {
         tokio::select! {
-            accepted = listener.accept() => _ = tokio::spawn(converse(accepted?.0, raft.clone(), machine.clone())),
+            accepted = listener.accept() => drop(tokio::spawn(converse(accepted?.0, raft.clone(), machine.clone()))),
             metrics = &mut failed => return Err(format!("openraft has stopped: {metrics:?}").into()),
         }
     }
