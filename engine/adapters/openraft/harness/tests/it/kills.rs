@@ -36,7 +36,8 @@ async fn write(dir: &Path, writer: u64, seen: &Seen) {
     let mut client = Client::new(dir);
     for number in 1.. {
         // Some records exceed a batch of the WAL.
-        let payload = vec![number as u8; if (number + writer) % 97 == 0 { 400_000 } else { 2000 }].into();
+        let payload =
+            vec![number as u8; if (number + writer).is_multiple_of(97) { 400_000 } else { 2000 }].into();
         let count = client.write(Record { writer, number, payload }).await;
         assert_eq!(count, number, "an acknowledged record of writer {writer} is lost");
         seen.acknowledged.borrow_mut().insert(writer, number);
