@@ -235,6 +235,22 @@ pub enum Op {
     },
 }
 
+impl Op {
+    /// Whether the operation concerns a socket. All others concern files.
+    pub const fn is_of_socket(&self) -> bool {
+        matches!(
+            self,
+            Op::Listen { .. }
+                | Op::Accept { .. }
+                | Op::Connect { .. }
+                | Op::Send { .. }
+                | Op::Recv { .. }
+                | Op::Close { .. }
+                | Op::CloseListener { .. }
+        )
+    }
+}
+
 /// The output of a successful operation.
 #[derive(Debug)]
 pub enum Output {

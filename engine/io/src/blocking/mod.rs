@@ -105,20 +105,12 @@ impl BlockingIo {
     }
 
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        match op {
-            Op::Listen { .. }
-            | Op::Accept { .. }
-            | Op::Connect { .. }
-            | Op::Send { .. }
-            | Op::Recv { .. }
-            | Op::Close { .. }
-            | Op::CloseListener { .. } => self.begin_socket(tag, op),
-            file => {
-                let output = self.run_file(file)?;
-                self.finish(tag, Ok(output));
-                Ok(())
-            }
+        if op.is_of_socket() {
+            return self.begin_socket(tag, op);
         }
+        let output = self.run_file(op)?;
+        self.finish(tag, Ok(output));
+        Ok(())
     }
 }
 

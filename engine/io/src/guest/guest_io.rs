@@ -73,17 +73,8 @@ impl<'a> GuestIo<'a> {
 
 /// Whether this back-end would wait for the disk while it submits `op`.
 fn blocks(back_end: BackEnd, op: &Op) -> bool {
-    match op {
-        Op::List { .. } | Op::CreateDir { .. } => true,
-        Op::Listen { .. }
-        | Op::Accept { .. }
-        | Op::Connect { .. }
-        | Op::Send { .. }
-        | Op::Recv { .. }
-        | Op::Close { .. }
-        | Op::CloseListener { .. } => false,
-        _ => back_end == BackEnd::Blocking,
-    }
+    matches!(op, Op::List { .. } | Op::CreateDir { .. })
+        || back_end == BackEnd::Blocking && !op.is_of_socket()
 }
 
 impl Io for GuestIo<'_> {

@@ -246,27 +246,9 @@ impl UringIo {
 
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         match op {
-            Op::Open { .. }
-            | Op::CloseFile { .. }
-            | Op::Write { .. }
-            | Op::WriteDurable { .. }
-            | Op::Sync { .. }
-            | Op::Allocate { .. }
-            | Op::Read { .. }
-            | Op::Locate { .. }
-            | Op::Rename { .. }
-            | Op::Remove { .. }
-            | Op::CreateDir { .. }
-            | Op::SyncDir { .. }
-            | Op::List { .. } => self.begin_file(tag, op),
             Op::Space { path } => self.asking.begin(tag, path, self.bell.waker()),
-            Op::Listen { .. }
-            | Op::Accept { .. }
-            | Op::Connect { .. }
-            | Op::Send { .. }
-            | Op::Recv { .. }
-            | Op::Close { .. }
-            | Op::CloseListener { .. } => self.begin_socket(tag, op),
+            _ if op.is_of_socket() => self.begin_socket(tag, op),
+            _ => self.begin_file(tag, op),
         }
     }
 
