@@ -2,7 +2,7 @@
 //!
 //! These are plain values. `partition` keeps them consistent and counts which segments they hold.
 
-use crate::format::Boundary;
+use crate::format::{Boundary, SummarySpan};
 use tidelog_types::{Generation, Index, Lsn};
 
 /// A run of entries.
@@ -24,6 +24,11 @@ pub(crate) struct LookupSpan {
 }
 
 impl LookupSpan {
+    /// Converts a span of the summary of the segment at `base`.
+    pub(crate) fn of_summary(span: &SummarySpan, base: Lsn) -> LookupSpan {
+        let SummarySpan { first, generation, offset, count, bytes, held, pure, before } = *span;
+        LookupSpan { first, generation, lsn: base.plus(offset), count, bytes, held, pure, before }
+    }
     /// Whether its bytes are damaged.
     pub(crate) const fn is_damaged(&self) -> bool {
         self.bytes == 0

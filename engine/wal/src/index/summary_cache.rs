@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tidelog_types::{FixedMap, Lsn, PartitionId};
 
-use crate::format::{SummarySpan, summary_groups, visit_group};
+use crate::format::{summary_groups, visit_group};
 use crate::index::span::LookupSpan;
 
 /// Maximum bytes cached.
@@ -32,12 +32,14 @@ pub(crate) struct Grouped {
 }
 
 impl Grouped {
-    /// Visits the spans of a partition.
-    pub(crate) fn visit(&self, partition: PartitionId, mut visit: impl FnMut(SummarySpan)) {
+    /// Decodes the spans of a partition. The piece describes the segment at `base`.
+    fn spans(&self, partition: PartitionId, base: Lsn) -> Arc<[LookupSpan]> {
+        let mut spans = Vec::new();
         let from = self.groups.partition_point(|(of, _)| *of < partition);
         for (_, left) in self.groups.iter().skip(from).take_while(|(of, _)| *of == partition) {
-            visit_group(&self.bytes, *left, &mut visit);
+            visit_group(&self.bytes, *left, &mut |span| spans.push(LookupSpan::of_summary(&span, base)));
         }
+        spans.into()
     }
 }
 
@@ -61,9 +63,20 @@ pub(crate) struct SummaryCache {
     /// The blocks, the most recently used last.
     kept: VecDeque<(Lsn, Block)>,
     bytes: usize,
+    /// The spans that were decoded last, with their piece and partition. A log of small batches has thousands of spans
+    /// in a piece, and a scan or a move needs them for each of its reads.
+    decoded: Option<(Lsn, PartitionId, Arc<[LookupSpan]>)>,
 }
 
 impl SummaryCache {
+    /// The spans of a partition in the piece at `at`, if that is cached. The piece describes the segment at `base`.
+    pub(crate) fn spans(&mut self, at: Lsn, partition: PartitionId, base: Lsn) -> Option<Arc<[LookupSpan]>> {
+        let Block::Piece(piece) = self.get(at)? else { return None };
+        self.decoded.take_if(|(lsn, of, _)| (*lsn, *of) != (at, partition));
+        let (.., spans) = self.decoded.get_or_insert_with(|| (at, partition, piece.spans(partition, base)));
+        Some(Arc::clone(spans))
+    }
+
     pub(crate) fn get(&mut self, at: Lsn) -> Option<Block> {
         let position = self.kept.iter().position(|(lsn, _)| *lsn == at)?;
         let found = self.kept.remove(position)?;
@@ -90,6 +103,7 @@ impl SummaryCache {
     }
 
     fn remove_if(&mut self, gone: impl Fn(Lsn) -> bool) {
+        self.decoded.take_if(|(lsn, ..)| gone(*lsn));
         let mut freed = 0;
         self.kept.retain(|(lsn, block)| {
             let gone = gone(*lsn);

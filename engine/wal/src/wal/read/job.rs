@@ -209,11 +209,7 @@ impl ReadJob {
 
     /// Chooses which of `spans` to read in the segment at `base .. end`. The first span must hold the first entry.
     /// Returns `false` if there is nothing to read.
-    pub(crate) fn plan<'a>(
-        &mut self,
-        spans: impl Iterator<Item = &'a LookupSpan>,
-        (base, end): (Lsn, Lsn),
-    ) -> bool {
+    pub(crate) fn plan(&mut self, spans: impl Iterator<Item = LookupSpan>, (base, end): (Lsn, Lsn)) -> bool {
         self.spans.clear();
         let page = PAGE_BYTES as u64;
         let (mut start, mut stop) = (0, Lsn(0));
@@ -233,7 +229,7 @@ impl ReadJob {
                 break;
             }
             stop = stop.max(span.end());
-            self.spans.push(*span);
+            self.spans.push(span);
         }
         self.stage = Stage::Entries;
         self.base = base;

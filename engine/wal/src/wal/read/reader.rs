@@ -15,7 +15,7 @@ use crate::batch::frozen::Frozen;
 use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, Run};
-use crate::format::{SummarySpan, visit_summary};
+use crate::format::visit_summary;
 use crate::index::seek::Seek;
 use crate::index::span::{LookupSpan, Place};
 use crate::index::summary_cache::{Block, SummaryCache};
@@ -112,17 +112,15 @@ impl Reader {
         base: Lsn,
         partition: PartitionId,
         first: Index,
-    ) -> Result<Vec<LookupSpan>, Piece> {
+    ) -> Result<Arc<[LookupSpan]>, Piece> {
         if let Some(Block::SegmentSpans(all)) = self.summaries.get(base) {
-            return Ok(all.get(&partition).cloned().unwrap_or_default());
+            return Ok(all.get(&partition).map(|spans| spans[..].into()).unwrap_or_default());
         }
-        let mut spans = Vec::new();
         let mut pieces = summary.unwrap_or_default().iter();
-        if let Some(piece) = pieces.rfind(|p| (p.first.partition, p.first.index) <= (partition, first)) {
-            let Some(Block::Piece(found)) = self.summaries.get(piece.lsn) else { return Err(*piece) };
-            found.visit(partition, |span| spans.push(resident(&span, base)));
+        match pieces.rfind(|p| (p.first.partition, p.first.index) <= (partition, first)) {
+            Some(piece) => self.summaries.spans(piece.lsn, partition, base).ok_or(*piece),
+            None => Ok(Arc::default()),
         }
-        Ok(spans)
     }
 
     /// Searches in memory, from `first` on. The error is a lower bound of the target.
@@ -259,7 +257,7 @@ impl Wal {
                 }
                 let spans = log.spans.range(at..).enumerate();
                 let spans =
-                    spans.take_while(|(n, span)| *n == 0 || span.end() <= durable).map(|(_, span)| span);
+                    spans.take_while(|(n, span)| *n == 0 || span.end() <= durable).map(|(_, span)| *span);
                 let planned = log
                     .span(at)
                     .and_then(|span| self.core.files.holding(span.lsn))
@@ -292,13 +290,12 @@ impl Wal {
             job.first = job.first.max(seek.floor(count, |at| spans.get(at).map(|s| (s.first, s.before))));
         }
         let wanted = spans.partition_point(|s| s.last() < job.first);
-        let clipped: Vec<_> =
-            spans.iter().skip(wanted).take_while(|s| s.first <= last).map(|s| s.up_to(last)).collect();
-        if let Some(span) = clipped.first().filter(|s| s.first <= job.first && s.is_damaged()) {
+        let clipped = spans.iter().skip(wanted).take_while(|s| s.first <= last).map(|s| s.up_to(last));
+        let holding = clipped.clone().next().filter(|s| s.first <= job.first);
+        if let Some(span) = holding.filter(LookupSpan::is_damaged) {
             return self.answer_damaged(&job, span.lsn, span.last());
         }
-        let there = clipped.first().is_some_and(|s| s.first <= job.first);
-        if there && job.plan(clipped.iter(), (base, end)) {
+        if holding.is_some() && job.plan(clipped, (base, end)) {
             return self.read_entries(io, job);
         }
         if matches!(self.reader.summaries.get(base), Some(Block::SegmentSpans(_))) {
@@ -644,20 +641,6 @@ impl Wal {
                 }
             }
         }
-    }
-}
-
-/// Converts a summary's span to its in-memory form.
-pub(crate) fn resident(span: &SummarySpan, base: Lsn) -> LookupSpan {
-    LookupSpan {
-        first: span.first,
-        generation: span.generation,
-        lsn: base.plus(span.offset),
-        count: span.count,
-        bytes: span.bytes,
-        held: span.held,
-        pure: span.pure,
-        before: span.before,
     }
 }
 
