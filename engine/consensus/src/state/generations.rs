@@ -61,8 +61,8 @@ impl Generations {
     }
 
     /// The runs up to `index`, which is in the log or its base.
-    pub(crate) fn runs_to(&self, index: Index) -> Vec<Run> {
-        self.runs.iter().take_while(|run| run.first <= index).copied().collect()
+    pub(crate) fn runs_to(&self, index: Index) -> &[Run] {
+        &self.runs[..self.runs.partition_point(|run| run.first <= index)]
     }
 
     /// The last entry, or the base if the log is empty.
@@ -215,7 +215,7 @@ mod tests {
         log.push(position(5, 4));
         log.recall(&[Run { first: Index(1), generation: Generation(3) }]);
         assert_eq!(log.remembered_generation(Index(2)), None, "those are of another log");
-        log.recall(&whole.runs_to(Index(6)));
+        log.recall(whole.runs_to(Index(6)));
         assert_eq!((log.runs_to(Index(5)), log.last()), (whole.runs_to(Index(5)), position(5, 4)));
     }
 

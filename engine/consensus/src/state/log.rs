@@ -276,7 +276,7 @@ impl Log {
             timestamp: self.timestamp,
             log_start: self.starts.committed().min(covered),
             configuration: self.configurations.at(covered, initial)?,
-            runs: self.generations.runs_to(covered),
+            runs: self.generations.runs_to(covered).to_vec(),
             sessions: self.sessions.as_of(covered)?,
             end: self.end_after(covered)?,
             state: self.history.as_of(covered)?,
@@ -650,7 +650,7 @@ impl Log {
         ] {
             put(out, number);
         }
-        for run in &runs {
+        for run in runs {
             put(out, run.first.0);
             put(out, run.generation.0);
         }

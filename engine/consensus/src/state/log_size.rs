@@ -59,7 +59,8 @@ impl LogSize {
     /// Appends the encoding, with the samples thinned out evenly.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let saved = self.thinned(SAVED_MAX);
-        for number in [self.last.0, self.newest.0, self.end, self.last_of_client.0, saved.len() as u64] {
+        let count = saved.clone().count() as u64;
+        for number in [self.last.0, self.newest.0, self.end, self.last_of_client.0, count] {
             put(out, number);
         }
         for sample in saved {
@@ -72,30 +73,30 @@ impl LogSize {
     /// Returns at most `most` samples, with the first and the last one. A gap is measured as its share of the log's bytes
     /// plus its share of the log's time, so neither a burst nor a long trickle loses all its samples. Only narrow gaps
     /// are merged, so repeated thinning does not widen a wide one.
-    fn thinned(&self, most: usize) -> VecDeque<Sample> {
-        let samples = &self.samples;
-        let ends = samples.front().zip(samples.back()).filter(|_| samples.len() > most);
-        let Some((first, last)) = ends else { return samples.clone() };
+    fn thinned(&self, most: usize) -> impl Iterator<Item = &Sample> + Clone {
+        let mut gap_max = (self.samples.len() > most).then_some(2.0 / most as f64);
+        while self.spaced(gap_max).count() > most {
+            gap_max = gap_max.map(|gap| gap * 1.25);
+        }
+        self.spaced(gap_max)
+    }
+
+    /// Returns the samples without which a gap would exceed `gap_max`, or all of them.
+    fn spaced(&self, gap_max: Option<f64>) -> impl Iterator<Item = &Sample> + Clone {
         let between = |from: &Sample, to: &Sample| {
             ((to.before - from.before) as f64, to.timestamp.0.saturating_sub(from.timestamp.0) as f64)
         };
-        let (all_bytes, all_ms) = between(first, last);
-        let mut gap_max = 2.0 / most as f64;
-        loop {
-            let (mut kept, mut previous) = (VecDeque::from([*first]), first);
-            for (sample, next) in samples.iter().zip(samples.iter().skip(1)).skip(1) {
+        let ends = self.samples.front().zip(self.samples.back());
+        let (all_bytes, all_ms) = ends.map_or((0.0, 0.0), |(first, last)| between(first, last));
+        let mut previous = None;
+        let with_next = self.samples.iter().zip(self.samples.iter().skip(1).map(Some).chain([None]));
+        with_next.filter_map(move |(sample, next)| {
+            let is_needless = gap_max.zip(previous.zip(next)).is_some_and(|(gap_max, (previous, next))| {
                 let (bytes, ms) = between(previous, next);
-                if bytes / all_bytes.max(1.0) + ms / all_ms.max(1.0) > gap_max {
-                    kept.push_back(*sample);
-                    previous = sample;
-                }
-            }
-            kept.push_back(*last);
-            if kept.len() <= most {
-                return kept;
-            }
-            gap_max *= 1.25;
-        }
+                bytes / all_bytes.max(1.0) + ms / all_ms.max(1.0) <= gap_max
+            });
+            (!is_needless).then(|| *previous.insert(sample))
+        })
     }
 
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogSize, DecodeError> {
@@ -144,7 +145,7 @@ impl LogSize {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
         self.samples.push_back(Sample { index, offset, timestamp, before: self.end });
         if self.samples.len() > SAMPLES_MAX {
-            self.samples = self.thinned(SAMPLES_MAX / 2);
+            self.samples = self.thinned(SAMPLES_MAX / 2).copied().collect();
         }
         self.note_due();
     }

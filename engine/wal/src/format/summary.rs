@@ -113,7 +113,7 @@ pub fn encode_summary<'a>(
     piece_bytes_max: usize,
 ) -> Vec<(PieceStart, Vec<u8>)> {
     let mut pieces: Vec<(PieceStart, Vec<u8>)> = Vec::new();
-    let mut body = Vec::new();
+    let (mut body, mut group) = (Vec::new(), Vec::new());
     let mut partition_before = 0;
     let room = piece_bytes_max.saturating_sub(SUMMARY_HEAD_BYTES + 2 * SPAN_BYTES_MAX);
     let mut first_of_piece = None;
@@ -121,7 +121,6 @@ pub fn encode_summary<'a>(
         let mut rest = spans;
         while !rest.is_empty() {
             // As many spans of this group as fit; at least one, or the piece ends here.
-            let mut group = Vec::new();
             let (mut index, mut generation, mut offset) = (0, 0, 0);
             let (mut taken, mut boundary) = (0, Boundary::default());
             for span in rest {

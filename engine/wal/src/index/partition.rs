@@ -329,7 +329,7 @@ impl PartitionLog {
         if self.spans.is_empty() {
             self.spans = VecDeque::new();
         }
-        self.refs.shrink_to_fit();
+        self.refs.shrink_to(2 * self.refs.len());
     }
 
     /// The start of the span or ref in which a search begins. It is never below the first entry kept.

@@ -20,7 +20,8 @@ use crate::index::span::LookupSpan;
 use crate::index::summary_cache::SegmentSpans;
 use crate::segment::table::{Piece, SegmentTable};
 use crate::wal::wal_core::WalCore;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Index, Lsn, PartitionId, RecordHeader, RecordKind};
 
@@ -38,7 +39,30 @@ struct Collecting {
     /// The partition to visit next.
     next: PartitionId,
     /// The spans of the partitions visited so far.
-    groups: Vec<(PartitionId, Vec<SummarySpan>)>,
+    groups: Groups,
+}
+
+/// The spans of a segment, by ascending partition.
+#[derive(Debug, Default)]
+struct Groups {
+    spans: Vec<SummarySpan>,
+    /// Each partition, with its range of `spans`.
+    ranges: Vec<(PartitionId, Range<usize>)>,
+}
+
+impl Groups {
+    /// Adds the spans of the next partition in the segment at `base`, if it has any.
+    fn add<'a>(&mut self, partition: PartitionId, spans: impl Iterator<Item = &'a LookupSpan>, base: Lsn) {
+        let start = self.spans.len();
+        self.spans.extend(spans.map(|span| summed(span, base)));
+        if self.spans.len() > start {
+            self.ranges.push((partition, start..self.spans.len()));
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (PartitionId, &[SummarySpan])> {
+        self.ranges.iter().map(|(partition, range)| (*partition, &self.spans[range.clone()]))
+    }
 }
 
 /// A segment's summary that is being written.
@@ -141,10 +165,7 @@ impl Summaries {
                 self.postponed.1.insert(base);
                 return;
             }
-            let spans: Vec<_> = log.spans.iter().filter(inside).map(|s| summed(s, base)).collect();
-            if !spans.is_empty() {
-                groups.push((id, spans));
-            }
+            groups.add(id, log.spans.iter().filter(inside), base);
         }
         self.write(core, base, seq, &groups, false);
     }
@@ -165,24 +186,16 @@ impl Summaries {
             } else if self.postponed.1.contains(&base) {
                 at += 1;
             } else {
-                return Some(Collecting { base, next: PartitionId(0), groups: Vec::new() });
+                return Some(Collecting { base, next: PartitionId(0), groups: Groups::default() });
             }
         }
         None
     }
 
     /// Begins to write the summary of the segment at `base`.
-    fn write(
-        &mut self,
-        core: &WalCore,
-        base: Lsn,
-        segment_seq: u64,
-        groups: &[(PartitionId, Vec<SummarySpan>)],
-        again: bool,
-    ) {
+    fn write(&mut self, core: &WalCore, base: Lsn, segment_seq: u64, groups: &Groups, again: bool) {
         let head = SummaryHead { store: core.options.store, segment_seq, base, piece: 0, pieces: 1 };
-        let given = groups.iter().map(|(id, spans)| (*id, spans.as_slice()));
-        let mut left = encode_summary(&head, given, piece_bytes_max(core));
+        let mut left = encode_summary(&head, groups.iter(), piece_bytes_max(core));
         left.reverse();
         self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again });
     }
@@ -263,17 +276,13 @@ impl Summaries {
             return;
         }
         let Some(file) = core.files.peek(base) else { return };
-        let mut groups: Vec<(PartitionId, Vec<SummarySpan>)> = Vec::new();
-        for (id, spans) in found {
+        let mut groups = Groups::default();
+        for (id, spans) in BTreeMap::from_iter(found) {
             let Some(log) = core.partitions.get(*id) else { continue };
             if log.refs.iter().any(|r| r.segment == base) {
-                let live = spans.iter().filter(|span| span.last() >= log.low_water);
-                let live: Vec<_> = live.map(|span| summed(span, base)).collect();
-                groups.push((*id, live));
+                groups.add(*id, spans.iter().filter(|span| span.last() >= log.low_water), base);
             }
         }
-        groups.retain(|group| !group.1.is_empty());
-        groups.sort_unstable_by_key(|group| group.0);
         self.write(core, base, file.seq, &groups, true);
     }
 }
