@@ -2,9 +2,11 @@
 
 use glommio::io::BufferedFile;
 use glommio::timer::Timer;
+use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 use tidelog::{Next, Shard};
 
@@ -21,17 +23,16 @@ pub async fn run(shard: Shard) -> std::io::Result<()> {
 /// # Errors
 /// As [`run`].
 pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
-    let readiness: BufferedFile = shard.readiness_as()?;
-    // One read is always in flight. A cancelled one could take a signal with it.
-    let mut read = pin!(readiness.read_at(0, size_of::<u64>()));
+    let task = Rc::new(Cell::new(None));
+    let mut watcher = glommio::spawn_local(watch(shard.readiness_as()?, Rc::clone(&task)));
     let (mut timer, mut due) = (Timer::new(Duration::ZERO), Instant::now());
     loop {
         // Each poll is a turn, because the requests of this thread wake only the task.
         let busy = poll_fn(|cx| {
             shard.wake_through(cx.waker());
-            while let Poll::Ready(signal) = read.as_mut().poll(cx) {
-                signal?;
-                read.set(readiness.read_at(0, size_of::<u64>()));
+            task.set(Some(cx.waker().clone()));
+            if let Poll::Ready(error) = Pin::new(&mut watcher).poll(cx) {
+                return Poll::Ready(Err(error));
             }
             let time = match turn(&mut shard) {
                 Next::IdleUntil(time) => time,
@@ -49,5 +50,21 @@ pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next
             return Ok(());
         }
         glommio::executor().yield_task_queue_now().await;
+    }
+}
+
+/// Wakes `task` at each signal, until a read fails. One read is always in flight, because a cancelled one could take a
+/// signal with it.
+///
+/// The reads need a task of their own. A pending read keeps the waker of every poll, and glommio panics at the 32,768th
+/// copy of a waker. Requests of the host's thread cause any number of turns without a signal.
+async fn watch(readiness: BufferedFile, task: Rc<Cell<Option<Waker>>>) -> std::io::Error {
+    loop {
+        if let Err(error) = readiness.read_at(0, size_of::<u64>()).await {
+            return error.into();
+        }
+        if let Some(task) = task.take() {
+            task.wake();
+        }
     }
 }

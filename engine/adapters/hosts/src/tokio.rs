@@ -20,6 +20,7 @@ pub async fn run(shard: Shard) -> std::io::Result<()> {
 /// # Errors
 /// As [`run`].
 pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
+    #[allow(deprecated)] // it is unsound only for a descriptor that its value does not own
     let readiness = AsyncFd::with_interest(shard.readiness_as::<OwnedFd>()?, Interest::READABLE)?;
     let mut timer = pin!(tokio::time::sleep(std::time::Duration::ZERO));
     loop {
