@@ -121,6 +121,8 @@ fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
         while marks(leader).expect("it runs").low_water <= first.next() {
             s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
+        // The connection may still hold all the entries that the leader has removed.
+        s.world.break_connections(leader, behind);
         s.heal();
         let is_marking = || s.run.borrow().cluster.replica(behind, P0).expect("it runs").is_marking();
         s.until(PATIENCE, "the follower gets a base", is_marking);
