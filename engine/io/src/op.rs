@@ -238,16 +238,29 @@ pub enum Op {
 impl Op {
     /// Whether the operation concerns a socket. All others concern files.
     pub const fn is_of_socket(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Op::Listen { .. }
-                | Op::Accept { .. }
-                | Op::Connect { .. }
-                | Op::Send { .. }
-                | Op::Recv { .. }
-                | Op::Close { .. }
-                | Op::CloseListener { .. }
-        )
+            | Op::Accept { .. }
+            | Op::Connect { .. }
+            | Op::Send { .. }
+            | Op::Recv { .. }
+            | Op::Close { .. }
+            | Op::CloseListener { .. } => true,
+            Op::Open { .. }
+            | Op::CloseFile { .. }
+            | Op::Write { .. }
+            | Op::WriteDurable { .. }
+            | Op::Sync { .. }
+            | Op::Allocate { .. }
+            | Op::Read { .. }
+            | Op::Locate { .. }
+            | Op::Rename { .. }
+            | Op::Remove { .. }
+            | Op::CreateDir { .. }
+            | Op::SyncDir { .. }
+            | Op::List { .. }
+            | Op::Space { .. } => false,
+        }
     }
 }
 
