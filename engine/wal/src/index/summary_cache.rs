@@ -9,7 +9,7 @@ use tidelog_types::{FixedMap, Lsn, PartitionId};
 use crate::format::{summary_groups, visit_group};
 use crate::index::span::LookupSpan;
 
-/// Maximum bytes cached.
+/// Maximum bytes of the blocks. The spans of one partition in one block come on top.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 
 /// The spans of a whole segment, as a scan found them.
@@ -31,19 +31,20 @@ pub(crate) struct Grouped {
     groups: Box<[(PartitionId, usize)]>,
 }
 
-impl Grouped {
-    /// Decodes the spans of a partition. The piece describes the segment at `base`.
-    fn spans(&self, partition: PartitionId, base: Lsn) -> Arc<[LookupSpan]> {
-        let mut spans = Vec::new();
-        let from = self.groups.partition_point(|(of, _)| *of < partition);
-        for (_, left) in self.groups.iter().skip(from).take_while(|(of, _)| *of == partition) {
-            visit_group(&self.bytes, *left, &mut |span| spans.push(LookupSpan::of_summary(&span, base)));
-        }
-        spans.into()
-    }
-}
-
 impl Block {
+    /// Appends the spans of a partition to `spans`. The block describes the segment at `base`.
+    fn spans(&self, partition: PartitionId, base: Lsn, spans: &mut Vec<LookupSpan>) {
+        match self {
+            Block::SegmentSpans(all) => spans.extend(all.get(&partition).into_iter().flatten()),
+            Block::Piece(piece) => {
+                let from = piece.groups.partition_point(|(of, _)| *of < partition);
+                for (_, left) in piece.groups.iter().skip(from).take_while(|(of, _)| *of == partition) {
+                    visit_group(&piece.bytes, *left, |span| spans.push(LookupSpan::of_summary(&span, base)));
+                }
+            }
+        }
+    }
+
     /// Wraps a verified piece.
     pub(crate) fn piece(bytes: Bytes) -> Block {
         Block::Piece(Arc::new(Grouped { groups: summary_groups(&bytes).into(), bytes }))
@@ -63,18 +64,28 @@ pub(crate) struct SummaryCache {
     /// The blocks, the most recently used last.
     kept: VecDeque<(Lsn, Block)>,
     bytes: usize,
-    /// The spans that were decoded last, with their piece and partition. A log of small batches has thousands of spans
-    /// in a piece, and a scan or a move needs them for each of its reads.
-    decoded: Option<(Lsn, PartitionId, Arc<[LookupSpan]>)>,
+    /// The spans that were asked for last. A log of small batches has thousands of spans in a block, and a scan or a move
+    /// needs them for each of its reads.
+    decoded: Arc<Vec<LookupSpan>>,
+    /// Their block and their partition.
+    decoded_of: Option<(Lsn, PartitionId)>,
 }
 
 impl SummaryCache {
-    /// The spans of a partition in the piece at `at`, if that is cached. The piece describes the segment at `base`.
-    pub(crate) fn spans(&mut self, at: Lsn, partition: PartitionId, base: Lsn) -> Option<Arc<[LookupSpan]>> {
-        let Block::Piece(piece) = self.get(at)? else { return None };
-        self.decoded.take_if(|(lsn, of, _)| (*lsn, *of) != (at, partition));
-        let (.., spans) = self.decoded.get_or_insert_with(|| (at, partition, piece.spans(partition, base)));
-        Some(Arc::clone(spans))
+    /// The spans of a partition in the block at `at`, if that is cached. The block describes the segment at `base`.
+    pub(crate) fn spans(
+        &mut self,
+        at: Lsn,
+        partition: PartitionId,
+        base: Lsn,
+    ) -> Option<Arc<Vec<LookupSpan>>> {
+        let block = self.get(at)?;
+        if self.decoded_of.replace((at, partition)) != Some((at, partition)) {
+            let spans = Arc::make_mut(&mut self.decoded);
+            spans.clear();
+            block.spans(partition, base, spans);
+        }
+        Some(Arc::clone(&self.decoded))
     }
 
     pub(crate) fn get(&mut self, at: Lsn) -> Option<Block> {
@@ -103,7 +114,7 @@ impl SummaryCache {
     }
 
     fn remove_if(&mut self, gone: impl Fn(Lsn) -> bool) {
-        self.decoded.take_if(|(lsn, ..)| gone(*lsn));
+        self.decoded_of.take_if(|(lsn, _)| gone(*lsn));
         let mut freed = 0;
         self.kept.retain(|(lsn, block)| {
             let gone = gone(*lsn);
@@ -111,5 +122,47 @@ impl SummaryCache {
             !gone
         });
         self.bytes -= freed;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::Boundary;
+    use tidelog_types::{Generation, Index};
+
+    /// A block in which the partitions 1 and 2 have one span each, from the indexes `first` and `first + 1`.
+    fn block(first: u64) -> Block {
+        let span = |first| LookupSpan {
+            first: Index(first),
+            generation: Generation(1),
+            lsn: Lsn(0),
+            count: 1,
+            bytes: 64,
+            held: 64,
+            pure: true,
+            before: Boundary::UNKNOWN,
+        };
+        let all = [(PartitionId(1), vec![span(first)]), (PartitionId(2), vec![span(first + 1)])];
+        Block::SegmentSpans(Arc::new(all.into_iter().collect()))
+    }
+
+    #[test]
+    fn the_kept_spans_serve_only_their_own_block_and_partition() {
+        let first = |cache: &mut SummaryCache, at, partition| {
+            cache
+                .spans(Lsn(at), PartitionId(partition), Lsn(at))
+                .map(|spans| spans.first().map(|s| s.first.0))
+        };
+        let mut cache = SummaryCache::default();
+        cache.insert(Lsn(0), block(10));
+        cache.insert(Lsn(100), block(20));
+        let found =
+            [(0, 1), (0, 1), (0, 2), (100, 2), (100, 3), (100, 1)].map(|(at, of)| first(&mut cache, at, of));
+        assert_eq!(found, [Some(10), Some(10), Some(11), Some(21), None, Some(20)].map(Some));
+        cache.insert(Lsn(100), block(30));
+        assert_eq!(first(&mut cache, 100, 1), Some(Some(30)), "the block was replaced");
+        cache.forget(Lsn(100), Lsn(200));
+        assert_eq!(first(&mut cache, 100, 1), None);
     }
 }

@@ -112,9 +112,10 @@ impl Reader {
         base: Lsn,
         partition: PartitionId,
         first: Index,
-    ) -> Result<Arc<[LookupSpan]>, Piece> {
-        if let Some(Block::SegmentSpans(all)) = self.summaries.get(base) {
-            return Ok(all.get(&partition).map(|spans| spans[..].into()).unwrap_or_default());
+    ) -> Result<Arc<Vec<LookupSpan>>, Piece> {
+        // A scanned segment is cached under its base. No piece lies there, because a segment begins with its header.
+        if let Some(spans) = self.summaries.spans(base, partition, base) {
+            return Ok(spans);
         }
         let mut pieces = summary.unwrap_or_default().iter();
         match pieces.rfind(|p| (p.first.partition, p.first.index) <= (partition, first)) {
