@@ -137,6 +137,23 @@ fn the_summary_lists_every_page() {
     assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
 }
 
+/// The examples of this page belong to several workspaces. They are excerpts of files that those compile.
+#[test]
+fn the_ways_to_embed_quote_their_sources() {
+    let page = std::fs::read_to_string(root().join("docs/ways-to-embed.md")).expect("the page");
+    let sections: Vec<&str> = page.split("\n## ").skip(1).collect();
+    assert_eq!(sections.len(), page.matches("](#").count(), "each way of the table has a section");
+    for section in sections {
+        let (text, code) = section.split_once("```rust\n").expect("an example");
+        let file = text.lines().flat_map(targets).last().expect("a link to the source");
+        let source = std::fs::read_to_string(root().join("docs").join(&file)).expect("the source");
+        let mut lines = source.lines();
+        for quoted in code.lines().map(str::trim).take_while(|line| *line != "```") {
+            assert!(quoted == "// …" || lines.any(|line| line.ends_with(quoted)), "{file} lacks `{quoted}`");
+        }
+    }
+}
+
 /// Returns the program's source without comments and tests.
 fn program() -> String {
     let (root, mut code) = (root(), String::new());

@@ -11,6 +11,26 @@ use tokio::io::{Interest, unix::AsyncFd};
 ///
 /// # Errors
 /// If the runtime cannot watch the shard's descriptor. The shard is then dropped.
+///
+/// # Examples
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let temporary = tempfile::tempdir()?;
+/// # let dir = temporary.path();
+/// use tidelog::{Engine, config::Config, no_machines};
+/// let (opening, mut shards) = Engine::hosted(Config::single(dir), no_machines())?;
+/// let shard = shards.remove(0).start()?; // on the thread that will turn it
+/// tokio_uring::start(async {
+///     let turning = tokio_uring::spawn(tidelog_hosts::tokio::run(shard));
+///     let engine = opening.await?;
+///     let orders = engine.cluster().open_log("default").await?.partition(0);
+///     orders.append("two apples").await?;
+///     engine.stop();
+///     turning.await??;
+///     Ok(engine.ended().await?)
+/// })
+/// # }
+/// ```
 pub async fn run(shard: Shard) -> std::io::Result<()> {
     run_with(shard, |shard| shard.turn(crate::BUDGET)).await
 }
