@@ -43,7 +43,7 @@ fn frame(to: &mut Vec<u8>, batch: &Batch) {
 impl Pack {
     /// The batch that the entry carries.
     pub(super) fn batch(&self) -> &Batch {
-        debug_assert!(self.framed.is_empty(), "only a frozen pack is sent");
+        assert!(self.framed.is_empty(), "only a frozen pack is sent");
         &self.first
     }
 
