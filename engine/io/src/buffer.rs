@@ -5,8 +5,8 @@
 //!
 //! The pool cuts buffers from slabs: one mapping for many buffers, instead of a call to the allocator for
 //! each. Slabs for larger buffers use huge pages, so that the kernel and the device see a write of a megabyte
-//! as one piece of memory instead of 256. A pool that must not keep the rest of a slab allocates from the
-//! heap.
+//! as one piece of memory instead of 256. So do all slabs of a pool that already lends much memory. A pool that must
+//! not keep the rest of a slab allocates from the heap.
 //!
 //! A pool may have an arena: memory that is registered with a ring, so that the kernel need not look up its
 //! pages for every operation. Buffers come from the arena while it has room, and then from elsewhere.
@@ -100,14 +100,8 @@ unsafe impl Send for Slab {}
 unsafe impl Sync for Slab {}
 
 impl Slab {
-    /// The slab size for buffers of this capacity.
-    fn bytes_for(capacity: usize) -> usize {
-        if capacity <= OF_SLAB_MAX { SLAB_BYTES } else { capacity.max(LARGE_SLAB_BYTES) }
-    }
-
     /// Maps a new slab. Returns `None` if the mapping fails.
-    fn new(capacity: usize) -> Option<Arc<Slab>> {
-        let bytes = Slab::bytes_for(capacity);
+    fn new(bytes: usize) -> Option<Arc<Slab>> {
         let large = bytes >= LARGE_SLAB_BYTES;
         let mapping = if large { sys::map_huge(bytes) } else { sys::map_anonymous(bytes) };
         Some(Arc::new(Slab { start: NonNull::new(mapping.ok()?)?, bytes }))
@@ -141,8 +135,8 @@ impl Region {
     }
 
     /// Cuts a new slab into regions. Yields nothing if the slab cannot be mapped.
-    fn cut(capacity: usize) -> impl Iterator<Item = Region> {
-        Slab::new(capacity).into_iter().flat_map(move |slab| {
+    fn cut(slab_bytes: usize, capacity: usize) -> impl Iterator<Item = Region> {
+        Slab::new(slab_bytes).into_iter().flat_map(move |slab| {
             (0..slab.bytes / capacity).map(move |at| Region {
                 // SAFETY: within the slab's mapping.
                 start: unsafe { slab.start.add(at * capacity) },
@@ -207,10 +201,15 @@ impl BufferPool {
 
     /// Cuts a new slab, if the pool may keep the rest of it.
     fn take_of_new_slab(&self, capacity: usize) -> Option<Region> {
-        if self.shared.idle_bytes_max < Slab::bytes_for(capacity) || class_of(capacity).is_none() {
+        let idle_bytes_max = self.shared.idle_bytes_max;
+        // A huge page is resident as a whole, which would multiply the memory of a quiet pool.
+        let is_busy = self.live_bytes().min(idle_bytes_max / 8) >= LARGE_SLAB_BYTES;
+        let is_small = capacity <= OF_SLAB_MAX && !is_busy;
+        let bytes = if is_small { SLAB_BYTES } else { capacity.max(LARGE_SLAB_BYTES) };
+        if idle_bytes_max < bytes || class_of(capacity).is_none() {
             return None;
         }
-        let mut regions = Region::cut(capacity);
+        let mut regions = Region::cut(bytes, capacity);
         let first = regions.next()?;
         regions.for_each(|region| self.give_back(region));
         Some(first)
@@ -382,6 +381,14 @@ mod tests {
         for (n, buffer) in held.iter().enumerate() {
             assert!(buffer.iter().all(|byte| *byte == n as u8 + 1));
         }
+    }
+
+    #[test]
+    fn small_buffers_of_a_busy_pool_lie_in_large_pages() {
+        let pool = BufferPool::new(8 * LARGE_SLAB_BYTES);
+        let held: Vec<_> = (0..=LARGE_SLAB_BYTES / OF_SLAB_MAX).map(|_| pool.take(OF_SLAB_MAX)).collect();
+        let slabs = [held.first(), held.last()].map(|buffer| Some(buffer?.region().slab.as_ref()?.bytes));
+        assert_eq!(slabs, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
     }
 
     #[test]
