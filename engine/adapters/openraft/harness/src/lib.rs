@@ -5,6 +5,8 @@ pub mod machine;
 pub mod network;
 pub mod node;
 mod rival;
+#[cfg(feature = "rocksdb")]
+mod rocks;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

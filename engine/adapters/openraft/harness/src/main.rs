@@ -8,8 +8,14 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// By default `raft-log` collects writes for a millisecond before a sync. The last store does not.
-const STORES: [&str; 3] = ["tidelog", "raft-log", "raft-log-no-wait"];
+/// By default `raft-log` collects writes for a millisecond before a sync. `raft-log-no-wait` does not.
+const STORES: &[&str] = &[
+    "tidelog",
+    "raft-log",
+    "raft-log-no-wait",
+    #[cfg(feature = "rocksdb")]
+    "rocksdb",
+];
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args().skip(1).collect();
@@ -42,7 +48,7 @@ async fn compare(dir: &Path, time: Duration, rounds: usize) -> Result<()> {
         "|---".repeat(7)
     );
     for writers in [1, 16, 256] {
-        let mut all = STORES.map(|_| Vec::new());
+        let mut all: Vec<_> = STORES.iter().map(|_| Vec::new()).collect();
         for round in 0..rounds {
             for at in (0..STORES.len()).map(|nth| (nth + round) % STORES.len()) {
                 all[at].push(turn(dir, STORES[at], writers, time).await?);

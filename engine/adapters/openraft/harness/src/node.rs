@@ -54,6 +54,8 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
         "raft-log-no-wait" => {
             return serve(dir, id, config, Rival::open(&options.dir, Some(Duration::ZERO))?).await;
         }
+        #[cfg(feature = "rocksdb")]
+        "rocksdb" => return serve(dir, id, config, crate::rocks::Rocks::open(&options.dir)?).await,
         _ => return Err(format!("there is no store {store:?}").into()),
     }
     serve(dir, id, config, LogStore::new(LocalLog::open(options)?, 1)).await

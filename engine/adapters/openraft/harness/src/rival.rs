@@ -11,7 +11,7 @@ use raft_log::{Config, RaftLog};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, Read, Write};
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -82,17 +82,22 @@ impl Rival {
     }
 }
 
+/// The same indexes as a half-open range.
+pub(crate) fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let index = |bound: Bound<&u64>, included: u64, unbounded: u64| match bound {
+        Bound::Included(index) => index + included,
+        Bound::Excluded(index) => index + 1 - included,
+        Bound::Unbounded => unbounded,
+    };
+    index(range.start_bound(), 0, 0)..index(range.end_bound(), 1, u64::MAX)
+}
+
 impl RaftLogReader<Types> for Rival {
     async fn try_get_log_entries<R: RangeBounds<u64> + Send>(
         &mut self,
         range: R,
     ) -> io::Result<Vec<EntryOf<Types>>> {
-        let index = |bound: Bound<&u64>, included: u64, unbounded: u64| match bound {
-            Bound::Included(index) => index + included,
-            Bound::Excluded(index) => index + 1 - included,
-            Bound::Unbounded => unbounded,
-        };
-        let (start, end) = (index(range.start_bound(), 0, 0), index(range.end_bound(), 1, u64::MAX));
+        let Range { start, end } = indexes(&range);
         let entry = |(Packed(log_id), Packed(payload))| EntryOf::<Types> { log_id, payload };
         self.log().read(start, end).map(|read| read.map(entry)).collect()
     }
