@@ -111,6 +111,22 @@ impl Batch {
         self
     }
 
+    /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that continues the last one
+    /// becomes a part of it.
+    pub(crate) fn absorb(&mut self, later: &mut Batch) {
+        for (group, change) in later.changes.drain(..) {
+            match (self.changes.last_mut(), &change) {
+                (
+                    Some((last_group, Change::Append { count, chunks, .. })),
+                    Change::Append { count: more, chunks: each, .. },
+                ) if (*last_group, *chunks) == (group, *each) => *count += more,
+                _ => self.changes.push((group, change)),
+            }
+        }
+        self.entries.append(&mut later.entries);
+        self.bytes += std::mem::take(&mut later.bytes);
+    }
+
     /// Divides the appends into runs of entries that need the same number of chunks of `chunk_bytes`.
     pub(crate) fn divide(&mut self, chunk_bytes: usize) {
         if self.entries.iter().all(|entry| entry.len() <= chunk_bytes) {

@@ -7,7 +7,7 @@
 //! - A checkpoint is taken only between two commits.
 
 use crate::Error;
-use crate::batch::Batch;
+use crate::front::Writes;
 use crate::journal::{self, Committed, JOURNAL};
 use crate::table::{Effect, Release};
 use bytes::Bytes;
@@ -30,10 +30,12 @@ pub(crate) struct Committer {
     /// The remains of the last opening: each partition with the last record that counts.
     cuts: VecDeque<(PartitionId, Index)>,
     /// The writes that are not begun yet.
-    queue: VecDeque<Batch>,
+    queue: VecDeque<Writes>,
     /// The chunks of the write that was begun last which the WAL has not taken yet, each with its place.
     chunks: VecDeque<(PartitionId, u64, Bytes)>,
-    /// The numbers of the last write that was begun, and of the last one whose commit is in the WAL.
+    /// The numbers of the last write that was accepted, of the last one that was begun, and of the last one whose commit is
+    /// in the WAL.
+    accepted: u64,
     begun: u64,
     committed: u64,
     /// The changes of the writes between those two, the bytes of them that the WAL has taken, and their releases.
@@ -79,6 +81,7 @@ impl Committer {
             cuts,
             queue: VecDeque::new(),
             chunks: VecDeque::new(),
+            accepted: 0,
             begun: 0,
             committed: 0,
             changes: Vec::new(),
@@ -90,13 +93,13 @@ impl Committer {
         })
     }
 
-    pub(crate) fn accept(&mut self, writes: impl Iterator<Item = Batch>) {
-        self.queue.extend(writes);
+    pub(crate) fn accept(&mut self, writes: impl Iterator<Item = Writes>) {
+        self.queue.extend(writes.inspect(|writes| self.accepted += writes.count));
     }
 
     /// The number of the last write that was accepted.
     pub(crate) fn accepted(&self) -> u64 {
-        self.begun + self.queue.len() as u64
+        self.accepted
     }
 
     /// Whether the WAL has everything that was accepted, with its commit.
@@ -132,18 +135,18 @@ impl Committer {
             }
             // A commit takes no more than its batch holds. The next batch then begins between two commits, where a
             // checkpoint is possible.
-            let joins = |write: &mut Batch| {
-                self.begun == self.committed || self.changes_put == 0 && write.bytes <= wal.room()
+            let joins = |next: &mut Writes| {
+                self.begun == self.committed || self.changes_put == 0 && next.batch.bytes <= wal.room()
             };
-            let Some(write) = self.queue.pop_front_if(joins) else { return Ok(()) };
-            self.begin(write);
+            let Some(writes) = self.queue.pop_front_if(joins) else { return Ok(()) };
+            self.begin(writes);
         }
     }
 
-    fn begin(&mut self, write: Batch) {
-        self.begun += 1;
-        let mut entries = write.entries.into_iter();
-        for change in &write.changes {
+    fn begin(&mut self, Writes { batch, count }: Writes) {
+        self.begun += count;
+        let mut entries = batch.entries.into_iter();
+        for change in &batch.changes {
             journal::encode(change, &mut self.changes);
             match self.state.table.apply(change.0, &change.1) {
                 Effect::None => {}

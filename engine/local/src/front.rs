@@ -19,6 +19,9 @@ use std::task::{Poll, Waker};
 use std::thread::ThreadId;
 use tidelog_types::PartitionId;
 
+/// Writes are joined up to one part in this many of a chunk, so that they still fill the WAL's batches evenly.
+const JOINED_PART: usize = 4;
+
 pub(crate) type Callback = Box<dyn FnOnce(Result<(), Error>) + Send>;
 pub(crate) type Entries = Result<Vec<Bytes>, Error>;
 
@@ -55,10 +58,17 @@ struct State {
 /// Work for the log's thread.
 #[derive(Default)]
 pub(crate) struct Work {
-    pub(crate) writes: Vec<Batch>,
+    pub(crate) writes: Vec<Writes>,
     pub(crate) reads: Vec<DiskRead>,
     /// Whether no further work will come.
     pub(crate) closing: bool,
+}
+
+/// Consecutive writes, joined into one batch. The log's thread then handles few batches, and does not free the lists of
+/// every caller, for which the two threads would contend in the allocator.
+pub(crate) struct Writes {
+    pub(crate) batch: Batch,
+    pub(crate) count: u64,
 }
 
 /// A read whose first entries are not in memory.
@@ -197,8 +207,14 @@ impl Front {
         let bytes = batch.bytes + size_of::<Batch>();
         state.pending.push_back((bytes, None));
         state.pending_bytes += bytes;
-        state.work.writes.push(std::mem::take(batch));
-        let is_first = state.work.writes.len() == 1;
+        let is_first = state.work.writes.is_empty();
+        match state.work.writes.last_mut() {
+            Some(last) if last.batch.bytes + batch.bytes <= self.chunk_bytes / JOINED_PART => {
+                last.batch.absorb(batch);
+                last.count += 1;
+            }
+            _ => state.work.writes.push(Writes { batch: std::mem::take(batch), count: 1 }),
+        }
         drop(guard);
         if is_first {
             self.bell.wake();

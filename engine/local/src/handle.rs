@@ -129,7 +129,9 @@ impl LocalLog {
     /// # Errors
     /// [`Error::Failed`] or [`Error::Closed`].
     pub fn groups(&self) -> Result<Vec<u64>, Error> {
-        self.0.front.look(|table| table.groups().map(|(id, _)| id).collect())
+        let mut groups: Vec<u64> = self.0.front.look(|table| table.groups().map(|(id, _)| id).collect())?;
+        groups.sort_unstable();
+        Ok(groups)
     }
 
     /// Closes the log for all handles. The call blocks until all writes are durable and the directory is unlocked.

@@ -13,7 +13,7 @@ use crate::options::METADATA_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use tidelog_types::PartitionId;
+use tidelog_types::{FixedMap, PartitionId};
 
 /// The bytes that a group counts against [`METADATA_BYTES_MAX`].
 const GROUP_BYTES: usize = 256;
@@ -27,7 +27,7 @@ pub(crate) struct Table {
     partitions: u64,
     /// The bytes that count against [`METADATA_BYTES_MAX`].
     metadata_bytes: usize,
-    groups: BTreeMap<u64, Group>,
+    groups: FixedMap<u64, Group>,
 }
 
 /// One group.
@@ -85,6 +85,7 @@ impl Table {
         self.groups.get(&group)
     }
 
+    /// The groups, in no particular order.
     pub(crate) fn groups(&self) -> impl Iterator<Item = (u64, &Group)> {
         self.groups.iter().map(|(id, group)| (*id, group))
     }
