@@ -17,6 +17,11 @@ use tidelog_wal::{Wal, WalEvent};
 
 /// Releases wait this long for a commit whose batch they can share. A sync of their own would delay the next write.
 const RELEASE_AFTER: Duration = Duration::from_millis(100);
+/// The prepared segments that an opening wants to leave behind: one for control records, and one for the next opening.
+const SPARES_MIN: usize = 2;
+/// It waits for them until the WAL has done nothing for the first time, and at most for the second.
+const REGAIN_QUIET: Duration = Duration::from_millis(300);
+const REGAIN_MAX: Duration = Duration::from_secs(30);
 
 /// The side of a log that does its I/O.
 pub struct Driver {
@@ -59,7 +64,7 @@ impl Driver {
         assert!(chunk_bytes + PAGE_BYTES <= wal.message_bytes_max(), "a chunk fits any empty batch");
         let front = Arc::new(Front::new(state.table.clone(), options, chunk_bytes, io.waker()));
         front.note_full(wal.is_full());
-        Ok(Driver {
+        let mut driver = Driver {
             front,
             committer: Committer::new(state, &wal, chunk_bytes)?,
             reader: Reader::default(),
@@ -71,7 +76,29 @@ impl Driver {
             events: Vec::new(),
             wal,
             io,
-        })
+        };
+        driver.regain_spare()?;
+        Ok(driver)
+    }
+
+    /// Lets the WAL free segments if the opening has taken a reserved one of a full disk. Otherwise a program that
+    /// ends soon would leave none for the next opening.
+    fn regain_spare(&mut self) -> Result<(), Error> {
+        let latest = self.io.clock().now.after(REGAIN_MAX);
+        let (mut done, mut until) = (None, latest);
+        loop {
+            let (stats, now) = (self.wal.stats(), self.io.clock().now);
+            let work = (stats.batches, stats.disk_reads, stats.reclaimed);
+            if done.replace(work) != Some(work) || stats.in_flight + stats.reads > 0 {
+                until = latest.min(now.after(REGAIN_QUIET));
+            }
+            if stats.spares >= SPARES_MIN || now >= until {
+                return Ok(());
+            }
+            if !self.turn(until.since(now)) {
+                return Err(self.front.end_reason());
+            }
+        }
     }
 
     pub(crate) fn front(&self) -> Arc<Front> {
@@ -138,7 +165,9 @@ impl Driver {
         }
         // Readers have seen the write, so it cannot be taken back. It would block the purges behind it for ever.
         if is_refused && wal.is_full() && wal.is_drained() {
-            return Err(Error::failed(Error::DiskFull));
+            return Err(Error::failed(
+                "the disk is full, and a write that was accepted earlier does not fit",
+            ));
         }
         // The next batch grows while this one is written.
         if may_submit && wal.stats().in_flight > 0 && !committer.is_fed() {

@@ -31,7 +31,8 @@ struct Owner {
 
 impl LocalLog {
     /// Opens the log in `options.dir`, or creates it, and locks the directory. The call blocks. It reads only the end of
-    /// the log, from the newest checkpoint on. Everything that the log then shows is durable.
+    /// the log, from the newest checkpoint on. Everything that the log then shows is durable. On a full disk the call also
+    /// frees the space that the next opening needs, for at most 30 s.
     ///
     /// # Errors
     /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::Damaged`] or [`Error::Io`].

@@ -25,7 +25,7 @@
 //!   write that was reported durable.
 //! - A write is there whole or not at all, whatever its size and its number of groups.
 //! - A failed write or sync is final. Every later call fails until the log is opened again.
-//! - Damage is an error of the opening or of a read. `docs/guarantees.md` names the one exception.
+//! - Damage is an error of the opening or of a read. `docs/guarantees.md` names the exceptions.
 //! - A batch that [`LocalLog::write`] refuses has changed nothing.
 //!
 //! # The modules, from the bottom up

@@ -99,3 +99,33 @@ fn writers_wait_while_the_disk_hangs() {
     rig.run(write).unwrap();
     assert_eq!(log.get(2, "a"), Ok(Some(b"late".into())));
 }
+
+/// Each opening takes a segment. One whose log ends at once must not have used up the last one.
+#[test]
+fn a_full_disk_survives_any_number_of_short_lives() {
+    for (entry_bytes, votes) in
+        [(8000, 0), (8000, 20), (8000, 45), (25_000, 0), (3 * SEGMENT_BYTES as usize, 0)]
+    {
+        let mut rig = Rig::new(1);
+        rig.world.set_capacity(NODE, Some(12 * SEGMENT_BYTES));
+        rig.open().unwrap();
+        while rig.append(1, &[entry_bytes]).is_ok() {
+            rig.settle();
+        }
+        for _ in 0..votes {
+            let _ = rig.write([(1, Step::Put("a", "a vote".into()))]);
+            rig.settle();
+        }
+        for life in 0..6 {
+            rig.open()
+                .unwrap_or_else(|error| panic!("{entry_bytes} bytes, {votes} votes, life {life}: {error}"));
+        }
+        rig.recover("on a full disk");
+        rig.write([(1, Step::Drop)]).unwrap();
+        rig.settle();
+        rig.rest(Duration::from_secs(5));
+        rig.append(1, &[8000]).unwrap();
+        rig.settle();
+        rig.check();
+    }
+}
