@@ -29,6 +29,8 @@ const SLAB_BYTES: usize = 1 << 20;
 const OF_SLAB_MAX: usize = SLAB_BYTES / 16;
 /// The size of a slab for larger buffers. The largest buffers get a slab each.
 const LARGE_SLAB_BYTES: usize = sys::HUGE_PAGE_BYTES;
+/// Only a pool that may keep this much cuts small buffers from large slabs. Each of their classes takes one slab.
+const BUSY_IDLE_BYTES_MIN: usize = 8 * LARGE_SLAB_BYTES;
 
 /// A pool of page-aligned buffers in power-of-two classes. Clones share it; it may be used from any thread.
 #[derive(Clone, Debug)]
@@ -202,8 +204,8 @@ impl BufferPool {
     /// Cuts a new slab, if the pool may keep the rest of it.
     fn take_of_new_slab(&self, capacity: usize) -> Option<Region> {
         let idle_bytes_max = self.shared.idle_bytes_max;
-        // A huge page is resident as a whole, which would multiply the memory of a quiet pool.
-        let is_busy = self.live_bytes().min(idle_bytes_max / 8) >= LARGE_SLAB_BYTES;
+        // A huge page is resident as a whole, which would multiply the memory of a quiet or a small pool.
+        let is_busy = self.live_bytes() >= LARGE_SLAB_BYTES && idle_bytes_max >= BUSY_IDLE_BYTES_MIN;
         let is_small = capacity <= OF_SLAB_MAX && !is_busy;
         let bytes = if is_small { SLAB_BYTES } else { capacity.max(LARGE_SLAB_BYTES) };
         if idle_bytes_max < bytes || class_of(capacity).is_none() {
@@ -385,7 +387,7 @@ mod tests {
 
     #[test]
     fn small_buffers_of_a_busy_pool_lie_in_large_pages() {
-        let pool = BufferPool::new(8 * LARGE_SLAB_BYTES);
+        let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
         let held: Vec<_> = (0..=LARGE_SLAB_BYTES / OF_SLAB_MAX).map(|_| pool.take(OF_SLAB_MAX)).collect();
         let slabs = [held.first(), held.last()].map(|buffer| Some(buffer?.region().slab.as_ref()?.bytes));
         assert_eq!(slabs, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);

@@ -111,8 +111,8 @@ impl Batch {
         self
     }
 
-    /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that continues the last one
-    /// becomes a part of it.
+    /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that
+    /// continues the last one becomes a part of it.
     pub(crate) fn absorb(&mut self, later: &mut Batch) {
         for (group, change) in later.changes.drain(..) {
             match (self.changes.last_mut(), &change) {

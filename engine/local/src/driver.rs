@@ -13,14 +13,13 @@ use std::time::Duration;
 use tidelog_io::{Completion, Io, Wait};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Incarnation, Monotonic, NodeId, ShardId};
-use tidelog_wal::{Wal, WalEvent};
+use tidelog_wal::{RESERVED_SEGMENTS, Wal, WalEvent};
 
 /// Releases wait this long for a commit whose batch they can share. A sync of their own would delay the next write.
 const RELEASE_AFTER: Duration = Duration::from_millis(100);
-/// The prepared segments that an opening wants to leave behind: one for control records, and one for the next opening.
-const SPARES_MIN: usize = 2;
-/// It waits for them until the WAL has done nothing for the first time, and at most for the second.
+/// An opening stops waiting for the reserved segments when the WAL has done nothing for this long.
 const REGAIN_QUIET: Duration = Duration::from_millis(300);
+/// The longest time for which an opening waits for them.
 const REGAIN_MAX: Duration = Duration::from_secs(30);
 
 /// The side of a log that does its I/O.
@@ -92,7 +91,7 @@ impl Driver {
             if done.replace(work) != Some(work) || stats.in_flight + stats.reads > 0 {
                 until = latest.min(now.after(REGAIN_QUIET));
             }
-            if stats.spares >= SPARES_MIN || now >= until {
+            if stats.spares >= RESERVED_SEGMENTS || now >= until {
                 return Ok(());
             }
             if !self.turn(until.since(now)) {

@@ -141,5 +141,6 @@ pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
 pub use recovery::open::RecoveryReport;
 pub use scan::salvage::Lost;
+pub use segment::allocator::RESERVED_SEGMENTS;
 pub use state::replay::Replay;
 pub use wal::{ScrubStats, Slow, SlowCause, Wal};

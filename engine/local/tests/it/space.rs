@@ -100,7 +100,7 @@ fn writers_wait_while_the_disk_hangs() {
     assert_eq!(log.get(2, "a"), Ok(Some(b"late".into())));
 }
 
-/// Each opening takes a segment. One whose log ends at once must not have used up the last one.
+/// Each opening takes a segment. A log that ends right after its opening must leave one for the next opening.
 #[test]
 fn a_full_disk_survives_any_number_of_short_lives() {
     for (entry_bytes, votes) in

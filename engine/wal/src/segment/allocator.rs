@@ -33,7 +33,7 @@ use tidelog_types::{Lsn, Monotonic};
 const FILL_BYTES: u64 = 1 << 20;
 /// Prepared segments that entries may not use on a full disk. One is for control records or the next epoch. The other
 /// is for the epoch after that, which then reclaims its predecessor's segment.
-pub(crate) const RESERVED_SEGMENTS: usize = 2;
+pub const RESERVED_SEGMENTS: usize = 2;
 /// For this many rolls after a segment was last reclaimed, the allocator waits for another instead of creating one.
 const ROLLS_PATIENT: usize = 8;
 /// With fewer segments ready, a new one is created even if a reclaimed one is expected, so that the roll after next
