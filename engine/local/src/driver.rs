@@ -8,9 +8,10 @@ use crate::identity::Identity;
 use crate::journal::{JOURNAL, Journal};
 use crate::options::Options;
 use crate::reader::Reader;
+use crate::space::SpaceWatch;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_io::{Completion, Io, Wait};
+use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Incarnation, Monotonic, NodeId, ShardId};
 use tidelog_wal::{RESERVED_SEGMENTS, Wal, WalEvent};
@@ -30,6 +31,7 @@ pub struct Driver {
     committer: Committer,
     reader: Reader,
     delay: Delay,
+    space: SpaceWatch,
     /// The time at which releases are written without a commit.
     release_at: Monotonic,
     has_ended: bool,
@@ -68,6 +70,7 @@ impl Driver {
             committer: Committer::new(state, &wal, chunk_bytes)?,
             reader: Reader::default(),
             delay: Delay::default(),
+            space: SpaceWatch::new(&options.dir),
             release_at: io.clock().now,
             has_ended: false,
             work: Work::default(),
@@ -128,10 +131,14 @@ impl Driver {
             return Err(Error::Closed);
         }
         self.reader.submit(&mut self.wal, &mut *self.io);
+        self.space.query(&self.wal, &mut *self.io);
         let wait = self.write(wait_max)?;
         self.io.poll(wait, &mut self.completions);
         for completion in self.completions.drain(..) {
-            self.wal.complete(&mut *self.io, completion, &mut self.events);
+            match completion.tag.class {
+                IoClass::Wal => self.wal.complete(&mut *self.io, completion, &mut self.events),
+                _ => self.space.complete(completion, &mut self.wal),
+            }
         }
         self.wal.tick(&mut *self.io, &mut self.events);
         self.report()

@@ -53,6 +53,7 @@ mod journal;
 mod options;
 mod reader;
 mod recent;
+mod space;
 mod table;
 
 pub use batch::Batch;

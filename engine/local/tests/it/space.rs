@@ -102,7 +102,7 @@ fn writers_wait_while_the_disk_hangs() {
 
 /// Each opening takes a segment. A log that ends right after its opening must leave one for the next opening.
 #[test]
-fn a_full_disk_survives_any_number_of_short_lives() {
+fn a_full_disk_survives_short_lives() {
     for (entry_bytes, votes) in
         [(8000, 0), (8000, 20), (8000, 45), (25_000, 0), (3 * SEGMENT_BYTES as usize, 0)]
     {
@@ -127,5 +127,25 @@ fn a_full_disk_survives_any_number_of_short_lives() {
         rig.append(1, &[8000]).unwrap();
         rig.settle();
         rig.check();
+    }
+}
+
+/// Fast writers can use up the prepared segments before the zeros of the next one find no space. Their batches are also
+/// large, so that the tail which an opening writes again is too much for compaction.
+#[test]
+fn a_disk_that_bursts_have_filled_survives_short_lives() {
+    for (segment_bytes, segments, burst) in [(4 << 20, 6, 3), (8 << 20, 5, 12)] {
+        let mut rig = Rig::new(1);
+        rig.options.segment_bytes = segment_bytes;
+        rig.world.set_capacity(NODE, Some(segments * segment_bytes + segment_bytes / 2));
+        rig.open().unwrap();
+        while (0..burst).all(|_| rig.append(1, &[100_000]).is_ok()) {
+            rig.settle();
+        }
+        rig.settle();
+        for life in 0..5 {
+            rig.open().unwrap_or_else(|error| panic!("bursts of {burst}, life {life}: {error}"));
+        }
+        rig.recover("on a full disk");
     }
 }

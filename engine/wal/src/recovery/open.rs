@@ -76,7 +76,8 @@ pub struct RecoveryReport {
 }
 
 /// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
-/// that adds little then costs no segment.
+/// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
+/// of its predecessor, which can be too much for compaction.
 const FOLD_BYTES_MAX: u64 = 1 << 20;
 
 /// The result of reading the WAL.
@@ -93,7 +94,7 @@ pub(crate) struct ScanResult {
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments at the end in which nothing was ever written.
     pub(crate) blank: Vec<PathBuf>,
-    /// Whether even the first epoch is rewritten whole if it is small.
+    /// Whether the disk was full. Then even the first epoch is rewritten whole if it is small.
     pub(crate) fold: bool,
     /// Bytes of the good batches.
     pub(crate) bytes: u64,
@@ -429,6 +430,8 @@ impl Opening<'_, '_> {
             let mut folded = Vec::new();
             let worth = part.prev_epoch_end > Lsn(0) || judged.fold;
             let mut foldable = worth && part.end.is_none() && part.start > checkpoint;
+            let fold_bytes_max =
+                FOLD_BYTES_MAX + if judged.fold { self.options.batch_bytes_max as u64 } else { 0 };
             let mut bytes_of_part = 0;
             let mut again = None;
             loop {
@@ -440,7 +443,7 @@ impl Opening<'_, '_> {
                         self.report.records += judged.state.apply(&source, &header, bytes, self.replay)?;
                         bytes_of_part += u64::from(header.total_len);
                         judged.bytes += u64::from(header.total_len);
-                        foldable &= bytes_of_part <= FOLD_BYTES_MAX && header.checkpoint < part.start;
+                        foldable &= bytes_of_part <= fold_bytes_max && header.checkpoint < part.start;
                         if foldable {
                             let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                             let what = Tail::Good(source.clone(), header);
