@@ -34,9 +34,8 @@ impl Drop for DirectoryLock {
 /// The reason why a directory cannot be locked.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds the lock.
-    #[error("{} is in use by another process{}: stop it, or use another directory", directory.display(),
-        holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
+    /// The lock is held, by another process or by this one.
+    #[error("{} is {}", directory.display(), LockError::use_by(*holder))]
     Held {
         /// The directory.
         directory: PathBuf,
@@ -48,12 +47,25 @@ pub enum LockError {
     Io(#[from] IoError),
 }
 
+impl LockError {
+    /// Says who uses a directory whose lock names `holder`, and what to do.
+    pub fn use_by(holder: Option<u32>) -> String {
+        let who = match holder {
+            // Each container may have a process with this id.
+            Some(pid) if pid == std::process::id() => format!("this process, or another with its pid {pid}"),
+            Some(pid) => format!("another process (pid {pid})"),
+            None => "another process".into(),
+        };
+        format!("in use by {who}: stop it, or use another directory")
+    }
+}
+
 /// Locks the directory at `path` with advisory locks on the directory itself and on the file `LOCK` in it. The file
 /// records the holder's process id and stays after the unlock. If somebody removes it as a leftover, the lock on the
 /// directory still holds. (With the file alone, two processes could lock two files of the same name.)
 ///
 /// # Errors
-/// If another process holds the lock, or the file cannot be created.
+/// If the lock is held, or the file cannot be created.
 pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
     let lock = path.join("LOCK");
     let refuse = |errno| LockError::Io(file_error(errno, "lock", &lock));

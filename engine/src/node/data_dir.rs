@@ -337,9 +337,7 @@ pub(crate) fn not_held(dir: &Path, error: LockError) -> Error {
     match error {
         LockError::Io(error) => unusable(dir, &error),
         LockError::Held { holder, .. } => {
-            let holder = holder.map_or(String::new(), |pid| format!(" (pid {pid})"));
-            let why = format!("it is in use by another process{holder}: stop it, or use another directory");
-            Error::Directory { path: dir.to_owned(), why }
+            Error::Directory { path: dir.to_owned(), why: format!("it is {}", LockError::use_by(holder)) }
         }
     }
 }
