@@ -12,6 +12,7 @@ use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{Builder, IoUring, Probe, cqueue, opcode};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::sync::atomic::{Ordering, fence};
 use tidelog_types::Monotonic;
 
 /// The maximum number of kernel worker threads for operations that would block.
@@ -79,9 +80,15 @@ pub(super) struct Ring {
     reaped: Vec<cqueue::Entry>,
     /// The time of the first of the current out-of-memory refusals, and their number.
     refused: Option<(Monotonic, u32)>,
+    /// Whether [`Ring::is_quiet`] has switched the signal of the eventfd on.
+    is_signalling: bool,
 }
 
 impl Ring {
+    fn new(ring: IoUring, registered_files: usize) -> Ring {
+        Ring { ring, registered_files, reaped: Vec::new(), refused: None, is_signalling: false }
+    }
+
     /// A ring with room for `entries` entries at once, and twice as many completions.
     pub(super) fn open(
         entries: usize,
@@ -120,14 +127,14 @@ impl Ring {
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
             off.push(SwitchedOff { what: "a bound on kernel workers", why: error.to_string() });
         }
-        Ok((Ring { ring, registered_files, reaped: Vec::new(), refused: None }, features, off))
+        Ok((Ring::new(ring, registered_files), features, off))
     }
 
     /// A ring whose completions the caller must poll for with [`Ring::poll_device`]. It takes only direct reads and
     /// writes.
     pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
         let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
-        Ok(Ring { ring, registered_files: 0, reaped: Vec::new(), refused: None })
+        Ok(Ring::new(ring, 0))
     }
 
     /// Registers an arena of `bytes` bytes, or a smaller one if the limit on locked memory requires it.
@@ -213,13 +220,18 @@ impl Ring {
         self.has_completions() || self.ring.submission().taskrun()
     }
 
-    /// Makes the ring signal `eventfd` at each completion, and when task work begins to wait.
+    /// Makes the ring signal `eventfd` at each completion, and when task work begins to wait. It does so only from a call
+    /// of [`Ring::is_quiet`] to the next enter: the completions that this thread reaps itself must not wake it again.
     pub(super) fn signal(&self, eventfd: RawFd) -> std::io::Result<()> {
         self.ring.submitter().register_eventfd(eventfd)
     }
 
     /// Whether the ring has nothing to submit, to run or to reap. Only then does its next event signal the eventfd.
     pub(super) fn is_quiet(&mut self) -> bool {
+        self.is_signalling = true;
+        self.ring.completion().enable_eventfd();
+        // An event that has found the signal off is visible to the checks below.
+        fence(Ordering::SeqCst);
         if self.has_news() || !self.ring.submission().is_empty() {
             return false;
         }
@@ -237,6 +249,9 @@ impl Ring {
     /// Submits the queued entries, runs deferred task work, and waits for a completion as `stay` says. A signal may cut
     /// the wait short.
     pub(super) fn enter(&mut self, stay: Stay) {
+        if std::mem::take(&mut self.is_signalling) {
+            self.ring.completion().disable_eventfd();
+        }
         let result = match stay {
             Stay::No => {
                 let queue = self.ring.submission();
