@@ -11,7 +11,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
 use std::task::{Context, Waker};
-use tidelog_local::{Batch, Durable};
+use tidelog_local::{Batch, Bytes, Durable};
 
 pub use tidelog_local::{Error, LocalLog, Options};
 
@@ -20,6 +20,8 @@ const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 /// Maximum bytes of entries that replication reads at once, unless the first is larger.
 const REPLICATION_BYTES_MAX: usize = 4 << 20;
+/// The memory that a store keeps for encoding.
+const ENCODED_BYTES_KEPT: usize = 256 << 10;
 
 /// The log of one Raft group. Each of its `io::Error`s holds an [`Error`], or says which value could not be encoded or
 /// decoded.
@@ -39,6 +41,8 @@ pub struct LogStore<C: RaftTypeConfig> {
     reader: LogReader<C>,
     /// The encoded committed log id, while it waits for the next write.
     committed: Option<Vec<u8>>,
+    /// The entries of an append. It is kept for its memory.
+    encoded: Vec<u8>,
 }
 
 /// A reader of the log of one Raft group. It sees every write of the group's [`LogStore`] at once.
@@ -52,7 +56,11 @@ pub struct LogReader<C: RaftTypeConfig> {
 impl<C: RaftTypeConfig> LogStore<C> {
     /// The store of `group`, which is any number that no other store of `log` uses.
     pub fn new(log: LocalLog, group: u64) -> LogStore<C> {
-        LogStore { reader: LogReader { log, group, types: PhantomData }, committed: None }
+        LogStore {
+            reader: LogReader { log, group, types: PhantomData },
+            committed: None,
+            encoded: Vec::new(),
+        }
     }
 
     /// Writes the changes that `fill` makes to the group, together with the committed log id.
@@ -117,15 +125,22 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         I: IntoIterator<Item = C::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut first, mut encoded) = (None, Vec::new());
+        let (mut first, mut places) = (None, Vec::new());
+        self.encoded.clear();
         for entry in entries {
-            let index = entry.index();
-            if index.checked_sub(*first.get_or_insert(index)) != Some(encoded.len() as u64) {
+            let (index, start) = (entry.index(), self.encoded.len());
+            if index.checked_sub(*first.get_or_insert(index)) != Some(places.len() as u64) {
                 let message = format!("the entry with index {index} does not follow the one before it");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
-            encoded.push(encode(&entry)?);
+            encode_into(&mut self.encoded, &entry)?;
+            places.push(start..self.encoded.len());
         }
+        // The entries share one allocation of the exact length, because the log's limits count only lengths.
+        let all = Bytes::copy_from_slice(&self.encoded);
+        self.encoded.clear();
+        self.encoded.shrink_to(ENCODED_BYTES_KEPT);
+        let encoded = places.into_iter().map(|place| all.slice(place));
         let durable = self.write(|batch, group| batch.append(group, first.unwrap_or(0), encoded)).await?;
         durable.then(move |result| callback.io_completed(result.map_err(io::Error::other)));
         Ok(())
@@ -192,11 +207,13 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogReader<C> {
 }
 
 /// The format describes itself. A more compact one would store some types of serde that it cannot read back.
+fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, value: &T) -> io::Result<()> {
+    rmp_serde::encode::write_named(bytes, value).map_err(|error| invalid::<T>("encoded", &error))
+}
+
 fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let mut bytes = rmp_serde::to_vec_named(value).map_err(|error| invalid::<T>("encoded", &error))?;
-    // The log's limits count the length of an entry, not its capacity.
-    bytes.shrink_to_fit();
-    Ok(bytes)
+    let mut bytes = Vec::new();
+    encode_into(&mut bytes, value).map(|()| bytes)
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
