@@ -4,6 +4,7 @@ use crate::Result;
 use crate::cell::Cell;
 use crate::meter::{COUNTED, UNCOUNTED};
 use crate::ring::MARK;
+use crate::simulated::STEADY_ROUNDS;
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -31,6 +32,8 @@ pub(crate) enum Tool {
     Callgrind,
     Dhat,
     Strace,
+    /// The program's own allocator, which is fast enough for a long run.
+    Allocator,
 }
 
 impl Tool {
@@ -53,6 +56,12 @@ impl Tool {
                     of_all("allocations", allocations.parse()?),
                     of_all("disk-bytes", disk_bytes.parse()?),
                 ])
+            }
+            Tool::Allocator => {
+                let printed = run(&mut Command::new("env"), "steady", cell, dir)?;
+                let (allocations, _) = printed.split_once(' ').ok_or("the cell printed no counts")?;
+                let value = allocations.parse::<f64>()? / (STEADY_ROUNDS * cell.writers) as f64;
+                Ok(vec![Count { name: "allocs-steady", value, repeats: true }])
             }
             Tool::Dhat => {
                 let file = format!("{cell}.dhat");

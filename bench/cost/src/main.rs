@@ -15,6 +15,7 @@ mod simulated;
 use cell::Cell;
 use count::{Count, Tool};
 use figures::{Counts, Figures, rounded};
+use simulated::Run;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -38,8 +39,8 @@ fn main() -> ExitCode {
         }
         ([], _) => check(false),
         (["--write"], _) => check(true),
-        (["simulated", _], Some(cell)) => {
-            simulated::run(cell);
+        ([mode @ ("simulated" | "steady"), _], Some(cell)) => {
+            simulated::run(cell, if *mode == "steady" { Run::Steady } else { Run::Short });
             Ok(true)
         }
         (["ring", name], Some(cell)) => {
@@ -109,6 +110,7 @@ fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
         jobs.extend([(cell, Tool::Dhat), (cell, Tool::Callgrind)]);
         if cell.payload_bytes == Cell::LARGE && cell.connections == 1 {
             jobs.push((cell, Tool::Strace));
+            jobs.extend((cell.writers > 1).then_some((cell, Tool::Allocator)));
         }
     }
     let jobs = Mutex::new(jobs);

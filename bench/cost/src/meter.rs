@@ -14,6 +14,7 @@ pub(crate) const UNCOUNTED: &str = "tidelog_cost::meter::uncounted";
 
 thread_local! {
     static ON: Cell<bool> = const { Cell::new(false) };
+    static SEGMENTS_COUNT: Cell<bool> = const { Cell::new(false) };
     static IN_COUNTED: Cell<usize> = const { Cell::new(0) };
     static IN_UNCOUNTED: Cell<usize> = const { Cell::new(0) };
     static WRITTEN: Cell<usize> = const { Cell::new(0) };
@@ -23,6 +24,11 @@ thread_local! {
 pub(crate) fn start() {
     ON.set(true);
     WRITTEN.set(0);
+}
+
+/// Allows new segments during the count. They would distort a short one.
+pub(crate) fn count_segments() {
+    SEGMENTS_COUNT.set(true);
 }
 
 /// The allocations of the product since [`start`].
@@ -73,7 +79,7 @@ impl<I: Io> Io for Uncounted<I> {
                 WRITTEN.set(WRITTEN.get() + data.iter().map(|piece| piece.len()).sum::<usize>());
             }
             assert!(
-                !(ON.get() && matches!(op, Op::Open { .. })),
+                !ON.get() || SEGMENTS_COUNT.get() || !matches!(op, Op::Open { .. }),
                 "a file is opened during the count: {op:?}. If the segment is full, shorten the rounds"
             );
             self.0.submit(tag, op);

@@ -17,22 +17,47 @@ const CLIENT: u64 = 100;
 /// A cluster has this time for its formation, its first segments and its elections.
 const SET_UP_NS: u64 = 5_000_000_000;
 
+/// The rounds of a steady count, and of its warm-up. Records of 1 KiB fill two segments in that many.
+pub(crate) const STEADY_ROUNDS: u64 = 512;
+
+/// The length of a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Run {
+    /// A few rounds within one small segment, for valgrind.
+    Short,
+    /// Enough rounds for every queue to reach its size, with segments of the default size.
+    Steady,
+}
+
 /// Runs the cell. Prints the allocations and the bytes to the disks, of all counted records together.
-pub(crate) fn run(cell: Cell) {
+pub(crate) fn run(cell: Cell, run: Run) {
     let world = World::with(SEED, steady());
     let addresses: Vec<SocketAddr> = (1..=cell.nodes).map(|id| world.address(id, 7100)).collect();
-    let options = |id| options(&cell.config(id, Path::new("/data/node"), &addresses));
+    let options = |id| {
+        let mut config = cell.config(id, Path::new("/data/node"), &addresses);
+        if run == Run::Short {
+            return options(&config);
+        }
+        config.wal.segment_size = 64 << 20;
+        Options::from(&config)
+    };
     let mut round: Box<dyn FnMut(u64)> = if cell.nodes == 1 {
         let mut node = Embedded::open(cell, Uncounted(world.node(1)), options(1));
         Box::new(move |records| node.round(records))
     } else {
         let client = Remote::new(cell, world.node(CLIENT), addresses.clone());
-        let mut cluster = Cluster::open(&world, (1..=cell.nodes).map(options), client);
+        let mut cluster = Cluster::open(&world, (1..=cell.nodes).map(options), client, run);
         Box::new(move |records| cluster.round(records))
     };
     cell.warm_up().for_each(&mut round);
+    let mut counted = cell.rounds();
+    if run == Run::Steady {
+        counted = STEADY_ROUNDS;
+        (0..STEADY_ROUNDS).for_each(|_| round(cell.writers));
+        meter::count_segments();
+    }
     meter::start();
-    (0..cell.rounds()).for_each(|_| round(cell.writers));
+    (0..counted).for_each(|_| round(cell.writers));
     println!("{} {}", meter::product_allocations(), meter::disk_bytes());
     // Dropping the world would only cost time.
     std::mem::forget(round);
@@ -60,7 +85,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn open(world: &World, nodes: impl Iterator<Item = Options>, client: Remote<SimIo>) -> Cluster {
+    fn open(world: &World, nodes: impl Iterator<Item = Options>, client: Remote<SimIo>, run: Run) -> Cluster {
         let open = |options: Options| {
             let mut io = Uncounted(world.node(options.node.0));
             world.wake(options.node.0);
@@ -72,7 +97,7 @@ impl Cluster {
         let mut cluster = Cluster { world: world.clone(), nodes: nodes.map(open).collect(), client };
         // With slow disks, a thousand elections share few batches. That saves valgrind most of the set-up.
         let ids = 1..=cluster.nodes.len() as u64;
-        ids.clone().for_each(|id| world.slow_disk(id, 25));
+        ids.clone().for_each(|id| world.slow_disk(id, if run == Run::Short { 25 } else { 1 }));
         while let Some(step) = world.step_until(SET_UP_NS) {
             cluster.take(step);
         }
