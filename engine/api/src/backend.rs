@@ -4,6 +4,7 @@
 
 pub use crate::answer::{Answer, Answers, Responder, channel, queue};
 pub use crate::clock::Clock;
+pub use crate::line::Line;
 pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
 pub use crate::permit::Grant;
 pub use crate::writer::WriterCore;

@@ -99,7 +99,7 @@ impl Clock {
     }
 
     /// Waits for this long.
-    pub(crate) async fn sleep(&self, time: Duration) {
+    pub async fn sleep(&self, time: Duration) {
         let (until, mut timer) = (self.now().after(time), None);
         std::future::poll_fn(|cx| {
             if self.now() >= until {

@@ -35,6 +35,7 @@ pub mod backend;
 mod clock;
 mod cluster;
 mod error;
+mod line;
 mod log;
 mod log_options;
 mod own_thread;

@@ -1,6 +1,7 @@
-//! [`Admin`]: the operator's view of a cluster, and the recovery of partitions that cannot recover by themselves.
+//! [`Admin`]: nodes that join, leave and are replaced, the operator's view of a cluster, and the recovery of partitions
+//! that cannot recover by themselves.
 //!
-//! The decisions are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`]
+//! The decisions of a recovery are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`]
 //! compares the replicas in a [`Survey`]. [`Recovery`] yields the next requests of a plan that the operator has
 //! accepted. [`Admin`] talks to the nodes.
 //!
@@ -18,12 +19,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod members;
 mod plan;
 mod recovery;
 mod survey;
 #[cfg(test)]
 mod tests;
 
+pub use members::{Drained, Removal, Waiting};
 pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, Prospect, RecoveryPlan};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
@@ -31,6 +34,7 @@ pub use survey::Survey;
 use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Pending, Reply, Target};
 use core::time::Duration;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tidelog_metadata::ITEMS_MAX;
 
 /// Time that a node has for one answer.
@@ -65,16 +69,46 @@ impl RecoveryError {
     }
 }
 
-/// The requests of an operator. [The module](self) has an example.
-#[derive(Clone, Debug)]
+/// The requests of an operator. The commands `tidelog member`, `tidelog node` and `tidelog recover` call it.
+///
+/// # Examples
+/// ```no_run
+/// use tidelog_client::{Admin, Client, ClientOptions, NodeId};
+/// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
+/// let admin = Admin::new(client).reporting(|waiting| println!("waiting: {}", waiting.why));
+/// admin.replace(NodeId(3), "127.0.0.1:7301".parse()?).wait()?; // a task: .await
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
 pub struct Admin {
     client: Client,
+    time_max: Duration,
+    report: Arc<dyn Fn(&Waiting) + Send + Sync>,
+}
+
+impl core::fmt::Debug for Admin {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.debug_struct("Admin").field("time_max", &self.time_max).finish_non_exhaustive()
+    }
 }
 
 impl Admin {
     /// Creates an `Admin` that sends its requests through `client`.
     pub fn new(client: Client) -> Admin {
-        Admin { client }
+        Admin { client, time_max: Duration::from_secs(3600), report: Arc::new(|_| {}) }
+    }
+
+    /// Sets the time after which a change of the nodes ends with [`Error::Unknown`](crate::Error::Unknown). The default
+    /// is an hour. The cluster goes on with an order that it has accepted, and the call can be repeated.
+    #[must_use]
+    pub fn within(self, time_max: Duration) -> Admin {
+        Admin { time_max, ..self }
+    }
+
+    /// Sets the function that hears, about ten times a second, what a change of the nodes waits for.
+    #[must_use]
+    pub fn reporting(self, report: impl Fn(&Waiting) + Send + Sync + 'static) -> Admin {
+        Admin { report: Arc::new(report), ..self }
     }
 
     /// The whole status of each of these nodes that answers.

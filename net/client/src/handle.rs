@@ -14,7 +14,7 @@ use crossbeam_channel::{Sender, bounded, unbounded};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use tidelog_api::backend::{Clock, send};
+use tidelog_api::backend::{Clock, Via, send};
 use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end};
 use tidelog_protocol::{Appended, InvalidReason, NodeStatus, Reply, RequestError};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
@@ -52,8 +52,8 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 /// A handle to a client. Clones share the client.
 ///
 /// A request waits for the partition to have a leader, up to its time-out, so callers need not wait for one first.
-/// The client lives until the last of its logs, partitions and streams is dropped. If a `Client` is the last handle,
-/// dropping it waits for the requests in flight. Long polls, and reads that nobody waits for, end at once.
+/// The client lives until the last of its handles, logs, partitions and streams is dropped. No drop waits: the client's
+/// thread finishes the requests in flight, and then ends. [`Client::close`] waits for that.
 ///
 /// # Examples
 /// ```
@@ -69,14 +69,11 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
+    /// The addresses that the options name.
+    pub(crate) contacts: Arc<[Address]>,
     in_flight_max: usize,
+    /// The time-out of the requests that name none.
     timeout: Duration,
-}
-
-impl Drop for Client {
-    fn drop(&mut self) {
-        Arc::get_mut(&mut self.shared).into_iter().for_each(Shared::join);
-    }
 }
 
 impl core::fmt::Debug for Client {
@@ -134,7 +131,23 @@ impl Client {
     ) -> Client {
         let (commands, cluster, keeper) = (Some(commands), OnceLock::new(), Mutex::default());
         let shared = Arc::new(Shared { commands, waker, cluster, thread, keeper, clock });
-        Client { shared, in_flight_max: options.in_flight_max, timeout: options.timeout }
+        Client {
+            shared,
+            contacts: options.addresses[..].into(),
+            in_flight_max: options.in_flight_max,
+            timeout: options.timeout,
+        }
+    }
+
+    /// Drops this handle. If it is the last one, blocks until the requests in flight have ended, each within its time-out.
+    /// Long polls, and reads that nobody waits for, end at once.
+    pub fn close(mut self) {
+        Arc::get_mut(&mut self.shared).into_iter().for_each(Shared::join);
+    }
+
+    /// Returns a handle whose requests have another time-out.
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Client {
+        Client { timeout, ..self.clone() }
     }
 
     /// Locks the reference to this client's lease keeper.
@@ -196,7 +209,8 @@ impl Client {
     }
 
     fn pending<T>(&self, request: ClientRequest, map: fn(Reply) -> Result<T, Error>) -> Pending<T> {
-        let (request, via) = request.into();
+        let (request, mut via): (_, Via) = request.into();
+        via.timeout.get_or_insert(self.timeout);
         send(&*self.shared, request, &via, map)
     }
 

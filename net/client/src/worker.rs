@@ -188,7 +188,7 @@ impl Worker {
             woken: Vec::new(),
             completions: Vec::new(),
             done: Vec::new(),
-            waiting: Waiting::default(),
+            waiting: Waiting::new(),
             cancelled_at: Monotonic(0),
             has_dropped: false,
             closed: false,

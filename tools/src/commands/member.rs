@@ -162,10 +162,6 @@ impl View {
         }
     }
 
-    fn has(&self, node: u64) -> bool {
-        [&self.voters, &self.outgoing, &self.learners].iter().any(|nodes| nodes.contains(&node))
-    }
-
     fn text(&self) -> String {
         let learners = match self.learners.is_empty() {
             true => String::new(),

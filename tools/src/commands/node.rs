@@ -1,21 +1,20 @@
 //! `tidelog node`: drains a running node, or adopts the data directory of a stopped one.
 
 use super::ClusterArgs;
+use super::member::Cluster;
 use super::member::forecast::{self, DryRunArgs};
-use super::member::orders::Watch;
-use super::member::{Cluster, Refused};
+use super::member::orders::{Watch, failure};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::path::PathBuf;
+use std::sync::mpsc;
 use std::time::Duration;
 use tidelog::internal::adoption::{Adoption, adopt};
 use tidelog::internal::directory::describe_place;
-use tidelog::internal::request::Reply;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
 use tidelog_metadata::Command as CoreCommand;
-use tidelog_net::ClientRequest;
 use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -170,8 +169,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Drains a node and waits until it leads and holds nothing that others can take, or undrains it. A node that restarts
-/// meanwhile is drained again.
+/// Drains a node and waits until it leads and holds nothing that others can take, or undrains it.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     if args.plan.dry_run {
@@ -184,52 +182,14 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         );
     }
     let (watch, node) = (Watch::new(&cluster, args.timeout), args.node);
-    let nodes = watch.nodes()?;
-    let replication = nodes.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
-    let moves = !keep_replicas;
-    let others = match moves {
-        true => watch.until(|| watch.others(node))?.map(|others| others.len()),
-        false => Some(nodes.iter().filter(|other| other.node.get() != node && !other.drained).count()),
-    };
-    let others = others.ok_or_else(|| Failure::failed(format!("node {node} is no member of the cluster")))?;
-    if drained && others == 0 {
-        return Err(Failure::failed(format!(
-            "node {node} is not drained: no other node could take over its partitions"
-        ))
-        .advise("see `tidelog status` for nodes that are down or drained"));
-    }
-    if moves {
-        watch.until(|| watch.order(&CoreCommand::Drain { node: NodeId(node), drained }))?;
-    }
-    let mut last = None;
-    let watched = watch.until(|| {
-        let leads = match watch.ask(ClientRequest::drain(NodeId(node), drained)) {
-            Ok(Reply::Drained { leads }) => leads,
-            Ok(_) => return Err(Refused::mismatched()),
-            // A node that is down leads nothing.
-            Err(_) if moves => 0,
-            Err(error) => return Err(Refused::Later(error.to_string())),
-        };
-        let held = if moves && drained { Some(watch.progress(node)?.holds) } else { None };
-        // A replica stays if its partition has more replicas than there are other nodes.
-        let keeps = match held {
-            Some(1..) => {
-                Some(watch.replicas_wanted(node)?.iter().filter(|wanted| **wanted > others).count() as u64)
-            }
-            none => none,
-        };
-        let holds = held.zip(keeps).map(|(held, keeps)| held.saturating_sub(keeps));
-        last = Some(Drained { node, drained, leads, holds, keeps });
-        Err(Refused::Later(match holds {
-            _ if !drained => return Ok(()),
-            Some(holds @ 1..) => format!("node {node} still holds {}", count(holds, "replica")),
-            _ if leads > 0 => format!("node {node} still leads {}", count(leads, "partition")),
-            _ if moves && others >= replication.clamp(3, 5) && watch.votes(node)? => {
-                format!("node {node} still has a vote in the consistent core")
-            }
-            _ => return Ok(()),
-        }))
-    });
+    watch.nodes()?;
+    let (tell, told) = mpsc::channel();
+    let admin =
+        watch.admin(move |waiting| waiting.drained.into_iter().for_each(|progress| _ = tell.send(progress)));
+    let watched =
+        if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
+    let last = watched.as_ref().ok().copied().or_else(|| told.try_iter().last());
+    let last = last.map(|it| Drained { node, drained, leads: it.leads, holds: it.holds, keeps: it.keeps });
     let mut out = Printer::new();
     match (args.output.output, last) {
         (Output::Json, Some(last)) => out.object(&last)?,
@@ -245,7 +205,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         _ => {}
     }
     out.flush()?;
-    watched.map(|()| Exit::Done)
+    watched.map(|_| Exit::Done).map_err(failure)
 }
 
 fn line_of(directory: String, adoption: &Adoption) -> Line {
