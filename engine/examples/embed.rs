@@ -6,31 +6,32 @@
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Engine, Error, Index, LogOptions, Partition};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::{Engine, Error, LogOptions, Partition};
 
 /// The state machine: it is given every record of the log, in order.
 #[derive(Default)]
 struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        // Each record is a line "key=value". A malformed record changes nothing and is no reason to stop the node.
-        let line = String::from_utf8_lossy(entry.payload);
-        let Some((key, value)) = line.split_once('=') else { return Ok(()) };
-        if let Some(previous) = self.0.insert(key.into(), value.into()) {
-            result.extend_from_slice(previous.as_bytes());
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
+        for entry in batch {
+            // Each record is a line "key=value". A malformed record changes nothing and is no reason to stop the node.
+            for (key, value) in entry.records().filter_map(|line| str::from_utf8(line).ok()?.split_once('='))
+            {
+                results.set(entry, self.0.insert(key.into(), value.into()).unwrap_or_default());
+            }
         }
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
-        // A few keys can be written out at once. See examples/kv for a large state.
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+        // A few keys can be written out at once. A large state clones a persistent map, or lives on disk.
         let lines: String = self.0.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
         Ok(Box::new(Cursor::new(lines)))
     }
 
-    fn restore(&mut self, _: Index, snapshot: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         let mut lines = String::new();
         snapshot.read_to_string(&mut lines)?;
         let pairs = lines.lines().filter_map(|line| line.split_once('='));
@@ -52,7 +53,7 @@ fn put(log: &Partition, key: &str, value: &str) -> Result<String, Error> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let config = Config::single(args.next().ok_or("usage: embed DIR [KEY=VALUE...]")?);
-    let engine = Engine::open_with(config, Box::new(|_| Some(Box::new(Store::default()))))?;
+    let engine = Engine::open_with(config, tidelog::machines(|_| Some(Store::default())))?;
     // Older records are removed once a snapshot covers them.
     let options = LogOptions::until_trimmed().retention_bytes(1 << 20);
     let log = engine.cluster().create_log("store", options).wait()?.partition(0);

@@ -63,7 +63,7 @@ pub mod keep {
 
 /// The format of snapshots.
 pub mod snapshot {
-    pub use crate::snapshot::*;
+    pub use crate::model::snapshot_format::*;
 }
 
 /// The disk space that a configuration needs.

@@ -8,7 +8,7 @@
 //! | create, alter and delete logs | [`Cluster`], [`Log`] |
 //! | own a log, and write to it in order | [`Writer`] |
 //! | append, read, trim and seal; keep cursors | [`Partition`], [`RequestQueue`] |
-//! | keep a state that follows the log | [`StateMachine`], [`Engine::open_with`], [`LocalReplica::attach`] |
+//! | keep a state that follows the log | [`StateMachine`], [`Engine::open_with`], [`LocalReplica::read_barrier`] |
 //! | hear of leadership, of the disk and of the node's end | [`Engine::events`] |
 //! | watch a node's counters | [`Engine::metrics`] |
 //! | run the shards on the program's own executor | [`Engine::hosted`], [`Shard`] |
@@ -44,11 +44,10 @@ mod shard;
 mod snapshot;
 
 pub use api::change::{Ended, Serves};
-pub use api::engine::{Engine, no_machines};
+pub use api::engine::{Engine, machines, no_machines};
 pub use api::local_replica::LocalReplica;
 pub use api::opening::Opening;
 pub use mailbox::events::{Event, Events};
-pub use mailbox::machine::{Detached, MachineError, MachineRefusal, Moving};
 pub use mailbox::marks::{Leadership, Marks};
 pub use mailbox::metrics::{Latencies, Metrics};
 pub use model::error::{Error as EngineError, RecoveryReason};

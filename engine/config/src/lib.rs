@@ -325,10 +325,8 @@ pub struct RetentionSection {
     pub follower_bytes: u64,
     /// Maximum time for which entries are kept for a lagging replica.
     pub follower_age: Duration,
-    /// Maximum bytes that are kept for a detached state machine, or for a peer that fetches a snapshot.
-    pub pin_bytes: u64,
-    /// Maximum time for which entries are kept for a detached state machine.
-    pub pin_age: Duration,
+    /// Maximum bytes of a partition's log that are kept for a replica that fetches a snapshot.
+    pub fetcher_bytes: u64,
     /// Time for which the log of a removed replica stays.
     pub removed_age: Duration,
 }
@@ -665,8 +663,7 @@ impl Config {
                 bytes: 0,
                 follower_bytes: 0,
                 follower_age: Duration::ZERO,
-                pin_bytes: 0,
-                pin_age: Duration::ZERO,
+                fetcher_bytes: 0,
                 removed_age: Duration::ZERO,
             },
             scrub: ScrubSection { rate: 0, every: Duration::ZERO },

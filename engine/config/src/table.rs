@@ -448,7 +448,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(replication.catch_up_rate), min: 0, max: 64 * GIB, step: 1 },
         default: Default::Given("32MiB"),
-        effect: "Bytes that a shard reads from its disk in a second for each peer that is behind, while clients append. It is at least twice what the WAL writes, so that every peer catches up in any case. There is no limit without appends, and none while a partition lacks a majority that has its newest entries. 0B: there is never one.",
+        effect: "Bytes of entries that a shard reads from its disk in a second for each peer that is behind, while clients append. It is at least twice what the WAL writes, so that every peer catches up in any case. There is no limit without appends, and none while a partition lacks a majority that has its newest entries. 0B: there is never one.",
         later: None,
     },
     Key {
@@ -559,7 +559,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(snapshot.every), min: MIB, max: 1 << 40, step: 1 },
         default: Default::Given("64MiB"),
-        effect: "Bytes of a partition's log after which its state machine is asked for a snapshot. A partition without a state machine has no snapshots.",
+        effect: "Bytes of a partition's log after which its state machine is asked for a snapshot, or a state on disk for a flush. A partition without a state machine has no snapshots.",
         later: None,
     },
     Key {
@@ -603,19 +603,11 @@ static KEYS: &[Key] = &[
         later: None,
     },
     Key {
-        name: "retention.pin_bytes",
+        name: "retention.fetcher_bytes",
         scope: Scope::Node,
-        kind: Kind::Size { field: number!(retention.pin_bytes), min: 0, max: 1 << 50, step: 1 },
+        kind: Kind::Size { field: number!(retention.fetcher_bytes), min: 0, max: 1 << 50, step: 1 },
         default: Default::Given("1GiB"),
-        effect: "Most bytes of a partition's log that this node keeps for a detached state machine. It keeps nothing for one that needs more. As much is kept for a replica that catches up from a snapshot, so the value must exceed the bytes that are appended while a snapshot is taken and sent.",
-        later: None,
-    },
-    Key {
-        name: "retention.pin_age",
-        scope: Scope::Node,
-        kind: Kind::Time { field: field!(retention.pin_age), min: ms(0), max: YEARS },
-        default: Default::Given("10min"),
-        effect: "Longest time for which this node keeps released entries for a detached state machine.",
+        effect: "Most bytes of a partition's log that this node keeps for a replica that catches up from a snapshot. The value must exceed the bytes that are appended while a snapshot is taken, sent and installed.",
         later: None,
     },
     Key {

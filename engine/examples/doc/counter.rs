@@ -6,11 +6,13 @@ pub struct Counter(pub u64);
 impl tidelog::StateMachine for Counter {
     fn apply(
         &mut self,
-        _: tidelog::state_machine::Applied<'_>,
-        result: &mut Vec<u8>,
-    ) -> Result<(), tidelog::state_machine::Fatal> {
-        self.0 += 1;
-        result.extend(self.0.to_string().bytes());
+        batch: &[tidelog::state_machine::Entry<'_>],
+        results: &mut tidelog::state_machine::Results,
+    ) -> tidelog::state_machine::Result<()> {
+        for entry in batch {
+            self.0 += entry.offsets.end.0 - entry.offsets.start.0;
+            results.set(entry, self.0.to_string());
+        }
         Ok(())
     }
 
@@ -19,11 +21,15 @@ impl tidelog::StateMachine for Counter {
         query == b"count"
     }
 
-    fn snapshot(&mut self) -> std::io::Result<tidelog::state_machine::SnapshotView> {
+    fn snapshot(&mut self) -> std::io::Result<tidelog::state_machine::Snapshot> {
         Ok(Box::new(std::io::Cursor::new(self.0.to_le_bytes())))
     }
 
-    fn restore(&mut self, _: tidelog::Index, snapshot: &mut dyn std::io::Read) -> std::io::Result<()> {
+    fn install(
+        &mut self,
+        _: tidelog::state_machine::Applied,
+        snapshot: &mut dyn std::io::Read,
+    ) -> tidelog::state_machine::Result<()> {
         let mut count = [0; 8];
         snapshot.read_exact(&mut count)?;
         self.0 = u64::from_le_bytes(count);

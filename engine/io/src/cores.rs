@@ -87,36 +87,9 @@ pub fn unpin() {
     }
 }
 
-/// Lowers the calling thread's priority and unpins it, for background work. The thread still gets the processor time
-/// that others leave. If the system refuses, nothing changes.
-pub fn give_way() {
-    unpin();
-    const NICE: libc::c_int = 10;
-    // SAFETY: no memory is passed. On Linux, process 0 is the calling thread.
-    let given = unsafe {
-        let now = libc::getpriority(libc::PRIO_PROCESS, 0);
-        libc::setpriority(libc::PRIO_PROCESS, 0, now.max(NICE))
-    };
-    if given != 0 {
-        tracing::debug!("a background thread keeps the usual priority");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_thread_that_gives_way_does_so_alone() {
-        // SAFETY: no memory is passed.
-        let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-        let before = nice();
-        let other = std::thread::spawn(move || {
-            give_way();
-            nice()
-        });
-        assert_eq!((other.join().unwrap(), nice()), (10.max(before), before));
-    }
 
     #[test]
     fn a_pinned_thread_has_one_core() {

@@ -58,7 +58,7 @@ pub use backend::{BackEndError, open_back_end};
 pub use blocking::BlockingIo;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
-pub use cores::{cores, give_way, pin_to_core, unpin};
+pub use cores::{cores, pin_to_core, unpin};
 pub use foreground::{Begun, Foreground};
 pub use guest::{Guest, Next, Visit, wait_readable};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};

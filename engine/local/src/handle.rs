@@ -27,6 +27,8 @@ pub struct LocalLog(Arc<Owner>);
 struct Owner {
     front: Arc<Front>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The process that has the thread. A forked child must not wait for it.
+    process: u32,
 }
 
 impl LocalLog {
@@ -53,7 +55,7 @@ impl LocalLog {
             std::thread::Builder::new().name("tidelog-local".into()).spawn(run).map_err(Error::io)?;
         let front =
             result.recv().map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
-        Ok(LocalLog(Arc::new(Owner { front, thread: Mutex::new(Some(thread)) })))
+        Ok(LocalLog(Arc::new(Owner { front, thread: Mutex::new(Some(thread)), process: std::process::id() })))
     }
 
     /// Applies a batch, which every reader sees on return. The result tells when it is durable; the write goes on if that
@@ -147,6 +149,9 @@ impl LocalLog {
 
 impl Owner {
     fn close(&self) -> Result<(), Error> {
+        if self.process != std::process::id() {
+            return Err(Error::io("the log belongs to the parent of this forked process"));
+        }
         self.front.close();
         if self.front.is_own_thread() {
             return Err(Error::OwnThread);
@@ -186,7 +191,14 @@ pub fn open_unlocked(mut io: Box<dyn Io>, options: &Options) -> Result<(LocalLog
     options.check()?;
     identity::create_directory(&mut *io, &options.dir)?;
     let driver = Driver::open(io, options)?;
-    Ok((LocalLog(Arc::new(Owner { front: driver.front(), thread: Mutex::new(None) })), driver))
+    Ok((
+        LocalLog(Arc::new(Owner {
+            front: driver.front(),
+            thread: Mutex::new(None),
+            process: std::process::id(),
+        })),
+        driver,
+    ))
 }
 
 /// Waits for `future`, unless the wait would block the thread that ends it.

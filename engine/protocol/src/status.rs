@@ -227,7 +227,7 @@ pub struct SnapshotProgress {
     pub from: NodeId,
     /// Bytes received so far.
     pub received_bytes: u64,
-    /// Bytes of the whole snapshot.
+    /// Bytes of the whole snapshot, or 0 while they are not known: a state on disk is sent as it is read.
     pub bytes: u64,
     /// Time since the replica began to fetch it.
     #[serde(default)]

@@ -21,6 +21,7 @@ use crate::mailbox::metrics::Metrics;
 use crate::mailbox::own_thread;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
+use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
 use crate::request::{NodeStatus, Reply, Request};
@@ -76,9 +77,8 @@ impl Engine {
     /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, StateMachine, config::Config};
-    /// let counter = |_: &tidelog::PartitionName| Some(Box::new(Counter(0)) as Box<dyn StateMachine>);
-    /// let engine = Engine::open_with(Config::single(dir.path()), Box::new(counter))?;
+    /// use tidelog::{Engine, config::Config, machines};
+    /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
     /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
     /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -399,6 +399,13 @@ impl Handles {
     pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
         self.cluster().request_queue(in_flight_max)
     }
+}
+
+/// Makes the state machines with `make`, if all are of one type. [`Engine::open_with`] has an example.
+pub fn machines<M: StateMachine>(
+    mut make: impl FnMut(&PartitionName) -> Option<M> + Send + 'static,
+) -> MachineFactory {
+    Box::new(move |name| Some(Box::new(make(name)?)))
 }
 
 /// Makes no state machine for any partition.

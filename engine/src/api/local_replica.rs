@@ -2,7 +2,6 @@
 
 use crate::api::backend::{Embedded, Shared};
 use crate::api::change::leader_known;
-use crate::mailbox::machine::{Detached, MachineOrder, Moving};
 use crate::mailbox::marks::{Leadership, Marks};
 use crate::request::{Level, Reply, Request, Start, Until, WaitPolicy};
 use std::sync::Arc;
@@ -52,10 +51,9 @@ impl LocalReplica {
     /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// use tidelog::Level;
-    /// orders.attach(Counter(0)).wait()?;
     /// let at = orders.append("two apples").wait()?;
     /// let applied = orders.read_barrier(Level::Linearizable).wait()?; // a task: .await
     /// assert!(applied >= at.offsets.end); // the state machine has counted them
@@ -74,98 +72,9 @@ impl LocalReplica {
         .without_effect()
     }
 
-    /// Attaches a state machine to the partition on this running node. The wait ends when the state machine is
-    /// installed and, if necessary, restored from the partition's snapshot. It then catches up in the background, and
-    /// [`Marks::applied`] shows its progress. Until it has caught up, appends are answered without its results.
-    ///
-    /// A new state machine begins after [`StateMachine::applied`](crate::StateMachine::applied). A [`Detached`] one
-    /// resumes where it stopped. Both need the entries that follow, from the log or from a snapshot of the same kind of
-    /// state machine; otherwise the answer is [`MachineRefusal::Truncated`](crate::MachineRefusal::Truncated), and
-    /// nothing has changed. A refusal gives the state machine back. While the WAL is closed, the call waits until it is
-    /// open.
-    ///
-    /// The state machine stays when the WAL is opened again after a failure. It is gone when the node ends:
-    /// the next start asks [`Engine::open_with`](crate::Engine::open_with)'s function, or the program
-    /// attaches one again.
-    ///
-    /// # Examples
-    /// ```
-    /// # use std::io::{Cursor, Read};
-    /// use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-    /// use tidelog::{Engine, Index, config::Config};
-    ///
-    /// /// Counts records.
-    /// struct Counter(u64);
-    ///
-    /// impl StateMachine for Counter {
-    ///     fn apply(&mut self, _: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-    ///         self.0 += 1;
-    ///         result.extend(self.0.to_string().bytes());
-    ///         Ok(())
-    ///     }
-    ///     fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
-    ///         Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
-    ///     }
-    ///     fn restore(&mut self, _: Index, snapshot: &mut dyn Read) -> std::io::Result<()> {
-    ///         let mut count = [0; 8];
-    ///         snapshot.read_exact(&mut count)?;
-    ///         self.0 = u64::from_le_bytes(count);
-    ///         Ok(())
-    ///     }
-    /// }
-    ///
-    /// # let dir = tempfile::tempdir()?;
-    /// let engine = Engine::open(Config::single(dir.path()))?;
-    /// let orders = engine.replica(tidelog::PartitionId(0));
-    /// orders.append("before it came").wait()?;
-    /// orders.attach(Counter(0)).wait()?; // a task: .await
-    /// while orders.marks().applied < orders.marks().high_water {
-    ///     std::thread::yield_now(); // it catches up
-    /// }
-    /// let second = orders.append("two apples").wait()?;
-    /// assert_eq!(second.result.as_deref(), Some(&b"2"[..]));
-    ///
-    /// let counter = orders.detach().wait()?;
-    /// assert_eq!(orders.append("while it is away").wait()?.result, None);
-    /// orders.attach(counter).wait()?; // goes on behind the second record
-    /// let counter = orders.detach().wait()?.downcast::<Counter>().expect("the same type");
-    /// assert!(counter.0 >= 2);
-    /// engine.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn attach(&self, machine: impl Into<Detached>) -> Moving<()> {
-        let (partition, machine) = (self.id(), machine.into());
-        Moving::order(&self.local.inbox, |answer| MachineOrder::Attach { partition, machine, answer })
-    }
-
-    /// Takes the state machine off the partition on this node, and returns it with its state. Appends that
-    /// wait for its results are answered without them.
-    ///
-    /// The partition continues as a plain log: from now on only trims and the log's retention remove entries. The
-    /// newest snapshot stays, and so do the entries after it as long as the program keeps the [`Detached`] state
-    /// machine, within `retention.pin_bytes` and `retention.pin_age`.
-    /// A snapshot that is being taken is finished.
-    ///
-    /// # Examples
-    /// ```
-    /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
-    /// # use doc::Counter;
-    /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let orders = engine.replica(tidelog::PartitionId(0));
-    /// orders.attach(Counter(0)).wait()?;
-    /// let counter = orders.detach().wait()?.downcast::<Counter>().expect("the same type");
-    /// assert_eq!(counter.0, 0);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn detach(&self) -> Moving<Detached> {
-        let partition = self.id();
-        Moving::order(&self.local.inbox, |answer| MachineOrder::Detach { partition, answer })
-    }
-
     /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The answer comes
     /// when the snapshot is durable, read back and marked in the WAL. It covers at least what was applied before the
-    /// call.
+    /// call. A state on disk is only flushed.
     ///
     /// [`Invalid`](crate::RequestError::Invalid) if the partition has no state machine,
     /// [`Unavailable`](crate::RequestError::Unavailable) if none could be taken.
@@ -175,9 +84,8 @@ impl LocalReplica {
     /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
-    /// orders.attach(Counter(0)).wait()?;
     /// let at = orders.append("two apples").wait()?;
     /// let covered = orders.snapshot().wait()?;
     /// assert!(covered.index >= at.index);

@@ -39,6 +39,14 @@ pub enum Event {
         /// The partition.
         partition: PartitionId,
     },
+    /// A call of a state machine has not returned for ten seconds. Only its partition waits. If the call is `apply`, this
+    /// node transfers the partition's leadership.
+    MachineStalled {
+        /// The partition.
+        partition: PartitionId,
+        /// The name of the method, or `read` for a read of a snapshot.
+        call: &'static str,
+    },
     /// A write or sync failed. Nothing is acknowledged until the WAL is open again.
     ShardFailed {
         /// The failure.

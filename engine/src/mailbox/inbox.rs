@@ -8,7 +8,6 @@
 use crate::mailbox::answer::Responder;
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
-use crate::mailbox::machine::{MachineOrder, ORDERS_MAX};
 use crate::mailbox::metrics::{Metrics, SharedMetrics};
 use crate::mailbox::reserve::{Lane, Reserved};
 use crate::mailbox::shared_view::SharedView;
@@ -16,7 +15,6 @@ use crate::request::{Request, RequestError, UnavailableReason};
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
 use std::time::Duration;
 use tidelog_io::Waker;
 
@@ -37,9 +35,6 @@ pub struct Commands {
     pub(crate) lane: Arc<Lane>,
     /// Whether a caller has dropped a read since the shard last looked.
     has_dropped: Arc<AtomicBool>,
-    /// Orders to attach and detach state machines. Dropping the receiver drops the queued orders, which notifies their
-    /// callers.
-    machines: mpsc::Receiver<MachineOrder>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
     pub(crate) metrics: Arc<SharedMetrics>,
@@ -56,7 +51,6 @@ impl Commands {
             life_cycle: Arc::default(),
             lane: Arc::default(),
             has_dropped: Arc::default(),
-            machines: mpsc::sync_channel(0).1,
             has_threads: false,
             metrics: Arc::default(),
             shared_view: None,
@@ -66,10 +60,6 @@ impl Commands {
     /// Whether a caller has dropped a read since the last call.
     pub(crate) fn take_dropped(&self) -> bool {
         self.has_dropped.load(Ordering::Relaxed) && self.has_dropped.swap(false, Ordering::Acquire)
-    }
-
-    pub(crate) fn next_order(&self) -> Option<MachineOrder> {
-        self.machines.try_recv().ok()
     }
 
     #[inline]
@@ -134,7 +124,6 @@ pub(crate) struct Inbox {
     life_cycle: Arc<LifeCycle>,
     lane: Arc<Lane>,
     has_dropped: Arc<AtomicBool>,
-    machines: mpsc::SyncSender<MachineOrder>,
     metrics: Arc<SharedMetrics>,
 }
 
@@ -145,20 +134,18 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
     let (queue, receiver) = crossbeam_channel::bounded(capacity);
     let (door, left) = (Arc::new(Door::open()), receiver.clone());
     let lane = Arc::<Lane>::default();
-    let (machines, orders) = mpsc::sync_channel(ORDERS_MAX);
     let commands = Commands {
         queue: receiver,
         door: Arc::clone(&door),
         life_cycle: Arc::clone(&life_cycle),
         lane: Arc::clone(&lane),
         has_dropped: Arc::default(),
-        machines: orders,
         has_threads: false,
         metrics: Arc::default(),
         shared_view: None,
     };
     let (metrics, has_dropped) = (Arc::clone(&commands.metrics), Arc::clone(&commands.has_dropped));
-    (Inbox { queue, left, door, waker, life_cycle, lane, has_dropped, machines, metrics }, commands)
+    (Inbox { queue, left, door, waker, life_cycle, lane, has_dropped, metrics }, commands)
 }
 
 impl Inbox {
@@ -193,22 +180,9 @@ impl Inbox {
         self.ring();
     }
 
-    /// Queues an order for a state machine. An order that cannot be queued is refused, which returns the state machine.
-    pub(crate) fn order(&self, order: MachineOrder) {
-        match self.machines.try_send(order) {
-            Ok(()) => self.ring(),
-            Err(mpsc::TrySendError::Full(order)) => order.refuse(RequestError::busy(RETRY_AFTER)),
-            Err(mpsc::TrySendError::Disconnected(order)) => order.refuse(self.ended()),
-        }
-    }
-
     /// The shard's counters and gauges, as of its last turn.
     pub(crate) fn metrics(&self) -> Metrics {
         self.metrics.load()
-    }
-
-    pub(crate) fn lane(&self) -> &Lane {
-        &self.lane
     }
 
     /// The waker that [`Self::ring`] wakes.

@@ -28,6 +28,7 @@ pub(crate) type Serving = Result<(), String>;
 
 #[derive(Debug, Default)]
 pub(crate) struct LifeCycle {
+    process: Process,
     stop: AtomicBool,
     /// The wakers of the shards.
     shards: Mutex<Vec<Waker>>,
@@ -41,13 +42,31 @@ pub(crate) struct LifeCycle {
     pub(crate) replicas: ReplicaTable,
 }
 
+/// The id of the process that has the node's threads.
+#[derive(Debug)]
+struct Process(u32);
+
+impl Default for Process {
+    fn default() -> Process {
+        Process(std::process::id())
+    }
+}
+
 impl LifeCycle {
+    /// Whether this is a copy in a forked child. It has no threads, and its locks may be held for ever.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.process.0 != std::process::id()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<Result<(), Error>>> {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks the node to stop. A shard checks the flag only during a turn, so it must be woken.
     pub(crate) fn stop(&self) {
+        if self.is_forked() {
+            return;
+        }
         self.stop.store(true, Ordering::Release);
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(Waker::wake);
     }
@@ -76,6 +95,9 @@ impl LifeCycle {
 
     /// Waits for the node's end. Every caller gets the same outcome.
     pub(crate) fn wait(&self) -> Result<(), Error> {
+        if self.is_forked() {
+            return Err(Error::Forked);
+        }
         let mut outcome = self.lock();
         loop {
             if let Some(outcome) = &*outcome {
@@ -123,4 +145,17 @@ impl LifeCycle {
 pub(crate) fn words(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("a panic without words").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A forked child hung when it dropped its copy of the engine.
+    #[test]
+    fn a_forked_child_neither_stops_the_node_nor_waits_for_it() {
+        let copy = LifeCycle { process: Process(std::process::id() + 1), ..LifeCycle::default() };
+        copy.stop();
+        assert!(!copy.is_stopping() && matches!(copy.wait(), Err(Error::Forked)));
+    }
 }

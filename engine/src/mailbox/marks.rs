@@ -1,6 +1,5 @@
 //! The marks of a partition (commit index, first readable index and others), readable from any thread.
 
-use crate::mailbox::pin::Pins;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use tidelog_consensus::Role;
@@ -17,6 +16,9 @@ pub struct Marks {
     /// First index that can be read: the later of the first one kept here, and of the log start that all
     /// replicas agreed on.
     pub first_readable: Index,
+    /// Highest index that the state machine has after a restart, from its flush or its snapshot. Zero without a state
+    /// machine.
+    pub flushed: Index,
     /// Highest index applied here. While a state machine is restored, this is already the index of its snapshot, so only
     /// a read barrier says that its state may be read.
     pub applied: Index,
@@ -46,13 +48,12 @@ pub struct Leadership {
 pub(crate) struct SharedMarks {
     low_water: AtomicU64,
     first_readable: AtomicU64,
+    flushed: AtomicU64,
     applied: AtomicU64,
     durable: AtomicU64,
     high_water: AtomicU64,
     /// The cluster tag shifted left by one. The low bit is set once the tag is known.
     cluster: AtomicU64,
-    /// The pins of detached state machines.
-    pub(crate) pins: Pins,
     /// Locked by the shard only when it changes.
     leadership: Mutex<Option<Leadership>>,
 }
@@ -90,6 +91,7 @@ impl SharedMarks {
         self.raise_high_water(marks.high_water);
         self.durable.store(marks.durable.0, Ordering::Release);
         self.applied.store(marks.applied.0, Ordering::Release);
+        self.flushed.store(marks.flushed.0, Ordering::Release);
         self.low_water.store(marks.low_water.0, Ordering::Release);
         self.first_readable.store(marks.first_readable.0, Ordering::Release);
     }
@@ -104,6 +106,7 @@ impl SharedMarks {
         Marks {
             low_water: Index(self.low_water.load(Ordering::Acquire)),
             first_readable: Index(self.first_readable.load(Ordering::Acquire)),
+            flushed: Index(self.flushed.load(Ordering::Acquire)),
             applied: Index(self.applied.load(Ordering::Acquire)),
             durable: Index(self.durable.load(Ordering::Acquire)),
             high_water: Index(self.high_water.load(Ordering::Acquire)),

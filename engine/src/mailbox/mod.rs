@@ -1,4 +1,4 @@
-//! The queues and values that threads share: the inbox of a shard, answers, marks, pins, metrics and events.
+//! The queues and values that threads share: the inbox of a shard, answers, marks, metrics and events.
 //!
 //! Each module has both ends of one such queue or value. The end that a program holds is exported from the crate's
 //! root. Nothing in here knows a shard or a replica.
@@ -16,7 +16,6 @@ pub(crate) mod events;
 pub(crate) mod inbox;
 pub(crate) mod inboxes;
 pub(crate) mod life_cycle;
-pub(crate) mod machine;
 pub(crate) mod marks;
 pub(crate) mod metrics;
 pub(crate) mod origin;
@@ -24,7 +23,6 @@ pub(crate) mod origin;
 pub(crate) mod own_thread {
     pub(crate) use tidelog_api::backend::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
 }
-pub(crate) mod pin;
 pub(crate) mod replica_table;
 pub(crate) mod reserve;
 pub(crate) mod shared_view;

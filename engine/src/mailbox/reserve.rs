@@ -5,24 +5,15 @@
 //! Permits use a separate queue to the shard, the [`Lane`]. Appends without a permit do not touch it.
 //!
 //! An append with a permit goes through the lane, so it never finds the inbox full. The lane has no bound of its own.
-//! The available room bounds the permits, and [`WAITING_MAX`] bounds the waiting callers.
+//! The available room bounds the permits, and the program's own futures bound the waiting callers.
 
-use crate::mailbox::inbox::{Command, Inbox, RETRY_AFTER};
-use crate::request::RequestError;
+use crate::mailbox::inbox::{Command, Inbox};
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use tidelog_api::backend::Grant;
 use tidelog_types::PartitionId;
 
-/// The maximum number of callers that wait for room at a node.
-const WAITING_MAX: usize = 1024;
-
 /// Puts a caller into the line for room.
 pub(crate) fn ask_for_room(inbox: &Inbox, partition: PartitionId, bytes: usize, grant: Grant) {
-    if inbox.lane().waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX {
-        inbox.lane().waiting.fetch_sub(1, Ordering::Relaxed);
-        return grant.refuse(RequestError::busy(RETRY_AFTER));
-    }
     inbox.hand_reserved(Reserved::Ask(Ask { inbox: inbox.clone(), partition, bytes, grant: Some(grant) }));
 }
 
@@ -59,7 +50,6 @@ impl Ask {
 
     /// Grants the permit. If the caller has just given up, the permit comes back through the lane.
     pub(crate) fn grant(mut self) {
-        self.inbox.lane().waiting.fetch_sub(1, Ordering::Relaxed);
         if !self.grant.take().is_some_and(Grant::give) {
             self.inbox.hand_reserved(Reserved::Back { partition: self.partition, bytes: self.bytes });
         }
@@ -69,7 +59,6 @@ impl Ask {
 impl Drop for Ask {
     fn drop(&mut self) {
         if let Some(grant) = self.grant.take() {
-            self.inbox.lane().waiting.fetch_sub(1, Ordering::Relaxed);
             grant.refuse(self.inbox.ended());
         }
     }
@@ -80,14 +69,12 @@ impl Drop for Ask {
 pub(crate) struct Lane {
     pub(crate) to_shard: Sender<Reserved>,
     pub(crate) arrived: Receiver<Reserved>,
-    /// Callers who wait for room.
-    waiting: AtomicUsize,
 }
 
 impl Default for Lane {
     fn default() -> Lane {
         let (to_shard, arrived) = unbounded();
-        Lane { to_shard, arrived, waiting: AtomicUsize::new(0) }
+        Lane { to_shard, arrived }
     }
 }
 

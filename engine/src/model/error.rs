@@ -47,15 +47,27 @@ pub enum Error {
     },
     /// A state machine returned a fatal error.
     #[error(
-        "the state machine of partition {partition} cannot take in entry {index}: {why}. The entry stays in the log and is given to the state machine again at the next start; requests under way are unknown"
+        "the state machine of partition {partition} cannot go on at entry {index}: {why}. The entries stay in the log, and the next start gives them to the state machine again; requests under way are unknown"
     )]
     StateMachine {
         /// The partition.
         partition: PartitionId,
-        /// The entry that could not be applied.
+        /// The first entry that is not applied.
         index: Index,
         /// The state machine's reason.
         why: String,
+    },
+    /// The node was stopped, but a call of a state machine did not return. The directory is free.
+    #[error(
+        "the node has ended, but the call `{call}` of the state machine of partition {partition} did not return within {} s. Its thread still runs: end this process before the state is opened again", .waited.as_secs()
+    )]
+    MachineHangs {
+        /// The partition.
+        partition: PartitionId,
+        /// The name of the method, or `read` for a read of a snapshot.
+        call: &'static str,
+        /// The time for which the node waited for the call after it had answered all requests.
+        waited: Duration,
     },
     /// The node was stopped, but its disk did not finish a write. Acknowledged records are in the log.
     #[error(
@@ -82,6 +94,9 @@ pub enum Error {
         "the node's own thread cannot wait for the node's end: call close() or join() on another thread, or stop(), which does not wait"
     )]
     OwnThread,
+    /// A child that was forked without exec tried to close its parent's node, or to wait for it.
+    #[error("the node belongs to the parent of this forked process: open a node or a client after the fork")]
+    Forked,
     /// The program dropped a [`Shard`](crate::Shard) or an [`UnstartedShard`](crate::UnstartedShard) before its end.
     /// Acknowledged records are in the log.
     #[error(
@@ -122,7 +137,7 @@ pub enum RecoveryReason {
     NewerVersion,
     /// A snapshot that replaces the beginning of the log is damaged, or contradicts the log.
     Snapshot,
-    /// The state machine needs entries that the log does not have.
+    /// The state machine holds the state of another log, or needs entries that the log does not have.
     StateMachine,
     /// A setting is out of its range.
     Settings,

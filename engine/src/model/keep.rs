@@ -12,7 +12,7 @@ pub(crate) const CORE_LOG_BYTES: u64 = 1 << 20;
 /// The settings, the same for all partitions of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Keep {
-    /// Bytes applied after which a state machine is asked for a snapshot.
+    /// Bytes applied after which a state machine is asked for a snapshot, or a state on disk for a flush.
     pub snapshot_every: u64,
     /// Time after which a snapshot is requested, if anything was applied. `None` disables this trigger.
     pub snapshot_interval: Option<Duration>,
@@ -20,10 +20,8 @@ pub struct Keep {
     pub follower_bytes: u64,
     /// The longest time for which entries are retained for such a replica.
     pub follower_age: Duration,
-    /// The maximum bytes retained for a detached state machine, or for a peer that fetches a snapshot.
-    pub pin_bytes: u64,
-    /// The longest time for which entries are retained for a detached state machine.
-    pub pin_age: Duration,
+    /// The maximum bytes retained for a peer that fetches a snapshot.
+    pub fetcher_bytes: u64,
     /// Time for which the log of a removed replica stays.
     pub removed_age: Duration,
 }
@@ -53,8 +51,6 @@ pub(crate) enum HeldBy {
     Reader,
     /// A cursor, below which a snapshot releases nothing.
     Cursor,
-    /// A state machine that was detached, and that the program keeps.
-    Detached,
     /// An entry whose effect is unknown. While it is kept, a peer can repair it.
     Repair,
     /// A replica that is behind.
@@ -73,7 +69,6 @@ impl fmt::Display for HeldBy {
             HeldBy::Apply => f.write_str("apply"),
             HeldBy::Reader => f.write_str("reader"),
             HeldBy::Cursor => f.write_str("cursor"),
-            HeldBy::Detached => f.write_str("detached state machine"),
             HeldBy::Repair => f.write_str("repair"),
             HeldBy::Follower(node) => write!(f, "follower {node}"),
             HeldBy::Followers => f.write_str("followers"),

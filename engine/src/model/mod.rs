@@ -14,6 +14,7 @@ pub(crate) mod options;
 pub(crate) mod partition_name;
 pub(crate) mod router;
 pub(crate) mod seed;
+pub(crate) mod snapshot_format;
 pub(crate) mod space;
 pub mod state_machine;
 pub(crate) mod transport;

@@ -103,6 +103,8 @@ pub struct Options {
     /// The number of resources of a partition whose fencing tokens are remembered. Beyond that, tokens that the
     /// consistent core has granted are forgotten, because the core knows them.
     pub fences_kept: usize,
+    /// The longest delay of a state machine's call on a node without threads. Simulations set it.
+    pub call_delay_max: Duration,
     /// Commands of this process waiting for the shard.
     pub inbox_max: usize,
     /// The highest [feature level](crate::internal::feature_level) that the node supports: that of this program.
@@ -251,13 +253,13 @@ impl From<&Config> for Options {
             inbox_max: config.limits.inbox,
             feature_level: crate::model::feature_level::SPOKEN,
             core_fault: None,
+            call_delay_max: Duration::ZERO,
             keep: Keep {
                 snapshot_every: config.snapshot.every,
                 snapshot_interval: some(config.snapshot.interval),
                 follower_bytes: retention.follower_bytes,
                 follower_age: retention.follower_age,
-                pin_bytes: retention.pin_bytes,
-                pin_age: retention.pin_age,
+                fetcher_bytes: retention.fetcher_bytes,
                 removed_age: retention.removed_age,
             },
         }

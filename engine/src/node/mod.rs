@@ -147,9 +147,9 @@ impl Node {
         &self.shard
     }
 
-    /// Stops the restores of state machines after the last turn, and waits for their thread through `io`.
-    pub(crate) fn end_restores(&mut self, io: &mut dyn Io) {
-        self.shard.end_restores(io);
+    /// See [`Shard::end_machines`].
+    pub(crate) fn end_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.shard.end_machines(io)
     }
 
     /// Begins a clean stop of the shard: new work is refused, work in flight drains, and the WAL is closed.

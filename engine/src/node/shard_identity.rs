@@ -96,16 +96,12 @@ impl ShardIdentity {
         stored
     }
 
-    /// Prepares a shard that starts: opens its WAL if the cluster is bootstrapped, and otherwise makes its state machines.
+    /// Prepares a shard that starts: opens its WAL if the cluster is bootstrapped.
     ///
     /// # Errors
-    /// If the WAL or a state machine cannot be used.
+    /// If the WAL cannot be used.
     pub(super) fn prepare(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        if self.identity.bootstrapped.is_some() {
-            self.open_wal(io, shard)
-        } else {
-            shard.make_first_machines()
-        }
+        if self.identity.bootstrapped.is_some() { self.open_wal(io, shard) } else { Ok(()) }
     }
 
     /// Opens the WAL again if the shard asks for that, and tells the peers. Returns whether it tried.

@@ -1,4 +1,4 @@
-//! The share of a turn that state machines may use, so that a slow one delays mainly its own partition.
+//! The share of a turn that state machines on the shard may use, so that a slow one delays mainly its own partition.
 //!
 //! All partitions of a shard divide one share, limited by time and bytes. Entries beyond the share wait for
 //! the next turn, which comes at once and takes the waiting partitions in rotation. The clock is read after each

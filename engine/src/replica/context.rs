@@ -5,6 +5,7 @@ use super::apply_share::Applying;
 use super::{Asked, Outbox, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
+use crate::model::state_machine::Results;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
@@ -23,8 +24,8 @@ pub(crate) struct Scratch {
     /// The headers of the records in the current message. `changes` has the content of those that change the members.
     pub(super) metas: Vec<EntryMeta>,
     pub(super) changes: Vec<(Index, Reconfiguration)>,
-    /// The result that a state machine writes, emptied for each record.
-    pub(super) result: Vec<u8>,
+    /// The result of an entry that is applied on the shard.
+    pub(super) results: Results,
 }
 
 impl Scratch {

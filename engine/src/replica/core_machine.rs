@@ -4,7 +4,7 @@
 //! module turns the panic into an error and rolls the command back. The replica then [stalls](crate::replica::stall).
 
 use crate::mailbox::life_cycle::words;
-use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use crate::model::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine};
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tidelog_metadata::{Command, Core, Query};
@@ -20,6 +20,7 @@ pub(crate) struct CoreMachine {
     checkpoint: Core,
     redo: Vec<(Position, Vec<u8>)>,
     redo_bytes: usize,
+    result: Vec<u8>,
     /// See [`crate::model::options::Options::core_fault`].
     fault: Option<fn(&[u8])>,
 }
@@ -27,7 +28,14 @@ pub(crate) struct CoreMachine {
 impl CoreMachine {
     /// Creates the machine with the state that follows from the cluster's bootstrap.
     pub(crate) fn new(core: Core, fault: Option<fn(&[u8])>) -> CoreMachine {
-        CoreMachine { checkpoint: core.clone(), core, redo: Vec::new(), redo_bytes: 0, fault }
+        CoreMachine {
+            checkpoint: core.clone(),
+            core,
+            redo: Vec::new(),
+            redo_bytes: 0,
+            result: Vec::new(),
+            fault,
+        }
     }
 
     pub(crate) fn core(&self) -> &Core {
@@ -53,26 +61,40 @@ impl CoreMachine {
             self.core.apply(*at, command);
         }
     }
-}
 
-impl StateMachine for CoreMachine {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        let (at, command) = (Position::new(entry.index, entry.generation), entry.payload);
+    /// Applies a command, and leaves its outcome in `self.result`.
+    fn carry_out(&mut self, at: Position, command: &[u8]) -> Result<()> {
+        self.result.clear();
         if let Some(first) = Command::skipped_by(command).filter(|first| *first != self.core.skipped()) {
-            return Err(Fatal::new(format!("it skips entry {first}, which this node has applied")));
+            return Err(MachineError::StopPartition(format!(
+                "it skips entry {first}, which this node has applied"
+            )));
         }
         let applied = catch_unwind(AssertUnwindSafe(|| {
-            self.core.apply(at, command).encode(result);
+            self.core.apply(at, command).encode(&mut self.result);
             self.fault.inspect(|fault| fault(command));
         }));
         if let Err(panic) = applied {
             self.roll_back();
-            return Err(Fatal::new(format!("the state machine panicked: {}", words(&*panic))));
+            return Err(MachineError::StopPartition(format!(
+                "the state machine panicked: {}",
+                words(&*panic)
+            )));
         }
         self.redo.push((at, command.to_vec()));
         self.redo_bytes += command.len();
         if self.redo.len() >= REDO_MAX || self.redo_bytes >= REDO_BYTES_MAX {
             self.take_checkpoint();
+        }
+        Ok(())
+    }
+}
+
+impl StateMachine for CoreMachine {
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+        for entry in batch {
+            entry.records().try_for_each(|command| self.carry_out(entry.applied().position, command))?;
+            results.set(entry, &self.result);
         }
         Ok(())
     }
@@ -85,28 +107,29 @@ impl StateMachine for CoreMachine {
         known.is_ok()
     }
 
-    fn snapshot(&mut self) -> io::Result<SnapshotView> {
+    fn snapshot(&mut self) -> io::Result<Snapshot> {
         Ok(Box::new(self.core.save()))
     }
 
-    fn restore(&mut self, _covered: Index, snapshot: &mut dyn Read) -> io::Result<()> {
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> Result<()> {
         self.core.restore(snapshot)?;
         self.take_checkpoint();
         Ok(())
+    }
+
+    /// The shard reads the state directly.
+    fn runs_on_shard(&self) -> bool {
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, ReplicatedMs};
+    use tidelog_types::{Generation, Offset, PartitionId};
 
-    fn apply(machine: &mut CoreMachine, index: u64, command: &Command) -> Result<(), Fatal> {
-        let (index, generation, payload) = (Index(index), Generation(1), &command.encode());
-        let (offset, timestamp) = (Default::default(), ReplicatedMs(0));
-        let entry =
-            Applied { offset, index, ends_batch: true, generation, timestamp, session: None, payload };
-        machine.apply(entry, &mut Vec::new())
+    fn apply(machine: &mut CoreMachine, index: u64, command: &Command) -> Result<()> {
+        machine.carry_out(Position::new(Index(index), Generation(1)), &command.encode())
     }
 
     fn put(key: &str) -> Command {
@@ -123,7 +146,7 @@ mod tests {
         let before = machine.core.clone();
         assert_eq!(
             apply(&mut machine, 2000, &put("!")),
-            Err(Fatal::new("the state machine panicked: a bug"))
+            Err(MachineError::StopPartition("the state machine panicked: a bug".into()))
         );
         assert_eq!((&machine.core, machine.redo.len()), (&before, 7));
     }
@@ -135,7 +158,9 @@ mod tests {
         assert!(apply(&mut machine, 2, &Command::Skip(Index(1))).is_err());
         machine.skip(Index(2));
         let mut restored = CoreMachine::new(Core::bootstrap([], 1), None);
-        restored.restore(Index(3), &mut machine.snapshot().unwrap()).unwrap();
+        let at =
+            Applied { cluster: 0, partition: PartitionId::CORE, position: Position::ZERO, end: Offset(0) };
+        restored.install(at, &mut machine.snapshot().unwrap()).unwrap();
         assert_eq!(apply(&mut restored, 4, &Command::Skip(Index(2))), Ok(()), "the command may come twice");
     }
 }

@@ -25,9 +25,9 @@
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
 //! | `waiters`, `transfer` | requests that wait for an entry; requests that wait for a leadership transfer |
 //! | `fencing` | the check of an append's fencing token |
-//! | `start`, `apply_share` | the entry at which a state machine begins; its share of a turn |
+//! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
 //! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
-//! | `snapshots` | the values that a replica exchanges with the shard's snapshots |
+//! | `snapshots`, `snapshot_files` | the values that a replica exchanges with the shard's snapshots; the reading of their files |
 //! | `waits` | the waits without a time limit, for the status |
 //!
 //! - **Promises.** No message in `send_when_durable` leaves before its ticket is durable (R10). Every waiting
@@ -44,6 +44,7 @@ mod early;
 mod extent;
 mod fencing;
 mod log_writer;
+mod machine;
 mod outbox;
 mod peers;
 mod read_queue;
@@ -53,9 +54,10 @@ mod replicator;
 mod requests;
 mod retainer;
 pub(crate) mod schedule;
+mod slot;
+pub(crate) mod snapshot_files;
 mod snapshots;
 pub(crate) mod stall;
-mod start;
 #[cfg(test)]
 mod testing;
 mod transfer;
@@ -63,16 +65,15 @@ mod waiters;
 pub(crate) mod waits;
 mod writes;
 
-pub(crate) use applier::Machine;
 pub(crate) use apply_share::Applying;
 pub(crate) use context::{Context, Scratch};
+use machine::Purpose;
+pub(crate) use machine::{Captured, Machine};
 pub(crate) use outbox::Outbox;
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
-pub(crate) use snapshots::{Beginning, Begun, Heard, Restore};
-pub(crate) use start::{Start, refuse_ahead};
+pub(crate) use snapshots::{Beginning, Begun, Heard, Offer};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
-use crate::mailbox::machine::{Detached, MachineError, MachineRefusal};
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
 use crate::mailbox::origin::Origin;
 use crate::model::identity::Excluded;
@@ -98,7 +99,6 @@ use tidelog_consensus::{
 };
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
-use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::{Prefetch, Rare, Visit};
 use tidelog_types::{
     Clock, Generation, Index, Monotonic, NodeId, Offsets, PartitionId, Position, SessionId, Ticket,
@@ -181,7 +181,7 @@ impl PartitionReplica {
             bond: (None, Generation::ZERO),
             heartbeats_heard: 0,
         };
-        new.applier.replace_if_behind(applied);
+        new.applier.start(&new.replica, clock.now);
         new.note_machine();
         new
     }
@@ -212,9 +212,10 @@ impl PartitionReplica {
         self.settle(cx, Source::None);
     }
 
-    /// Ends the replica and clears the leadership that the handles see.
-    pub(crate) fn end(self) {
+    /// Ends a replica that has left this node, and clears the leadership that the handles see. Returns its state machine.
+    pub(crate) fn end(self) -> Option<Machine> {
         self.marks.show_leadership(None);
+        self.into_machine()
     }
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
@@ -269,8 +270,8 @@ impl PartitionReplica {
         let applied = self.applier.applied(&self.replica);
         // A committed log start counts for readers also where entries below it are still held.
         let first_readable = self.replica.log_start().max(m.low_water);
-        let low_water = m.low_water;
-        Marks { low_water, first_readable, applied, durable: m.durable, high_water: m.high_water }
+        let (low_water, flushed) = (m.low_water, self.applier.flushed(&self.replica));
+        Marks { low_water, first_readable, flushed, applied, durable: m.durable, high_water: m.high_water }
     }
 
     /// The committed records that readers see here.
@@ -465,9 +466,7 @@ impl PartitionReplica {
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
-            if let Some(error) = self.applier.check_new_leader(self.id, &self.replica) {
-                cx.outbox.fail(error);
-            }
+            self.advance_machine(cx);
             self.look_after_transfer(cx);
         }
     }
@@ -509,8 +508,8 @@ impl PartitionReplica {
             );
         }
         if !keeps && !snapshot {
-            self.applier.replace_if_behind(first.prev());
-            self.replica.environment_mut().lacks_state = self.is_behind_base();
+            self.applier.pass_over(first.prev());
+            self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
         }
     }
 
@@ -523,7 +522,7 @@ impl PartitionReplica {
         self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
         // A base that repairs the log may remove entries that the state machine has not applied.
         if self.replica.log().base().index > removed {
-            self.applier.replace_if_behind(self.replica.log().base().index);
+            self.applier.pass_over(self.replica.log().base().index);
             self.note_machine();
         }
         self.settle(cx, Source::None);
@@ -531,10 +530,6 @@ impl PartitionReplica {
             if self.replica.release(&out.message) {
                 self.send_asserting(cx, out);
             }
-        }
-        // The state machine is restored once an installed snapshot has taken effect.
-        if self.applier.has_replaced() && !self.replica.is_marking() && !self.is_behind_base() {
-            cx.outbox.installed(self.id);
         }
         self.apply(cx);
         if !self.early.is_empty() {
@@ -613,18 +608,19 @@ impl PartitionReplica {
 
     /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
+        self.advance_machine(cx);
         let applied = self.applier.seen_to();
         let limit = self.replica.applicable_behind(applied);
-        while let Some((first, bytes_max)) = self.applier.next_run(limit)
+        while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
             && cx.applying.may(self.id, cx.io.moment())
         {
-            match cx.wal.cached(self.id, first, limit, bytes_max) {
-                Some(run) => self.apply_run(cx, &run),
+            match cx.wal.cached(self.id, first, last, bytes_max) {
+                Some(run) => self.apply_run(cx, run),
                 None if self.read_again_at.is_some() => break,
                 None => {
                     let Some(read) = cx.reads.start(ReadFor::Apply { partition: self.id }) else { break };
                     self.applier.set_reading(true);
-                    cx.wal.read(cx.io, read, self.id, first, limit, bytes_max);
+                    cx.wal.read(cx.io, read, self.id, first, last, bytes_max);
                 }
             }
         }
@@ -638,31 +634,35 @@ impl PartitionReplica {
         self.applier.set_reading(false);
         if let Some(run) = run {
             if self.applier.is_next(&run) {
-                self.apply_run(cx, &run);
+                self.apply_run(cx, run);
             }
             self.apply(cx);
         }
     }
 
-    fn apply_run(&mut self, cx: &mut Context<'_>, run: &Run) {
-        let begun = cx.io.moment();
-        let times = (cx.clock.now, cx.applying.end_of_run(begun));
-        let mut result = take(&mut cx.scratch.result);
-        let (bytes, failure) = self.applier.apply_run(self.id, run, times, &mut result, cx);
-        if let Some(error) = failure {
-            cx.outbox.fail(error);
-        }
-        // Drop an oversized buffer, so that one long result does not hold memory for ever.
-        if result.capacity() <= 2 * RESULT_BYTES_MAX {
-            cx.scratch.result = result;
-        }
-        self.applier.note_pace(cx.io.moment().since(begun));
+    fn apply_run(&mut self, cx: &mut Context<'_>, run: Run) {
+        let times = (cx.clock.now, cx.applying.end_of_run(cx.io.moment()));
+        let mut results = take(&mut cx.scratch.results);
+        let bytes = self.applier.apply_run((&self.replica, run), times, &mut results, cx);
+        cx.scratch.results = results;
         cx.applying.took(bytes);
+        self.advance_machine(cx);
+    }
+
+    /// Takes the outcome of the state machine's last call, and passes its consequences on.
+    #[inline]
+    fn advance_machine(&mut self, cx: &mut Context<'_>) {
+        if self.applier.machine().is_some() {
+            self.applier.advance(&self.replica, cx.clock.now, cx);
+            let failure = self.applier.machine_mut().and_then(Machine::take_failure);
+            failure.into_iter().for_each(|error| cx.outbox.fail(error));
+            self.note_machine();
+        }
     }
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
-        let machine: &dyn Any = self.applier.machine()?.seen()?;
+        let machine: &dyn Any = self.applier.machine().filter(|_| !self.applier.is_away())?.here()?;
         machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
     }
 
@@ -670,12 +670,17 @@ impl PartitionReplica {
         self.applier.stall()
     }
 
-    /// Whether the state machine is being restored, and so can neither apply entries nor be detached.
+    /// Whether the state machine is being opened or restored.
     pub(crate) fn is_restoring(&self) -> bool {
-        self.applier.is_away() || self.lacks_state()
+        self.applier.is_restoring() || self.lacks_state()
     }
 
-    /// Whether the state machine waits for a peer's snapshot, because the log has restarted after a base.
+    /// Whether the state machine applies nothing until a peer or an operator helps.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.applier.trouble(&self.replica).is_some()
+    }
+
+    /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can restore it.
     ///
     /// The replica could not rebuild the state meanwhile, so no commit may depend on it. It takes only entries that are
     /// committed already, and does not stand for election.
@@ -683,64 +688,12 @@ impl PartitionReplica {
         self.replica.environment().lacks_state
     }
 
-    /// Whether a state machine, attached or detached, needs entries that neither the log nor the snapshot has.
-    fn is_behind_base(&self) -> bool {
-        let (base, covered) = (self.replica.log().base().index, self.replica.log().snapshot().index);
-        let is_pinned =
-            || self.applier.machine().is_none() && self.marks.pins.first().is_some_and(|first| first <= base);
-        covered < base && (self.applier.has_replaced() || is_pinned())
-    }
-
-    /// Attaches a state machine, which begins to catch up. If it needs the snapshot first, it is returned in a
-    /// `Restore` order, and [`Self::restored`] completes the attachment.
-    pub(crate) fn attach(
-        &mut self,
-        cx: &mut Context<'_>,
-        machine: Detached,
-    ) -> Result<Option<Restore>, MachineError> {
-        let snapshot_every = self.retainer.keep().snapshot_every;
-        let restore = self.applier.attach((cx.cluster, self.id), &self.replica, snapshot_every, machine)?;
-        self.note_machine();
-        if restore.is_none() {
-            self.apply(cx);
-        }
-        Ok(restore)
-    }
-
-    /// Completes a restore. `None` means that it failed, and the state machine is removed from the partition.
-    pub(crate) fn restored(&mut self, cx: &mut Context<'_>, machine: Option<Box<dyn crate::StateMachine>>) {
-        if let Some(machine) = machine {
-            self.applier.come_back(machine);
-        } else if self.applier.remove(&self.replica).is_some() {
-            self.note_machine();
-        }
-        self.apply(cx);
-    }
-
-    /// Takes the state machine off the partition. Appends that wait for its results are answered without one.
-    pub(crate) fn detach(&mut self, cx: &mut Context<'_>) -> Result<Detached, MachineRefusal> {
-        let machine = self.applier.remove(&self.replica).ok_or(MachineRefusal::Vacant(self.id))?;
-        let (applied, durable) = (machine.applied(), machine.durable());
-        tracing::info!(partition = %self.id, %applied, "the state machine is detached");
-        // Until now the log has retained the entries that a restart of the state machine would need.
-        let needed = durable.max(self.replica.log().snapshot().index).next();
-        let pin = self.marks.pins.take(needed.max(self.replica.marks().low_water));
-        let machine = machine.into_inner().expect("one that is being restored is not detached");
-        self.apply(cx);
-        Ok(Detached { machine, applied, of: Some((cx.cluster, self.id)), pin })
-    }
-
-    /// Tells the replica whether a state machine needs every entry of the log. A detached one may come back as long as
-    /// its pin holds the log. The log begins above such a pin only when a peer's snapshot has replaced its beginning.
-    /// The state machine then needs the entries after that snapshot.
+    /// Tells the protocol whether there is a state machine, and whether it lacks a snapshot.
     fn note_machine(&mut self) {
         if !self.replica.is_marking() {
-            self.replica.environment_mut().lacks_state = self.is_behind_base();
+            self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
         }
-        let comes_back =
-            || self.lacks_state() || self.marks.pins.carry_machines(self.replica.marks().low_water);
-        let applies = self.applier.machine().is_some() || comes_back();
-        self.replica.environment_mut().has_state_machine = applies;
+        self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
     }
 
     // --- snapshots and retention ----------------------------------------------------------------------------
@@ -762,34 +715,51 @@ impl PartitionReplica {
         self.retainer.wants_snapshot(self.view(), now)
     }
 
-    /// Begins a snapshot of what is applied now.
+    /// Begins a snapshot for this node's disk, of what is applied now. A state on disk is only flushed.
     pub(crate) fn begin_snapshot(&mut self, now: Monotonic) -> Beginning {
         let Some(machine) = self.applier.machine() else { return Beginning::Never };
-        let (covered, last) = (machine.applied(), self.replica.log().snapshot());
-        let applicable = self.replica.applicable_behind(covered);
-        if covered <= last.index {
+        let (is_on_disk, last) = (machine.is_on_disk(), self.replica.log().snapshot());
+        let covered = machine.covers(Purpose::Restart);
+        if let Some(why) = self.applier.trouble(&self.replica) {
+            return Beginning::Failed(format!("the state machine {why}"));
+        } else if covered <= last.index && !self.applier.is_away() {
             return Beginning::Same(last);
         }
-        // A state machine from before the WAL was reopened may be ahead of the mark for a moment. Also, the current
-        // snapshot stays while a peer fetches it.
-        let fetched = self.retainer.is_fetched(self.view(), now) || self.lacks_snapshot().is_some();
-        if covered > applicable || fetched || self.replica.is_marking() {
+        // The current snapshot stays while a peer fetches it.
+        let is_fetched = !is_on_disk && self.retainer.is_fetched(self.view(), now);
+        if is_fetched || self.lacks_snapshot().is_some() || self.replica.is_marking() {
             return Beginning::Later;
         }
-        let Some(base) = self.replica.snapshot_meta_at(covered) else { return Beginning::Later };
-        match self.applier.snapshot() {
-            None => Beginning::Never,
-            Some(Ok(view)) => {
-                self.retainer.snapshot_begun(now);
-                Beginning::From(Begun { covered: base.position(), base: base.encode(), view })
-            }
-            Some(Err(error)) => Beginning::Failed(format!("the state machine gives none: {error}")),
+        let Some(begun) = self.capture(Purpose::Restart) else { return Beginning::Later };
+        self.retainer.snapshot_begun(now);
+        Beginning::From(begun)
+    }
+
+    /// Begins a snapshot for a peer that needs the entry `above` covered.
+    pub(crate) fn begin_stream(&mut self, above: Index) -> Option<Begun> {
+        self.applier.machine().filter(|machine| machine.covers(Purpose::Peer) >= above)?;
+        self.capture(Purpose::Peer)
+    }
+
+    /// Returns the input of a snapshot, or `None` if there can be none now.
+    fn capture(&mut self, purpose: Purpose) -> Option<Begun> {
+        let covered = self.applier.machine()?.covers(purpose);
+        let applicable = self.replica.applicable_behind(covered);
+        // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.
+        if self.applier.is_away() || covered > applicable {
+            return None;
         }
+        // The sessions of an entry far behind are no longer known. The snapshot then waits for a later entry.
+        let base = [covered, applicable].into_iter().find_map(|at| self.replica.snapshot_meta_at(at))?;
+        let (covered, machine) = (base.position(), self.applier.machine_mut()?);
+        let (state, lane) = (machine.order(covered.index, purpose)?, machine.slot().lane().for_snapshots());
+        Some(Begun { covered, base: base.encode(), state, lane })
     }
 
     /// Writes the mark of a snapshot whose file is durable and verified. Returns `false` if the snapshot is obsolete.
     pub(crate) fn snapshot_taken(&mut self, cx: &mut Context<'_>, covered: Position) -> bool {
-        if !self.replica.takes_snapshot(covered) {
+        let is_overtaken = covered <= self.replica.log().snapshot() || self.replica.is_marking();
+        if is_overtaken || !self.replica.takes_snapshot(covered) {
             return false;
         }
         self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
@@ -797,10 +767,18 @@ impl PartitionReplica {
         true
     }
 
-    /// See [`Retainer::snapshot_for`].
-    pub(crate) fn snapshot_for(&mut self, now: Monotonic, to: NodeId, above: Index) -> Option<Position> {
+    /// Returns the snapshot for a peer that needs the entry `above` covered.
+    pub(crate) fn offer(&mut self, now: Monotonic, to: NodeId, above: Index) -> Offer {
+        if self.applier.machine().is_some_and(Machine::is_on_disk) {
+            return Offer::Stream;
+        }
         let (retainer, view) = self.retainer_and_view();
-        retainer.snapshot_for(view, now, to, above)
+        retainer.snapshot_for(view, now, to, above).map_or(Offer::Nothing, Offer::File)
+    }
+
+    /// See [`Retainer::note_fetcher`].
+    pub(crate) fn note_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
+        self.retainer.note_fetcher(now, to, covered);
     }
 
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
@@ -809,11 +787,14 @@ impl PartitionReplica {
         if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() && !self.lacks_state() {
             return None;
         }
+        if self.applier.machine().is_some_and(Machine::is_opening) {
+            return None;
+        }
         if self.replica.needs_snapshot() {
             return Some(self.replica.marks().high_water.next());
         }
         if self.lacks_state() {
-            return Some(self.replica.log().base().index);
+            return Some(self.applier.reached().max(self.replica.log().snapshot().index).max(Index(1)));
         }
         if let Some(stall) = self.stall() {
             return Some(stall.index());
@@ -841,8 +822,14 @@ impl PartitionReplica {
             return false;
         }
         if self.lacks_state() && !self.replica.needs_snapshot() {
-            if covered.index < self.replica.log().base().index || !self.replica.takes_snapshot(covered) {
+            if self.lacks_snapshot().is_some_and(|above| covered.index < above)
+                || !self.replica.takes_snapshot(covered)
+            {
                 return false;
+            } else if covered == self.replica.log().snapshot() {
+                self.applier.machine_mut().into_iter().for_each(Machine::trust_snapshot);
+                self.apply(cx);
+                return true;
             }
             self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
         } else if self.awaits_base(meta)
@@ -852,7 +839,7 @@ impl PartitionReplica {
         }
         // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
         self.replica.environment_mut().lacks_state = false;
-        self.applier.replace_if_behind(covered.index);
+        self.applier.pass_over(covered.index);
         self.settle(cx, Source::None);
         true
     }
@@ -865,15 +852,6 @@ impl PartitionReplica {
         let is_committed =
             lost.first <= self.replica.marks().high_water || self.replica.takes_snapshot(meta.position());
         !is_committed || lost.last < self.replica.log_start().max(meta.log_start())
-    }
-
-    /// The state machine that is to be restored from the snapshot.
-    pub(crate) fn take_restore(&mut self) -> Option<Restore> {
-        if self.replica.is_marking() || self.is_behind_base() {
-            return None;
-        }
-        let machine = self.applier.take_replaced()?;
-        Some(Restore { partition: self.id, covered: self.replica.log().snapshot(), machine })
     }
 
     /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
@@ -894,7 +872,7 @@ impl PartitionReplica {
         }
         let view = View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer };
         let reader = || cx.reads.first_for_clients(id);
-        if let Some(first) = self.retainer.next_low_water(id, view, &self.marks.pins, now, reader) {
+        if let Some(first) = self.retainer.next_low_water(view, now, reader) {
             self.replica.raise_low_water(first, &mut cx.scratch.effects);
             self.settle(cx, Source::None);
         }
@@ -902,7 +880,7 @@ impl PartitionReplica {
 
     /// See [`Retainer::needed`].
     pub(crate) fn needed(&self, clock: Clock, reader: Option<Index>) -> (Index, HeldBy) {
-        self.retainer.needed(self.view(), &self.marks.pins, clock.now, reader)
+        self.retainer.needed(self.view(), clock.now, reader)
     }
 
     // --- memory ---------------------------------------------------------------------------------------------

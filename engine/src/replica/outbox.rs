@@ -21,7 +21,6 @@ pub(crate) struct Outbox {
     removed: Vec<PartitionId>,
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<Heard>,
-    installed: Vec<PartitionId>,
     failure: Option<Error>,
 }
 
@@ -37,10 +36,9 @@ impl Outbox {
             removed,
             added,
             snapshot_messages,
-            installed,
             failure,
         } = self;
-        accusations.len() | removed.len() | added.len() | snapshot_messages.len() | installed.len() > 0
+        accusations.len() | removed.len() | added.len() | snapshot_messages.len() > 0
             || exclusion.is_some()
             || failure.is_some()
     }
@@ -132,15 +130,6 @@ impl Outbox {
 
     pub(crate) fn take_snapshot_messages(&mut self) -> Vec<Heard> {
         take(&mut self.snapshot_messages)
-    }
-
-    /// Reports that a partition's state machine is to be restored from a peer's snapshot.
-    pub(super) fn installed(&mut self, id: PartitionId) {
-        self.installed.push(id);
-    }
-
-    pub(crate) fn take_installed(&mut self) -> Vec<PartitionId> {
-        take(&mut self.installed)
     }
 
     /// Reports that a state machine has failed. The node must end with the first such error.

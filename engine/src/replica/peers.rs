@@ -277,7 +277,7 @@ impl PartitionReplica {
         let frozen = cx.wal.sequenced(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
-        let urgent = self.lacks_majority(cx.clock.now);
+        let urgent = self.replicator.lacks_majority(cx.clock.now);
         let waits = self.read_again_at.is_some();
         for at in 0..self.replica.peers().len() {
             let Some(&peer) = self.replica.peers().get(at) else { break };
@@ -334,11 +334,6 @@ impl PartitionReplica {
             self.replicator.drop_unsent(peer);
         }
         marks.last > frozen
-    }
-
-    /// See [`super::Replicator::lacks_majority`].
-    pub(crate) fn lacks_majority(&self, now: Monotonic) -> bool {
-        self.replicator.lacks_majority(now)
     }
 
     /// Handles a completed disk read for a peer.

@@ -11,6 +11,7 @@ use super::Context;
 use crate::mailbox::origin::Origin;
 use crate::request::{RequestError, TakenOver};
 use crate::services::PendingRead;
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_types::memory::{Rare, Unused};
@@ -20,6 +21,8 @@ use tidelog_types::{Index, Monotonic, Offset};
 pub(crate) const READS_WAITING_MAX: usize = 4096;
 /// The maximum number of a partition's reads that wait for an entry or for the state machine.
 pub(crate) const PARKED_MAX: usize = 16 << 10;
+/// The maximum number of queries that an apply thread answers between two batches.
+const QUERIES_MAX: usize = 256;
 /// The number of unanswered queries that can be re-evaluated on each change without a pause.
 const ASKED_AT_ONCE: u32 = 64;
 /// The pause in re-evaluation for each query beyond `ASKED_AT_ONCE`, about ten times the cost of one. Otherwise
@@ -42,6 +45,8 @@ pub(super) enum Condition {
     Applied,
     /// The entry is applied here. The query had no answer before it.
     Answer,
+    /// An apply thread has answered the query.
+    Query,
     /// The entry is durable here. A majority may have committed it before this disk has it.
     Durable,
 }
@@ -177,7 +182,17 @@ impl ReadQueue {
 
     /// Removes the first read that waits for the condition at a number up to `reached`.
     pub(super) fn pop(&mut self, condition: Condition, reached: u64) -> Option<PendingRead> {
-        let place = *self.first(condition, reached)?.0;
+        self.remove(*self.first(condition, reached)?.0)
+    }
+
+    /// Returns the first queries that wait for an apply thread, each with the number of its arrival.
+    pub(super) fn queries(&self) -> Vec<(u64, Bytes)> {
+        let waiting = self.parked.reads.range((Condition::Query, 0, 0)..(Condition::Query, 1, 0));
+        waiting.take(QUERIES_MAX).filter_map(|(place, read)| Some((place.2, read.query.clone()?))).collect()
+    }
+
+    /// Removes a read, if it still waits.
+    pub(super) fn remove(&mut self, place: Place) -> Option<PendingRead> {
         let read = self.parked.reads.remove(&place)?;
         read.until.into_iter().for_each(|until| _ = self.parked.deadlines.remove(&(until, place)));
         Some(read)

@@ -15,9 +15,9 @@ use super::{Context, PartitionReplica};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    Bounds, InvalidReason, Level, Records, Reply, RequestError, Start, UnavailableReason, Until,
+    Bounds, InvalidReason, Level, Records, Reply, RequestError, Response, Start, UnavailableReason, Until,
 };
-use crate::services::{PendingRead, Search};
+use crate::services::{PendingRead, STALLS_AFTER, Search};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{ReadOutcome, Refused};
@@ -87,22 +87,54 @@ impl PartitionReplica {
     }
 
     /// Answers a read whose required entries the state machine has applied.
-    fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+    fn answer_applied(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) {
         if let Some(query) = &wanted.query {
-            let answer = self.applier.answer_query(self.id, query);
-            let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
-            if is_empty && wanted.awaits == Until::Answered {
-                let next = self.marks().applied.next();
-                return self.park(cx, Condition::Answer, next.0, wanted);
+            if let Some(answer) = self.applier.answer_query(self.id, query) {
+                return self.answer_query(cx, wanted, answer, self.marks().applied);
             }
-            return cx.respond_reader(wanted, answer);
+            // A query that may not wait for entries still waits for its thread.
+            if !wanted.may_wait(cx.clock.now) && !self.applier.is_away() {
+                (wanted.until, wanted.awaits) = (Some(cx.clock.now.after(STALLS_AFTER)), Until::Applied);
+            }
+            self.park(cx, Condition::Query, 0, wanted);
+            return self.ask_queries(cx);
         }
         // The applied index is already that of the snapshot, but the caller's state is not.
         if self.applier.is_away() {
             return self.park(cx, Condition::Applied, 0, wanted);
         }
-        let applied = self.applier.applied_end(&self.replica).unwrap_or_else(|| self.bounds().end);
+        let applied = self.applier.applied_end().unwrap_or_else(|| self.bounds().end);
         self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
+    }
+
+    /// Sends the answer to a query, or lets a query that waits for one try again after the entry `applied`.
+    fn answer_query(&mut self, cx: &mut Context<'_>, wanted: PendingRead, answer: Response, applied: Index) {
+        let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
+        if is_empty && wanted.awaits == Until::Answered {
+            return self.park(cx, Condition::Answer, applied.next().0, wanted);
+        }
+        cx.respond_reader(wanted, answer);
+    }
+
+    /// Sends the answers that the state machine has given, and gives it the queries that wait.
+    fn ask_queries(&mut self, cx: &mut Context<'_>) {
+        loop {
+            if let Some((applied, answers)) = self.applier.take_answers() {
+                let has_failed = answers.is_empty();
+                for (number, answer) in answers {
+                    if let Some(wanted) = self.reads.remove((Condition::Query, 0, number)) {
+                        self.answer_query(cx, wanted, answer, applied);
+                    }
+                }
+                if has_failed {
+                    return;
+                }
+            }
+            match self.applier.may_ask().then(|| self.reads.queries()) {
+                Some(queries) if !queries.is_empty() => self.applier.ask(self.id, queries),
+                _ => return,
+            }
+        }
     }
 
     fn answer_records(
@@ -242,6 +274,7 @@ impl PartitionReplica {
         {
             self.answer_applied(cx, wanted);
         }
+        self.ask_queries(cx);
         if self.reads.may_ask_again(cx.clock.now, marks.applied) {
             let mut queries = 0;
             while let Some(wanted) = self.reads.pop(Condition::Answer, marks.applied.0) {
@@ -280,12 +313,16 @@ impl PartitionReplica {
                 "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
                 self.id, marks.high_water
             )),
+            Condition::Answer if self.applier.is_away() => late("the state machine is being restored".into()),
             Condition::Answer => {
-                self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default())
+                let answer = self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default());
+                answer.unwrap_or(Ok(Reply::Answer { answer: Bytes::new() }))
             }
-            Condition::Applied if self.applier.is_away() => {
-                late("the state machine is being restored from a snapshot".into())
+            Condition::Applied | Condition::Query if self.applier.is_away() => {
+                let why = self.applier.trouble(&self.replica);
+                late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
             }
+            Condition::Query => late("the state machine has not answered in time".into()),
             Condition::Applied => late(format!(
                 "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
                 marks.applied

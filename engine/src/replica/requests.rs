@@ -88,6 +88,9 @@ impl PartitionReplica {
             Request::Append { session, conditions, ref batch, payload_crc, .. } => {
                 if self.writer.is_blocked() || batch.payload().len() > cx.wal.room() {
                     return Err(origin);
+                } else if let Some(refusal) = self.applier.refusal(self.id, &self.replica) {
+                    cx.respond(origin, Err(refusal));
+                    return Ok(());
                 }
                 self.append(cx, origin, (session, conditions.unwrap_or_default()), batch, payload_crc);
             }
@@ -341,9 +344,10 @@ impl PartitionReplica {
         Ok(())
     }
 
-    /// Transfers a stalled leader's leadership to the next voter in the order of ids, so that each voter gets a turn.
+    /// Transfers the leadership if the state machine cannot serve. The next voter in the order of ids gets it, so that each
+    /// voter has a turn.
     pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
-        if self.replica.is_leader() && self.applier.wants_transfer(cx.clock.now) {
+        if self.replica.is_leader() && self.applier.wants_transfer(&self.replica, cx.clock.now) {
             let own = self.replica.member().node;
             let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);
             let voters = self.replica.configuration().voters().iter().copied().filter_map(steady);

@@ -4,8 +4,8 @@
 //! records. A log that never got settings, such as that of the consistent core, belongs to its state machine: there a
 //! durable snapshot releases entries too, up to the lowest cursor.
 //!
-//! Released entries are still held for a while: for the state machine, for reads in progress, for pins, and for
-//! replicas that are behind. Pins and replicas hold entries only up to a bound in bytes and time, so a
+//! Released entries are still held for a while: for the state machine, for reads in progress, and for
+//! replicas that are behind. Replicas hold entries only up to a bound in bytes and time, so a
 //! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
 //! once, even if entries below it are still held.
 //!
@@ -14,13 +14,13 @@
 //! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
 //!
 //! The log is also retained for a peer that has asked for a snapshot: while the snapshot is taken, while it is sent, and
-//! until the peer has nearly caught up. This takes long for a large state, so the limits are those of a pin.
+//! until the peer has nearly caught up. This takes long for a large state, so the limit is a higher one.
 
-use super::applier::{Applier, Machine};
+use super::applier::Applier;
 use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
+use super::machine::Machine;
 use super::repairer::Repairer;
-use crate::mailbox::pin::Pins;
 use crate::model::keep::{CORE_LOG_BYTES, HeldBy, Keep};
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, GAIN, Replica};
 use tidelog_types::memory::Rare;
-use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
+use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position};
 
 /// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
 /// since the last check, so that segments are not freed in bursts.
@@ -87,10 +87,6 @@ impl Retainer {
         }
     }
 
-    pub(super) fn keep(&self) -> &Keep {
-        &self.keep
-    }
-
     /// Records that the replica gets its tick.
     pub(super) fn ticked(&mut self, now: Monotonic) {
         self.upkeep_at = now;
@@ -107,10 +103,11 @@ impl Retainer {
         let Some(machine) = view.machine() else {
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
-        if machine.applied() < view.replica.applicable_behind(machine.applied()) {
-            return Some(soon);
+        let reached = view.applier.reached();
+        if reached < view.replica.applicable_behind(reached) || view.applier.is_away() {
+            return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }
-        // The state machine's own durable index must be polled, and a periodic snapshot is due at its time.
+        // A state on disk is flushed for a log start, and a periodic snapshot is due at its time.
         let lets_go = view.may_expire() || view.replica.log_start() > low_water;
         let interval =
             self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.log().snapshot().index);
@@ -124,13 +121,17 @@ impl Retainer {
     /// Whether a snapshot is due, by bytes or by time.
     pub(super) fn wants_snapshot(&self, view: View<'_>, now: Monotonic) -> bool {
         let Some(machine) = view.machine() else { return false };
-        let news = machine.applied() > view.replica.log().snapshot().index;
+        let mark = view.replica.log().snapshot().index;
+        let news = machine.applied() > mark && !view.applier.is_away();
         // A snapshot replaces damaged entries that are applied and that no replica has.
         if view.is_damaged() && view.hopeless().is_some_and(|lost| lost.last <= machine.applied()) {
             return news;
         }
         let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
-        news && (machine.bytes() >= self.keep.snapshot_every || old || outgrows_core(machine))
+        let holds_log = machine.is_on_disk()
+            && view.replica.log_start() > mark.next()
+            && now.since(self.snapshot_at) >= RAISE_EVERY;
+        news && (machine.bytes() >= self.keep.snapshot_every || old || holds_log || outgrows_core(machine))
     }
 
     pub(super) fn snapshot_begun(&mut self, now: Monotonic) {
@@ -166,9 +167,7 @@ impl Retainer {
     /// returns the first index of a read in progress.
     pub(super) fn next_low_water(
         &mut self,
-        id: PartitionId,
         view: View<'_>,
-        pins: &Pins,
         now: Monotonic,
         reader: impl FnOnce() -> Option<Index>,
     ) -> Option<Index> {
@@ -180,13 +179,8 @@ impl Retainer {
         if may <= low {
             return None;
         }
-        let expired =
-            pins.expire(now, self.keep.pin_age, |at| view.replica.log().bytes_from(at) > self.keep.pin_bytes);
-        if expired > 0 {
-            tracing::warn!(partition = %id, expired, "detached state machines held more of the log, or for a longer time, than retention.pin_bytes and retention.pin_age allow: they were released");
-        }
         let reader = reader();
-        let (needed, _) = self.needed(view, pins, now, reader);
+        let (needed, _) = self.needed(view, now, reader);
         let first = needed.max(view.given_up(may, reader));
         let whole = first == may;
         if first <= low || !whole && now.since(self.raise_at) < RAISE_EVERY {
@@ -197,15 +191,9 @@ impl Retainer {
     }
 
     /// Returns the first index that is needed here, and why. `reader` is the first index of a read in progress.
-    pub(super) fn needed(
-        &self,
-        view: View<'_>,
-        pins: &Pins,
-        now: Monotonic,
-        reader: Option<Index>,
-    ) -> (Index, HeldBy) {
+    pub(super) fn needed(&self, view: View<'_>, now: Monotonic, reader: Option<Index>) -> (Index, HeldBy) {
         let may = view.may_go();
-        let mut first = match view.replica.log().snapshot().index.next() {
+        let mut first = match view.covered().next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
             covered if covered == may => (may, HeldBy::Snapshot),
             covered if covered > may && !view.keeps_entries() => (may, HeldBy::Cursor),
@@ -219,9 +207,6 @@ impl Retainer {
         hold(view.applier.applied(view.replica).next(), HeldBy::Apply);
         if let Some(at) = reader {
             hold(at, HeldBy::Reader);
-        }
-        if let Some(at) = pins.first() {
-            hold(at, HeldBy::Detached);
         }
         if view.replica.is_alone() {
             return first;
@@ -292,7 +277,7 @@ impl Retainer {
     ) -> Option<Position> {
         let covered = view.replica.log().snapshot();
         let goes_on = covered.index.next() >= view.replica.marks().low_water;
-        if covered == Position::ZERO || covered.index < above || !goes_on {
+        if view.covered() == Index::ZERO || covered.index < above || !goes_on {
             // The next snapshot is usable only if the log continues right after it.
             let waiting = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
             let next = waiting
@@ -302,8 +287,13 @@ impl Retainer {
             self.fetchers.extend(next.map(|covered| (to, Fetcher { covered, asked: now })));
             return None;
         }
-        self.fetchers.insert(to, Fetcher { covered: covered.index, asked: now });
+        self.note_fetcher(now, to, covered.index);
         Some(covered)
+    }
+
+    /// Retains the entries after `covered` for a peer that has asked for a piece of that snapshot.
+    pub(super) fn note_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
+        self.fetchers.insert(to, Fetcher { covered, asked: now });
     }
 
     /// Whether a peer fetches the current snapshot, or is about to. A newer snapshot would restart its transfer.
@@ -342,9 +332,9 @@ impl Retainer {
 
     /// Whether the log from `first` on still exists and is within the limits.
     fn may_keep_for_fetchers(&self, view: View<'_>, first: Index) -> bool {
-        let pin_bytes = if self.shortage.short { 0 } else { self.keep.pin_bytes };
+        let bytes_max = if self.shortage.short { 0 } else { self.keep.fetcher_bytes };
         first >= view.replica.marks().low_water
-            && view.replica.log().bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
+            && view.replica.log().bytes_from(first) <= bytes_max.max(self.keep.follower_bytes)
     }
 
     /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. The log start is
@@ -410,6 +400,12 @@ impl View<'_> {
         self.applier.machine()
     }
 
+    /// The last entry that the node's snapshot covers, if that is of use.
+    fn covered(&self) -> Index {
+        let mark = self.replica.log().snapshot().index;
+        self.machine().map_or(mark, |machine| machine.flushed(mark))
+    }
+
     fn is_damaged(&self) -> bool {
         self.replica.log().is_damaged()
     }
@@ -425,10 +421,9 @@ impl View<'_> {
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
     fn may_go_with(&self, log_start: Index) -> Index {
-        let snapshot = self.replica.log().snapshot().index.next();
-        // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
-        let start =
-            self.machine().map_or(log_start, |machine| log_start.min(machine.durable().next().max(snapshot)));
+        let snapshot = self.covered().next();
+        // After a restart, the state machine needs the entries after the snapshot.
+        let start = self.machine().map_or(log_start, |_| log_start.min(snapshot));
         if snapshot <= start { start } else { start.max(self.replaced_by(snapshot)) }
     }
 
@@ -512,7 +507,7 @@ impl Shortage {
 
 /// Whether the log of the consistent core has become large beside its state. Every restart applies that log.
 fn outgrows_core(machine: &Machine) -> bool {
-    let core = || (machine.seen()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
+    let core = || (machine.here()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
     machine.bytes() >= CORE_LOG_BYTES
         && core().is_some_and(|core| machine.bytes() >= 2 * core.approximate_bytes())
 }
@@ -520,21 +515,20 @@ fn outgrows_core(machine: &Machine) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, ID, follower, header};
+    use crate::replica::testing::{CLOCK, follower, header};
     use tidelog_types::{BatchHead, Generation, Offset};
 
     const NOW: Monotonic = CLOCK.now;
 
     /// Calls `test` for a follower that has applied ten entries, of which a snapshot covers eight.
-    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, View<'_>, &Pins)) {
+    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, View<'_>)) {
         let hour = Duration::from_secs(3600);
         let keep = Keep {
             snapshot_every: u64::MAX,
             snapshot_interval: None,
             follower_bytes,
             follower_age: hour,
-            pin_bytes: 1 << 20,
-            pin_age: hour,
+            fetcher_bytes: 1 << 20,
             removed_age: hour,
         };
         let replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
@@ -543,24 +537,24 @@ mod tests {
             applier: &Applier::new(None, Index(10)),
             repairer: &Repairer::default(),
         };
-        test(Retainer::new(keep, NOW), view, &Pins::default());
+        test(Retainer::new(keep, NOW), view);
     }
 
     #[test]
     fn a_follower_keeps_entries_for_its_peers_until_space_is_short() {
-        with_snapshot(1 << 20, |mut retainer, view, pins| {
-            assert_eq!(retainer.needed(view, pins, NOW, None).1, HeldBy::Followers);
+        with_snapshot(1 << 20, |mut retainer, view| {
+            assert_eq!(retainer.needed(view, NOW, None).1, HeldBy::Followers);
             retainer.observe_space(view.replica, NOW, true, false);
-            assert_eq!(retainer.needed(view, pins, NOW, None), (Index(9), HeldBy::Snapshot));
+            assert_eq!(retainer.needed(view, NOW, None), (Index(9), HeldBy::Snapshot));
         });
     }
 
     #[test]
     fn the_mark_follows_a_reader_in_steps_and_rises_at_once_when_nothing_holds_it() {
-        with_snapshot(0, |mut retainer, view, pins| {
-            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || Some(Index(4))), Some(Index(4)));
-            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || Some(Index(5))), None);
-            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || None), Some(Index(9)));
+        with_snapshot(0, |mut retainer, view| {
+            assert_eq!(retainer.next_low_water(view, NOW, || Some(Index(4))), Some(Index(4)));
+            assert_eq!(retainer.next_low_water(view, NOW, || Some(Index(5))), None);
+            assert_eq!(retainer.next_low_water(view, NOW, || None), Some(Index(9)));
         });
     }
 
@@ -621,7 +615,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_stays_while_a_peer_asks_for_it() {
-        with_snapshot(0, |mut retainer, view, _| {
+        with_snapshot(0, |mut retainer, view| {
             assert_eq!(retainer.snapshot_for(view, NOW, NodeId(2), Index(9)), None);
             assert!(!retainer.is_fetched(view, NOW));
             assert!(retainer.snapshot_for(view, NOW, NodeId(2), Index(5)).is_some());

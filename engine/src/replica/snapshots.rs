@@ -1,7 +1,8 @@
 //! The values that a replica and the shard's snapshots (`crate::snapshot`) pass to each other.
 
-use crate::model::state_machine::{SnapshotView, StateMachine};
+use super::machine::Captured;
 use crate::model::transport::SnapshotMessage;
+use crate::services::{Lane, Task};
 use bytes::Bytes;
 use tidelog_consensus::Member;
 use tidelog_types::{PartitionId, Position};
@@ -16,7 +17,7 @@ pub(crate) enum Beginning {
     Later,
     /// The partition has no state machine.
     Never,
-    /// The state machine returned an error.
+    /// The state machine applies nothing, for this reason.
     Failed(String),
 }
 
@@ -26,15 +27,20 @@ pub(crate) struct Begun {
     pub(crate) covered: Position,
     /// The protocol's state of the log up to `covered`.
     pub(crate) base: Vec<u8>,
-    /// The state machine's view.
-    pub(crate) view: SnapshotView,
+    /// The state machine's part.
+    pub(crate) state: Task<Captured>,
+    /// The lane in which that part may be read.
+    pub(crate) lane: Lane,
 }
 
-/// A state machine, and the snapshot to restore it from.
-pub(crate) struct Restore {
-    pub(crate) partition: PartitionId,
-    pub(crate) covered: Position,
-    pub(crate) machine: Box<dyn StateMachine>,
+/// A partition's answer to a peer that asks for a snapshot.
+pub(crate) enum Offer {
+    /// The node's file that covers this position.
+    File(Position),
+    /// A snapshot that the state machine makes for this peer.
+    Stream,
+    /// Nothing, until the node has taken a new snapshot.
+    Nothing,
 }
 
 /// A peer's message about a snapshot, for the shard.

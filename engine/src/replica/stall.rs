@@ -10,14 +10,9 @@
 //!
 //! A node that has applied a skipped entry has another state than its peers. It stalls at the skip, and fetches a snapshot.
 
-use crate::model::state_machine::Fatal;
 use crate::request::{RequestError, UnavailableReason, WaitStatus};
-use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};
-
-/// The shortest and longest time between two leadership transfers. If all nodes stall, the transfers back off.
-const TRANSFER_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// The state of a consistent core that has failed at an entry.
 #[derive(Debug)]
@@ -28,12 +23,11 @@ pub(crate) struct Stall {
     scanned: Index,
     pub(crate) why: String,
     since: Monotonic,
-    transfer_at: Monotonic,
 }
 
 impl Stall {
-    pub(super) fn begin(index: Index, why: &Fatal, now: Monotonic) -> Stall {
-        let stall = Stall { index, scanned: index, why: why.to_string(), since: now, transfer_at: now };
+    pub(super) fn begin(index: Index, why: String, now: Monotonic) -> Stall {
+        let stall = Stall { index, scanned: index, why, since: now };
         tracing::error!("{}", stall.message());
         tidelog_types::Branch::CoreStalled.mark();
         stall
@@ -77,14 +71,5 @@ impl Stall {
             waited_ms: u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX),
             command: format!("tidelog recover skip-entry {index}"),
         })
-    }
-
-    /// Whether the leader should try a transfer now. If so, schedules the next attempt.
-    pub(super) fn transfers(&mut self, now: Monotonic) -> bool {
-        let is_due = now >= self.transfer_at;
-        if is_due {
-            self.transfer_at = now.after(now.since(self.since).clamp(TRANSFER_PAUSE.0, TRANSFER_PAUSE.1));
-        }
-        is_due
     }
 }

@@ -23,6 +23,14 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
             command,
         })
     };
+    if let Some(why) = local.applier.trouble(&local.replica).filter(|_| !status.leaderless) {
+        let waits_for = format!("its state machine, which {why}");
+        return Some(wait("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
+    }
+    if let Some(waited) = local.applier.machine().and_then(|machine| machine.stalled_for(now)) {
+        let waits_for = "its state machine, whose call hangs or keeps asking for another try".into();
+        return Some(wait("state_machine", waited, waits_for, "tidelog status".into()));
+    }
     if !status.leaderless {
         let since = local.replicator.uncommitted_since().filter(|since| now.since(*since) >= COMMIT_WAIT)?;
         let behind = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
@@ -52,7 +60,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         ),
         None if local.lacks_state() => (
             "leader",
-            "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed".into(),
+            "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed. If no peer has one, stop this node and give it a copy of another replica's state".into(),
             PLAN.into(),
         ),
         Some(damage) if damage.generation_before.is_none() && local.replica.is_alone() => (

@@ -101,8 +101,8 @@ impl ShardRun {
         if let Err(error) = &outcome {
             tracing::error!(shard = %self.shard, %error, "the node ends");
         }
-        node.end_restores(io);
-        outcome
+        let ended = node.end_machines(io);
+        outcome.and(ended)
     }
 
     /// Runs the turns of the shard until it ends.

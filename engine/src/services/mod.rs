@@ -1,10 +1,11 @@
 //! The services of a shard, which all of its replicas share.
 //!
-//! Each service owns its state and does no I/O. It takes the time and a few values, and returns decisions and a
+//! Each service owns its state, and only the apply threads do I/O. A service takes the time and a few values, and returns decisions and a
 //! deadline. The shard carries the decisions out.
 //!
 //! | Service | Subject |
 //! |---|---|
+//! | [`ApplyThreads`] | the threads that call state machines |
 //! | [`Liveness`] | shard heartbeats and lease promises |
 //! | [`ReadScheduler`] | the order, the number and the rate of reads |
 //! | [`PendingRead`] | a client's read, from its arrival to its answer |
@@ -15,6 +16,7 @@
 //! | [`Ration`] | the rate of operations on a full disk |
 //! | [`WalLoad`] | the write rate of the WAL, to which background work yields |
 
+mod apply_threads;
 mod batch_delay;
 mod disk_monitor;
 mod liveness;
@@ -25,6 +27,7 @@ mod space_monitor;
 mod sweeps;
 mod wal_load;
 
+pub(crate) use apply_threads::{ApplyThreads, Caller, Lane, Running, STALLS_AFTER, Task};
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
 pub(crate) use liveness::{Leases, Liveness};

@@ -172,12 +172,7 @@ impl ReadScheduler {
         None
     }
 
-    /// The time until which the rate limit forbids reads for a peer, if it does now.
-    pub(crate) fn throttled_until(&self, load: &WalLoad, now: Monotonic, peer: NodeId) -> Option<Monotonic> {
-        (self.catch_up.may_read(load, now, peer, 1) == 0).then(|| self.catch_up.next_at(peer))
-    }
-
-    /// Counts bytes of the WAL or of a snapshot against the rate limit of a peer.
+    /// Counts bytes of the WAL against the rate limit of a peer.
     pub(crate) fn charge(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         self.catch_up.has_read(load, now, peer, bytes);
     }

@@ -48,7 +48,7 @@ impl WalLoad {
     }
 }
 
-/// The rate at which a shard reads entries and snapshots from disk for each peer that is behind.
+/// The rate at which a shard reads entries from disk for each peer that is behind.
 ///
 /// While the WAL is idle, the rate is unlimited. Otherwise it is `replication.catch_up_rate`, or twice the WAL's write
 /// rate if that is more, so that every peer catches up in any case.

@@ -24,7 +24,7 @@
 //! | `starter` | the assembly of a replica |
 //! | `early` | requests and messages that wait for a new partition |
 //! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
-//! | `machines` | state machines that are made, attached and detached |
+//! | `machines` | the source of state machines |
 //! | `reservations` | room that is reserved for appends |
 //! | `siblings` | requests that other shards of the node answer |
 //! | `steady_clock` | the time of day that replicas see |
@@ -88,10 +88,9 @@ use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, Expelled, PeerShard, Transport};
 use crate::model::view::{NodeView, ShardEvent};
-use crate::replica::{Context, PartitionReplica, Restore};
+use crate::replica::{Context, PartitionReplica};
 use crate::request::{BusyReason, RequestError};
-use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
-use crate::snapshot::Restores;
+use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
 use small_file::SmallFile;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -112,7 +111,8 @@ const SPACE_QUERY: u64 = 1 << 55;
 /// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
-/// Makes the state machine of a partition, if it has one. It is called on a shard's thread whenever a replica starts.
+/// Makes the state machine of a partition, if it has one. It is called on a shard's thread whenever a replica starts, so
+/// work that may block belongs into [`StateMachine::open`].
 pub type MachineFactory = Box<dyn FnMut(&PartitionName) -> Option<Box<dyn StateMachine>> + Send>;
 
 /// The result of a turn.
@@ -135,13 +135,14 @@ pub struct Shard {
     options: Options,
     transport: Box<dyn Transport>,
     inbox: Commands,
-    machines: Machines,
     /// The latest view published by the node.
     node: Arc<NodeView>,
     /// The address book that was last passed to the transport.
     addresses: Arc<AddressBook>,
     started: Monotonic,
     state: State,
+    /// It is dropped after the replicas, so that it can wait for the last calls of their state machines.
+    machines: Machines,
     stop: Stop,
     connected: BTreeSet<PeerShard>,
     /// Whether the limit of a turn left steps of the catalog undone.
@@ -186,7 +187,7 @@ impl Shard {
         machines: MachineFactory,
     ) -> Shard {
         let clock = io.clock();
-        let restores = Restores::new(options.data_dir.clone(), inbox.has_threads.then(|| io.waker()));
+        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max);
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
@@ -203,7 +204,7 @@ impl Shard {
             options,
             transport,
             inbox,
-            machines: Machines::new(machines, restores),
+            machines: Machines::new(machines, threads),
             node: Arc::default(),
             started: clock.now,
             state: State::Unopened,
@@ -233,14 +234,6 @@ impl Shard {
     /// If the directory cannot be used.
     pub(crate) fn load_time(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.steady.load(io, &self.options)
-    }
-
-    /// Makes the state machines of an initial member before the bootstrap.
-    ///
-    /// # Errors
-    /// If one of them has entries.
-    pub(crate) fn make_first_machines(&mut self) -> Result<(), Error> {
-        self.machines.make_first(&self.options)
     }
 
     /// Begins to listen and to dial. Returns where it listens.
@@ -384,10 +377,12 @@ impl Shard {
                         && open.replicas.partitions.iter().all(|(_, p)| {
                             let (replica, marks) = (p.replica(), p.marks());
                             // Damage keeps the only voter from leading, and waiting does not repair it.
-                            replica.log().is_damaged()
+                            replica.log().is_damaged() && !p.is_restoring()
+                                || p.has_stopped()
                                 || replica.is_leader()
                                     && marks.high_water == replica.marks().last
                                     && marks.applied == marks.high_water
+                                    && !p.is_restoring()
                         })
             })
     }
@@ -418,8 +413,14 @@ impl Shard {
         self.stop.begin(self.clock.now, self.options.election_timeout);
     }
 
-    pub(crate) fn end_restores(&mut self, io: &mut dyn Io) {
-        self.machines.end_restores(io);
+    /// Drops the state machines after the last turn, and waits for their calls through `io`.
+    ///
+    /// # Errors
+    /// If a call does not return, or panics.
+    pub(crate) fn end_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.state.open_mut().into_iter().for_each(|open| open.replicas.partitions = Default::default());
+        self.machines.keep(Default::default());
+        self.machines.threads.end(io)
     }
 
     /// Whether the node was asked to stop.
@@ -447,6 +448,7 @@ impl Shard {
         self.poll(io, wait);
         // A failed WAL is dropped before any further input can reach its replicas.
         self.maintain(io)?;
+        self.hear_machines(io)?;
         // A new partition begins before the inputs for it are taken.
         self.follow_catalog(io)?;
         self.take_inputs(io, shard_events);
@@ -488,7 +490,8 @@ impl Shard {
         if let Some(open) = self.state.open_mut() {
             open.applying.begin(self.clock.now);
             if open.applying.is_waited_for() {
-                self.with_replicas(io, Replicas::resume_applying);
+                let waiting = open.applying.take_waiting();
+                self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting));
             }
         }
         for completion in completions.drain(..) {
@@ -559,7 +562,6 @@ impl Shard {
                 open.split(io, &mut *self.transport, self.clock, &self.addresses);
             replicas.run_snapshots(&mut cx, snapshots);
         }
-        self.run_machine_orders(io);
         if let Some(open) = self.state.open_mut() {
             open.reads.begin_turn();
             if open.reads.waiting() > 0 {
@@ -631,31 +633,23 @@ impl Shard {
         }
     }
 
-    /// Restores state machines from the peers' snapshots that have taken effect, and carries out the program's orders.
-    fn run_machine_orders(&mut self, io: &mut dyn Io) {
-        if let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) {
-            let (installed, partitions) = (open.outbox.take_installed(), &mut open.replicas.partitions);
-            let restores: Vec<_> =
-                installed.iter().filter_map(|id| partitions.get_mut(*id)?.take_restore()).collect();
-            restores.into_iter().for_each(|restore| self.begin_restore(io, restore));
+    /// Resumes the replicas whose state machines have ended a call, and reports the calls that do not end.
+    ///
+    /// # Errors
+    /// If a call has panicked.
+    fn hear_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        let (threads, now) = (&mut self.machines.threads, self.clock.now);
+        threads.watch(now, |&Running { partition, call, .. }| {
+            tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
+            self.inbox.life_cycle.events.publish(crate::Event::MachineStalled { partition, call });
+        });
+        if threads.deadline(now).is_some_and(|at| at <= now) {
+            let mut others = Vec::new();
+            let done = threads.take_done(io, &mut others)?;
+            self.take_back(io, others);
+            self.with_replicas(io, |replicas, cx| replicas.apply(cx, done));
         }
-        while let Some(restored) = self.machines.next_restored() {
-            let open = self.state.open_mut();
-            let parts = open.map(|open| open.split(io, &mut *self.transport, self.clock, &self.addresses));
-            self.machines.restored(parts, restored);
-        }
-        for _ in 0..self.machines.receive(&self.inbox) {
-            let open = self.state.open_mut();
-            let parts = open.map(|open| open.split(io, &mut *self.transport, self.clock, &self.addresses));
-            if let Some(restore) = self.machines.carry_out(parts, self.stop.refuses_work()) {
-                self.begin_restore(io, restore);
-            }
-        }
-    }
-
-    fn begin_restore(&mut self, io: &mut dyn Io, restore: Restore) {
-        let others = self.machines.begin_restore(io, restore);
-        self.take_back(io, others);
+        Ok(())
     }
 
     /// Detects a pause of this process, whose silence must not count against its peers (R7).
@@ -773,11 +767,7 @@ impl Shard {
     /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
         let open = self.state.open_mut().filter(|open| open.outbox.has_news());
-        if open.is_none() && !self.machines.has_failed() {
-            return Ok(());
-        }
-        let failed = open.and_then(|open| open.outbox.take_failure());
-        failed.or(self.machines.take_failure()).map_or(Ok(()), Err)
+        open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
     }
 
     /// Handles a peer's report that this node's data directory must be excluded.
@@ -929,6 +919,7 @@ impl Shard {
             self.siblings.as_ref().and_then(Siblings::deadline),
             open.and(self.controller.deadline()),
             self.space.deadline(),
+            self.machines.threads.deadline(self.clock.now),
             self.has_steps_left.then_some(self.clock.now),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.

@@ -29,7 +29,7 @@ pub(super) struct OpenWal {
     pub(super) initial_placement: InitialPlacement,
     pub(super) catalog: CatalogFollower,
     /// Dropped partitions, each with the batch that makes its drop durable.
-    pub(super) dropped: VecDeque<(u64, PartitionId)>,
+    pub(super) dropped: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
     /// Whether the node is excluded.
     pub(super) is_excluded: bool,
     pub(super) wal: Wal,

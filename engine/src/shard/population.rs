@@ -24,8 +24,11 @@ impl Shard {
     pub(super) fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.has_steps_left = false;
         let Some(open) = self.state.open_mut() else { return Ok(()) };
-        while let Some((_, id)) = open.dropped.pop_front_if(|(batch, _)| *batch <= open.wal.durable_batch()) {
-            // Until now a restart would have needed the snapshot.
+        while let Some((_, id, machine)) =
+            open.dropped.pop_front_if(|(batch, ..)| *batch <= open.wal.durable_batch())
+        {
+            // Until now a restart would have needed the snapshot and the state.
+            machine.into_iter().for_each(crate::replica::Machine::remove);
             open.snapshots.forget(id);
             self.inbox.life_cycle.events.publish(crate::Event::Deleted { partition: id });
         }
@@ -133,9 +136,9 @@ impl Shard {
         let open = self.state.open_mut()?;
         open.wal.append_forget(id).ok()?;
         let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
-        if replicas.forget(&mut cx, id) {
+        if let (true, machine) = replicas.forget(&mut cx, id) {
             tracing::debug!(%id, "the partition of a deleted log is dropped");
-            open.dropped.push_back((open.wal.growing_batch(), id));
+            open.dropped.push_back((open.wal.growing_batch(), id, machine));
         }
         self.inbox.life_cycle.replicas.forget(id);
         Some(())

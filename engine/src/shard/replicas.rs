@@ -16,7 +16,7 @@ use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched, Visits};
-use crate::replica::{Context, PartitionReplica};
+use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
@@ -616,9 +616,9 @@ impl Replicas {
         }
     }
 
-    /// At the start of a turn, resumes the state machines that had no share left in the last one.
-    pub(super) fn resume_applying(&mut self, cx: &mut Context<'_>) {
-        for id in cx.applying.take_waiting() {
+    /// Resumes state machines that have ended a call, or had no share left in the last turn.
+    pub(super) fn apply(&mut self, cx: &mut Context<'_>, ids: impl IntoIterator<Item = PartitionId>) {
+        for id in ids {
             if let Some(p) = self.partitions.get_mut(id) {
                 p.apply(cx);
                 self.touched.insert(id);
@@ -805,16 +805,16 @@ impl Replicas {
         }
     }
 
-    /// Forgets a deleted partition. Returns whether the shard had any state of it.
-    pub(super) fn forget(&mut self, cx: &mut Context<'_>, id: PartitionId) -> bool {
+    /// Forgets a deleted partition. Returns whether the shard had any state of it, and its state machine.
+    pub(super) fn forget(&mut self, cx: &mut Context<'_>, id: PartitionId) -> (bool, Option<Machine>) {
         let had = self.partitions.get(id).is_some() || self.presence(id) != Presence::Absent;
-        self.drop_replica(cx, id);
+        let machine = self.drop_replica(cx, id);
         if self.former.remove(&id).is_some() {
             self.kept_logs.forget(id);
         }
         self.origins.remove(&id);
         self.dormant.remove(&id);
-        had
+        (had, machine)
     }
 
     /// Adds a replica that begins while the WAL is open.
@@ -854,7 +854,7 @@ impl Replicas {
         restored.remove();
         self.former.insert(id, Former::of(&restored));
         self.kept_logs.keep(id, added, cx.clock.now.after(removed_age));
-        self.drop_replica(cx, id);
+        self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
     }
 
     /// Records in the WAL that the entry `added` has added a replica here, and drops an earlier one. Returns the state
@@ -869,26 +869,25 @@ impl Replicas {
         let ticket = cx.wal.append_joined(id, added).ok()?;
         self.kept_logs.forget(id);
         tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
-        self.drop_replica(cx, id);
+        self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
         Some(Restored::joining(added, ticket, hard_state))
     }
 
-    /// Drops a replica, if there is one, and answers the requests that wait for it.
-    fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) {
-        if let Some(mut partition) = self.partitions.remove(id) {
-            let why = "the partition has no replica on this node any more";
-            partition.abandon(cx, UnavailableReason::Other, why);
-            for (origin, of, request) in std::mem::take(&mut self.requests) {
-                match of == id {
-                    true => cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why))),
-                    false => self.requests.push_back((origin, of, request)),
-                }
+    /// Drops a replica, if there is one, and answers the requests that wait for it. Returns its state machine.
+    fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) -> Option<Machine> {
+        let mut partition = self.partitions.remove(id)?;
+        let why = "the partition has no replica on this node any more";
+        partition.abandon(cx, UnavailableReason::Other, why);
+        for (origin, of, request) in std::mem::take(&mut self.requests) {
+            match of == id {
+                true => cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why))),
+                false => self.requests.push_back((origin, of, request)),
             }
-            partition.end_bond(cx.liveness);
-            partition.end();
-            self.candidates.remove(&id);
-            self.ticks.forget(id);
-            cx.outbox.forget(id);
         }
+        partition.end_bond(cx.liveness);
+        self.candidates.remove(&id);
+        self.ticks.forget(id);
+        cx.outbox.forget(id);
+        partition.end()
     }
 }

@@ -9,7 +9,8 @@ use super::state::State;
 use crate::mailbox::inbox::Command;
 use crate::mailbox::reserve::{Ask, Lane, Reserved};
 use crate::request::Request;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use tidelog_api::backend::Line;
 use tidelog_consensus::Replica;
 use tidelog_types::PartitionId;
 use tidelog_types::record::record_bytes;
@@ -27,7 +28,10 @@ struct Held {
 /// The granted permits of a shard, and the callers that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    waiting: VecDeque<Ask>,
+    /// Only partitions with waiting callers have a line.
+    waiting: BTreeMap<PartitionId, Line<Ask>>,
+    /// Those partitions. One that has got room goes last.
+    turns: VecDeque<PartitionId>,
     /// Only partitions with outstanding permits have an entry.
     held: BTreeMap<PartitionId, Held>,
     held_bytes: u64,
@@ -61,7 +65,7 @@ impl Reservations {
 
     /// The number of callers that wait for room.
     pub(super) fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting.values().map(Line::len).sum()
     }
 
     fn hold(&mut self, partition: PartitionId, bytes: usize) {
@@ -101,11 +105,20 @@ impl Reservations {
         while !lane.arrived.is_empty() {
             let Ok(reserved) = lane.arrived.try_recv() else { break };
             match reserved {
-                Reserved::Ask(ask) => self.waiting.push_back(ask),
+                Reserved::Ask(ask) => self.queue(ask),
                 Reserved::Append { bytes, command } => self.appends.push_back((bytes, command)),
                 Reserved::Back { partition, bytes } => self.release(partition, bytes),
             }
         }
+    }
+
+    fn queue(&mut self, ask: Ask) {
+        let (partition, _) = ask.wanted();
+        let line = self.waiting.entry(partition).or_insert_with(|| {
+            self.turns.push_back(partition);
+            Line::new(Ask::is_gone)
+        });
+        line.push(ask);
     }
 
     /// Takes the next append that has a permit, if the growing batch has room. [`Self::keep_out`] lets requests in until
@@ -129,30 +142,28 @@ impl Reservations {
         if self.waiting.is_empty() {
             return;
         }
-        // Nobody overtakes another caller of the same partition.
-        let mut blocked = BTreeSet::new();
-        for ask in std::mem::take(&mut self.waiting) {
-            let (partition, bytes) = ask.wanted();
-            if blocked.contains(&partition) {
-                self.waiting.push_back(ask);
-                continue;
-            }
-            if ask.is_gone() {
-                continue;
-            }
-            let room = match state.open() {
+        let mut served = Vec::new();
+        for partition in std::mem::take(&mut self.turns) {
+            let Some(mut line) = self.waiting.remove(&partition) else { continue };
+            let before = line.len();
+            while let Some(ask) = line.pop_if(|ask| match state.open() {
                 _ if is_stopping => true,
-                Some(open) => self.has_room(open, partition, bytes),
+                Some(open) => self.has_room(open, partition, ask.wanted().1),
                 None => state.lacks_space().is_none(),
-            };
-            if room {
-                self.hold(partition, bytes);
+            }) {
+                self.hold(partition, ask.wanted().1);
                 ask.grant();
-            } else {
-                blocked.insert(partition);
-                self.waiting.push_back(ask);
+            }
+            if !line.is_empty() {
+                if line.len() < before {
+                    served.push(partition)
+                } else {
+                    self.turns.push_back(partition)
+                }
+                self.waiting.insert(partition, line);
             }
         }
+        self.turns.extend(served);
     }
 }
 

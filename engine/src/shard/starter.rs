@@ -6,9 +6,8 @@ use super::recovery::{InitialPlacement, is_suspect, place, replica_config};
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
-use crate::replica::{Machine, PartitionReplica, Start, refuse_ahead};
-use crate::snapshot::files;
-use crate::snapshot::format::Header;
+use crate::model::snapshot_format::Header;
+use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
 use std::path::Path;
 use tidelog_consensus::{Observation, Replica, Restored};
 use tidelog_io::{Completion, Foreground, Io};
@@ -39,14 +38,14 @@ impl Starter<'_> {
     ) -> PartitionReplica {
         let config = replica_config(self.options, id, origin.configuration(), io.random());
         let replica = Replica::new(config, restored, self.clock);
-        let machine = self.machines.make(self.options, self.placement, &origin.name(id));
+        let machine = self.machines.make(self.options, (self.cluster, self.placement), &origin.name(id));
         self.assemble(id, replica, machine)
     }
 
     /// Makes a replica from the state that the WAL had. `others` receives the completions that arrive meanwhile.
     ///
     /// # Errors
-    /// If its snapshot or its state machine does not fit its log.
+    /// If its snapshot does not fit its log.
     pub(super) fn resume(
         &mut self,
         io: &mut dyn Io,
@@ -61,9 +60,10 @@ impl Starter<'_> {
         let header = Header { partition: id, covered: restored.snapshot(), cluster: self.cluster };
         let mut replica = Replica::new(config, restored, self.clock);
         replica.observe(self.clock.now, Observation::EarlierLeasePromises);
-        let mut machine = self.machines.take_or_make(self.options, self.placement, &origin.name(id));
+        let machine =
+            self.machines.take_or_make(self.options, (self.cluster, self.placement), &origin.name(id));
         let mut fg = Foreground::new(io);
-        open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
+        open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica)?;
         others.extend(fg.finish());
         let mut partition = self.assemble(id, replica, machine);
         partition
@@ -82,13 +82,12 @@ impl Starter<'_> {
     }
 }
 
-/// Verifies the snapshot that the WAL's mark names, and restores the state machine from it if that is behind.
+/// Gives the replica the base of the snapshot that the WAL's mark names. A log without damage can do without it.
 fn open_snapshot(
     fg: &mut Foreground<'_>,
     data_dir: &Path,
     header: Header,
     replica: &mut Replica,
-    machine: Option<&mut Machine>,
 ) -> Result<(), Error> {
     let Header { partition, covered, .. } = header;
     let dir = files::dir(data_dir, partition);
@@ -101,7 +100,14 @@ fn open_snapshot(
         );
         Error::recovery(RecoveryReason::Snapshot, why)
     };
-    if let Some(base) = files::open(fg, &dir, header).map_err(damaged)?
+    let base = files::open(fg, &dir, header).or_else(|fault| {
+        if replica.log().first_unusable().is_some_and(|first| first <= covered.index) {
+            return Err(damaged(fault));
+        }
+        tracing::warn!(%partition, %fault, file = %dir.join(files::name(covered)).display(), "a snapshot cannot be read");
+        Ok(None)
+    })?;
+    if let Some(base) = base
         && !replica.recall(&base)
     {
         let why = format!(
@@ -109,22 +115,6 @@ fn open_snapshot(
             dir.join(files::name(covered)).display()
         );
         return Err(Error::recovery(RecoveryReason::Snapshot, why));
-    }
-    let Some(machine) = machine else { return Ok(()) };
-    let start = refuse_ahead(partition, replica, machine.durable())
-        .and_then(|()| Start::of(partition, replica, machine.applied()));
-    // The log has restarted after a base, and the replica goes on fetching a peer's snapshot.
-    let fetches = !replica.is_alone() && replica.log().newest_state().settings_version().is_some();
-    if fetches && let Err(gap @ crate::MachineRefusal::Truncated { .. }) = &start {
-        tracing::warn!(%partition, %gap, "the state machine waits for the snapshot of a peer");
-        return Ok(());
-    }
-    let start = start.map_err(|gap| Error::recovery(RecoveryReason::StateMachine, gap.to_string()))?;
-    if start == Start::Snapshot(covered) {
-        let state =
-            machine.inner().expect("one that is being restored has everything that the snapshot covers");
-        files::restore(fg, &dir, covered, state, &|| false).map_err(damaged)?;
-        machine.restored(covered.index);
     }
     Ok(())
 }

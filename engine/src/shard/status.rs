@@ -192,6 +192,16 @@ impl Shard {
         waits.extend(
             self.core_replica().and_then(|core| core.stall()).map(|stall| stall.wait(self.clock.now)),
         );
+        waits.extend(self.machines.threads.stalled().map(|running| {
+            filled!(WaitStatus {
+                kind: "state_machine".into(),
+                partition: Some(running.partition),
+                subject: format!("partition {}", running.partition),
+                waits_for: format!("the call `{}` of its state machine to return", running.call),
+                waited_ms: u64::try_from(self.clock.now.since(running.since).as_millis()).unwrap_or(u64::MAX),
+                command: "tidelog status".into(),
+            })
+        }));
         for replica in &status.partitions {
             let local = self.state.open().and_then(|open| open.replicas.partitions.get(replica.partition));
             waits.extend(local.and_then(|local| crate::replica::waits::of(local, replica, self.clock.now)));

@@ -1,20 +1,21 @@
 //! The snapshots of a shard: those that are wanted, the one in progress, and its share of the disk.
 //!
 //! There is one snapshot at a time, with one disk operation at a time and a pause after it ([`Pace`]), so that it does
-//! not slow down the appends of all partitions. A failed snapshot is tried again after a while, and its requester is
-//! told the reason.
+//! not slow down the appends of all partitions. A snapshot whose state machine is slow to give a piece is parked, and lets
+//! the others pass. A failed snapshot is tried again after a while, and its requester is told the reason.
 
 use super::format::Header;
-use super::give::SnapshotSender;
+use super::give::{SnapshotSender, WantedPiece};
 use super::job::{Job, Wants};
-use super::pace::Pace;
+use super::pace::{Pace, piece_bytes};
 use super::remove::SnapshotRemover;
+use super::stream::Streams;
 use super::take::{Progress, SnapshotReceiver};
 use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Beginning, Context, Heard};
+use crate::replica::{Beginning, Context, Heard, Offer};
 use crate::request::{BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,15 +25,13 @@ use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
 const ASKERS_MAX: usize = 64;
-/// Time in a turn for reading from the state machine's view. One call of the view may take
-/// longer: it is not interrupted.
-const VIEW_TIME_MAX: Duration = Duration::from_millis(2);
-/// The shortest and longest pause after a turn in which the view used up its time.
-const VIEW_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 /// The retry delay after a failed snapshot.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The retry delay for a snapshot that cannot begin right now.
 const LATER: Duration = Duration::from_millis(50);
+/// The time for which a snapshot waits for its state machine before it is parked, and the most that are parked.
+const PARK_AFTER: Duration = Duration::from_secs(1);
+const PARKED_MAX: usize = 32;
 
 /// The counter for the I/O tokens of snapshot operations.
 #[derive(Debug, Default)]
@@ -51,13 +50,18 @@ pub(crate) struct Snapshots {
     wanted: BTreeMap<PartitionId, Vec<Origin>>,
     not_before: BTreeMap<PartitionId, Monotonic>,
     job: Option<Job>,
+    /// The time at which the job is parked, if it waits for an apply thread.
+    park_at: Option<Monotonic>,
+    parked: Vec<Job>,
     /// The token and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
     /// The duration of the last piece, kept until its pause is computed.
     took: Option<Duration>,
     pace: Pace,
     tags: IoTags,
-    resume: Monotonic,
+    /// The time of the job's next step. `None` while it waits for an apply thread.
+    resume: Option<Monotonic>,
+    streams: Streams,
     giving: SnapshotSender,
     taking: SnapshotReceiver,
     removing: SnapshotRemover,
@@ -73,11 +77,14 @@ impl Snapshots {
             wanted: BTreeMap::new(),
             not_before: BTreeMap::new(),
             job: None,
+            park_at: None,
+            parked: Vec::new(),
             in_flight: None,
             took: None,
             pace: Pace::default(),
             tags: IoTags::default(),
-            resume: Monotonic(0),
+            resume: None,
+            streams: Streams::default(),
         }
     }
 
@@ -119,7 +126,7 @@ impl Snapshots {
 
     /// Whether a snapshot of this partition is in progress.
     pub(crate) fn is_taking(&self, partition: PartitionId) -> bool {
-        self.job.as_ref().is_some_and(|job| job.partition == partition)
+        self.job.iter().chain(&self.parked).any(|job| job.partition == partition)
     }
 
     /// Handles a request for a snapshot, which covers what is applied when it begins.
@@ -152,7 +159,12 @@ impl Snapshots {
     /// [`Self::run`] something to do.
     pub(crate) fn has_work(&self) -> bool {
         let takes = !self.wanted.is_empty() || self.job.is_some() || self.took.is_some();
-        takes || self.giving.has_work() || self.taking.has_work() || self.removing.has_work()
+        takes
+            || !self.parked.is_empty()
+            || self.giving.has_work()
+            || self.streams.has_work()
+            || self.taking.has_work()
+            || self.removing.has_work()
     }
 
     /// The time of the next step that needs no completion.
@@ -163,14 +175,20 @@ impl Snapshots {
         let own = match &self.job {
             _ if self.in_flight.is_some() => None,
             Some(job) if job.ordered => None,
-            Some(_) => Some(self.resume),
+            Some(_) => self.resume.or(self.park_at),
             None => {
                 let at = |p| self.not_before.get(p).copied().unwrap_or(Monotonic(0));
-                self.wanted.keys().map(at).min()
+                self.wanted.keys().filter(|id| !self.is_taking(**id)).map(at).min()
             }
         };
         let removing = self.removing.deadline(|id| self.is_taking(id) || self.taking.is_taking(id));
-        Monotonic::earliest([own, self.giving.deadline(), self.taking.deadline(), removing])
+        Monotonic::earliest([
+            own,
+            self.giving.deadline(),
+            self.streams.deadline(),
+            self.taking.deadline(),
+            removing,
+        ])
     }
 
     /// Handles the peers' snapshot messages since the last turn.
@@ -178,21 +196,22 @@ impl Snapshots {
         for Heard { partition: id, from, message, bytes } in cx.outbox.take_snapshot_messages() {
             let Some(partition) = partitions.get_mut(id) else { continue };
             let SnapshotMessage::Fetch { covered, at, above } = message else {
-                self.taking.hear(cx, id, from, message, &bytes);
+                self.taking.hear(cx, id, from, message, bytes);
                 continue;
             };
-            match partition.snapshot_for(cx.clock.now, from.node, above) {
-                Some(own) => {
-                    self.giving.ask(cx.clock.now, id, from, own, if own == covered { at } else { 0 });
+            let wanted = WantedPiece { partition: id, to: from, covered, at };
+            match partition.offer(cx.clock.now, from.node, above) {
+                Offer::File(own) => {
+                    let at = if own == covered { at } else { 0 };
+                    self.giving.ask(cx.clock.now, WantedPiece { covered: own, at, ..wanted });
+                    continue;
                 }
-                None => {
-                    // A new snapshot may be usable.
-                    if partition.applied().is_some() {
-                        self.want(id);
-                    }
-                    partition.tell_of_snapshot(cx, from, SnapshotMessage::Lacking, Vec::new());
-                }
+                Offer::Stream if self.streams.ask(cx, partition, wanted, above) => continue,
+                // A new snapshot may be usable.
+                Offer::Nothing if partition.applied().is_some() => self.want(id),
+                Offer::Stream | Offer::Nothing => {}
             }
+            partition.tell_of_snapshot(cx, from, SnapshotMessage::Lacking, Vec::new());
         }
     }
 
@@ -205,17 +224,21 @@ impl Snapshots {
     ) {
         self.hear(cx, partitions);
         self.giving.run(cx, partitions, &mut self.tags);
+        self.streams.run(cx, partitions);
         self.taking.run(cx, partitions, &mut self.tags, touched);
-        let is_busy =
-            |id| self.job.as_ref().is_some_and(|job| job.partition == id) || self.taking.is_taking(id);
+        let is_busy = |id| {
+            self.job.iter().chain(&self.parked).any(|job| job.partition == id) || self.taking.is_taking(id)
+        };
         self.removing.run(cx.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
         let now = cx.clock.now;
-        if let (Some(took), Some(job)) = (self.took.take(), &self.job) {
-            self.resume = now.after(self.pace.pause(now, cx.load, job.moved(), took));
+        if let Some(took) = self.took.take() {
+            self.resume = Some(now.after(self.pace.pause(cx.load, took)));
         }
         while self.in_flight.is_none() {
             let Some(job) = &mut self.job else {
-                if !self.begin(cx, partitions) {
+                let goes_on = |job: &mut Job| !job.waits() || partitions.get(job.partition).is_none();
+                (self.job, self.park_at) = (self.parked.extract_if(.., goes_on).next(), None);
+                if self.job.is_none() && !self.begin(cx, partitions) {
                     return;
                 }
                 continue;
@@ -231,19 +254,21 @@ impl Snapshots {
                 }
                 continue;
             };
-            if job.is_bulk() && now < self.resume {
+            if job.is_bulk() && self.resume.is_some_and(|at| now < at) {
                 return;
             }
-            let (io, began) = (&*cx.io, cx.io.moment());
-            let enough = || io.moment().since(began) >= VIEW_TIME_MAX;
-            match job.wants(&io.buffers(), self.pace.chunks(), &enough) {
-                Wants::Pause => {
-                    // Give the shard as much time for other work as the view took.
-                    let now = cx.io.moment();
-                    self.resume = now.after(now.since(began).clamp(VIEW_PAUSE.0, VIEW_PAUSE.1));
-                    return;
+            self.resume = Some(now);
+            match job.wants(&cx.io.buffers(), piece_bytes(cx.load, now)) {
+                Wants::Piece => {
+                    self.resume = None;
+                    if self.park_at.take_if(|at| now >= *at).is_none() || self.parked.len() >= PARKED_MAX {
+                        self.park_at.get_or_insert(now.after(PARK_AFTER));
+                        return;
+                    }
+                    self.parked.extend(self.job.take());
                 }
                 Wants::Op(op) => {
+                    self.park_at = None;
                     self.in_flight = Some((self.tags.submit(cx.io, op), now));
                 }
                 Wants::Mark if !job.ordered => {
@@ -273,7 +298,7 @@ impl Snapshots {
     /// Begins the next snapshot. Returns `false` if none is due.
     fn begin(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
-        let due = |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now);
+        let due = |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now) && !self.is_taking(*p);
         let Some(id) = self.wanted.keys().copied().find(|p| due(p)) else { return false };
         self.not_before.remove(&id);
         let askers = self.wanted.remove(&id).unwrap_or_default();
@@ -283,8 +308,7 @@ impl Snapshots {
                 tracing::info!(partition = %id, covered = ?begun.covered, "snapshot begins");
                 let header = Header { partition: id, covered: begun.covered, cluster: cx.cluster };
                 self.job = Some(Job::new(&self.data_dir, header, begun, askers, now));
-                self.resume = now;
-                self.pace.begin(cx.load);
+                self.resume = Some(now);
             }
             Beginning::Same(covered) => {
                 for asker in askers {
@@ -336,7 +360,9 @@ impl Snapshots {
     /// Takes all waiting requests, because the WAL is closing.
     pub(crate) fn abandon(&mut self) -> Vec<Origin> {
         let mut askers: Vec<Origin> = std::mem::take(&mut self.wanted).into_values().flatten().collect();
-        askers.extend(self.job.iter_mut().flat_map(|job| std::mem::take(&mut job.askers)));
+        askers.extend(
+            self.job.iter_mut().chain(&mut self.parked).flat_map(|job| std::mem::take(&mut job.askers)),
+        );
         askers
     }
 

@@ -1,4 +1,4 @@
-//! Sending this node's snapshots to peers.
+//! Sending this node's snapshot files to peers.
 //!
 //! A peer asks for one piece after the other, so it sets the pace. The sender keeps no state except the file that it
 //! read last. After a broken channel or a restart of either node, the peer resumes from where it was. One piece is read
@@ -7,6 +7,7 @@
 use super::driver::IoTags;
 use super::files;
 use super::format::CHUNK_BYTES;
+use super::pace::piece_bytes;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::Context;
 use crate::replica::schedule::Partitions;
@@ -17,10 +18,8 @@ use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// The maximum bytes of a piece while the WAL is busy. It holds at least one chunk, wherever it begins.
-const PIECE_BYTES: usize = 2 * CHUNK_BYTES;
-/// The factor by which a piece may be longer while the WAL is idle.
-const IDLE_PIECES: usize = 8;
+/// The room in a channel from which a piece is sent. A piece takes half of it, and so holds a chunk wherever it begins.
+pub(super) const ROOM_MIN: usize = 4 * CHUNK_BYTES;
 /// The maximum number of waiting requests. Further ones are dropped, and the peers repeat them.
 pub(crate) const WAITING_MAX: usize = 64;
 /// A file that nobody asked for in this time is closed.
@@ -30,11 +29,11 @@ const LATER: Duration = Duration::from_millis(10);
 
 /// A piece that a peer wants.
 #[derive(Debug)]
-struct WantedPiece {
-    partition: PartitionId,
-    to: Member,
-    covered: Position,
-    at: u64,
+pub(super) struct WantedPiece {
+    pub(super) partition: PartitionId,
+    pub(super) to: Member,
+    pub(super) covered: Position,
+    pub(super) at: u64,
 }
 
 /// The file that was read last.
@@ -84,19 +83,12 @@ impl SnapshotSender {
         self.waiting.len()
     }
 
-    /// Queues a peer's request for the bytes from `at` on of this node's snapshot that covers `covered`.
-    pub(super) fn ask(
-        &mut self,
-        now: Monotonic,
-        partition: PartitionId,
-        to: Member,
-        covered: Position,
-        at: u64,
-    ) {
+    /// Queues a peer's request for a piece of this node's snapshot.
+    pub(super) fn ask(&mut self, now: Monotonic, new: WantedPiece) {
         self.asked = now;
-        self.waiting.retain(|wanted| (wanted.partition, wanted.to.node) != (partition, to.node));
+        self.waiting.retain(|wanted| (wanted.partition, wanted.to.node) != (new.partition, new.to.node));
         if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back(WantedPiece { partition, to, covered, at });
+            self.waiting.push_back(new);
         }
     }
 
@@ -159,28 +151,20 @@ impl SnapshotSender {
         let room = cx.transport.room(wanted.to.node, wanted.partition);
         match room {
             0 => return, // the peer is away, or asks again
-            room if room < 2 * PIECE_BYTES => {
+            room if room < ROOM_MIN => {
                 self.waiting.push_back(wanted);
                 self.resume = now.after(LATER);
                 return;
             }
             _ => {}
         }
-        let urgent = partitions.get(wanted.partition).is_some_and(|replica| replica.lacks_majority(now));
-        if !urgent && let Some(until) = cx.reads.throttled_until(cx.load, now, wanted.to.node) {
-            self.resume = until;
-            self.waiting.push_front(wanted);
-            return;
-        }
         match &self.open {
             Some(open) if (open.partition, open.covered) == (wanted.partition, wanted.covered) => {
                 if wanted.at >= open.bytes {
                     return tell(cx, partitions, &wanted, SnapshotMessage::Lacking);
                 }
-                cx.reads.charge(cx.load, now, wanted.to.node, PIECE_BYTES);
                 let (file, offset) = (open.file, wanted.at);
-                let most = if cx.load.is_idle(now) { IDLE_PIECES } else { 1 };
-                let bytes = PIECE_BYTES * most.min(room / (2 * PIECE_BYTES));
+                let bytes = piece_bytes(cx.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
                 let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
                 self.submit(cx, tags, op, Doing::Read(wanted));
             }

@@ -12,14 +12,13 @@
 //! job does not know the state machine, the log, or the reasons for which it is delayed.
 
 use super::files;
-use super::format::{CHUNK_BYTES, CHUNK_PAYLOAD_MAX, Header, Part, Piece, Totals, Walk, Writer, payload_of};
+use super::format::{Header, Totals, Walk};
+use super::source::Source;
 use crate::mailbox::origin::Origin;
-use crate::model::state_machine::SnapshotView;
 use crate::replica::Begun;
 use std::collections::VecDeque;
-use std::io::Read;
 use std::path::{Path, PathBuf};
-use tidelog_io::{AlignedBuf, BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output};
+use tidelog_io::{BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
 #[derive(Debug)]
@@ -30,10 +29,7 @@ enum JobStage {
     SyncRoot,
     Clear,
     Create,
-    Header,
-    Base { written: usize },
-    State,
-    Trailer,
+    Write,
     Sync,
     Close,
     Reopen,
@@ -52,8 +48,8 @@ enum JobStage {
 pub(super) enum Wants {
     /// Submit this operation, and pass its result to [`Job::done`].
     Op(Op),
-    /// Continue in a later turn, because the state machine's view has used up its time in this one.
-    Pause,
+    /// Ask again when an apply thread has ended a call.
+    Piece,
     /// Write the snapshot mark, and call [`Job::marked`] when it is durable.
     Mark,
     /// The job has ended with this outcome.
@@ -73,11 +69,9 @@ pub(super) struct Job {
     dir: PathBuf,
     path: PathBuf,
     tmp: PathBuf,
-    base: Vec<u8>,
-    view: SnapshotView,
-    /// A partly filled chunk of the state, and its length so far.
-    filling: Option<(AlignedBuf, usize)>,
-    writer: Writer,
+    /// `None` after the last piece.
+    source: Option<Source>,
+    totals: Totals,
     written: u64,
     walk: Walk,
     expected: Header,
@@ -105,10 +99,8 @@ impl Job {
             tmp: path.with_extension("snap.tmp"),
             path,
             dir,
-            base: begun.base,
-            view: begun.view,
-            filling: None,
-            writer: Writer::new(header),
+            source: Some(Source::new(header, 0, begun)),
+            totals: Totals::default(),
             written: 0,
             walk: Walk::default(),
             expected: header,
@@ -119,19 +111,18 @@ impl Job {
 
     /// Whether the next operation moves bulk data, and so may be delayed in favour of other I/O.
     pub(super) fn is_bulk(&self) -> bool {
-        matches!(self.step, JobStage::Base { .. } | JobStage::State | JobStage::ReadBack)
+        matches!(self.step, JobStage::Write | JobStage::ReadBack)
     }
 
-    /// Bytes that were written or read back.
-    pub(super) fn moved(&self) -> u64 {
-        self.written + self.walk.at()
+    /// Whether the job waits for its state machine.
+    pub(super) fn waits(&self) -> bool {
+        self.source.as_ref().is_some_and(Source::waits)
     }
 
-    /// Returns the next action, for at most `chunks` chunks of the state. `enough` says whether the view has used up
-    /// its time in this turn.
-    pub(super) fn wants(&mut self, buffers: &BufferPool, chunks: usize, enough: &dyn Fn() -> bool) -> Wants {
+    /// Returns the next action, which moves at most `bytes_max` bytes.
+    pub(super) fn wants(&mut self, buffers: &BufferPool, bytes_max: usize) -> Wants {
         loop {
-            match self.next(buffers, chunks, enough) {
+            match self.next(buffers, bytes_max) {
                 Ok(Some(wants)) => return wants,
                 Ok(None) => {}
                 Err(why) => self.give_up(why),
@@ -139,12 +130,7 @@ impl Job {
         }
     }
 
-    fn next(
-        &mut self,
-        buffers: &BufferPool,
-        chunks: usize,
-        enough: &dyn Fn() -> bool,
-    ) -> Result<Option<Wants>, String> {
+    fn next(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<Wants>, String> {
         let file = || self.file.ok_or_else(|| "its file is not open".to_owned());
         let op = match &mut self.step {
             JobStage::MakeRoot => Op::CreateDir { path: files::root(&self.data_dir) },
@@ -153,59 +139,22 @@ impl Job {
             JobStage::SyncRoot => Op::SyncDir { path: files::root(&self.data_dir) },
             JobStage::Clear => Op::Remove { path: self.tmp.clone() },
             JobStage::Create => Op::Open { path: self.tmp.clone(), mode: OpenMode::Create },
-            JobStage::Header => {
-                let file = file()?;
-                return Ok(Some(self.write(file, |writer| writer.header(buffers))));
-            }
-            JobStage::Base { written } => {
-                let (from, file) = (*written, file()?);
-                let piece = self.base.get(from..).unwrap_or_default();
-                let piece = piece.get(..CHUNK_PAYLOAD_MAX).unwrap_or(piece);
-                if piece.is_empty() {
-                    self.base = Vec::new();
-                    self.step = JobStage::State;
-                    return Ok(None);
+            JobStage::Write => {
+                let (file, source) = (file()?, self.source.as_mut().ok_or("it has no further piece")?);
+                let Some(made) = source.poll(buffers.clone(), bytes_max)? else {
+                    return Ok(Some(Wants::Piece));
+                };
+                if let Some(totals) = made.totals {
+                    (self.source, self.totals) = (None, totals);
                 }
-                let (len, mut buffer) = (piece.len(), Writer::buffer(buffers));
-                payload_of(&mut buffer)[..len].copy_from_slice(piece);
-                return Ok(Some(self.write(file, |writer| writer.chunk(buffer, Part::Base, len))));
-            }
-            JobStage::State => {
-                let (file, offset, mut data) = (file()?, self.written, Vec::new());
-                while data.is_empty() || data.len() < chunks && !enough() {
-                    let (mut buffer, mut len) =
-                        self.filling.take().unwrap_or_else(|| (Writer::buffer(buffers), 0));
-                    let full = fill(&mut *self.view, payload_of(&mut buffer), &mut len, enough)
-                        .map_err(|error| format!("the state machine's view: {error}"))?;
-                    if !full {
-                        self.filling = Some((buffer, len));
-                        break;
-                    }
-                    if len == 0 {
-                        self.view = Box::new(std::io::empty());
-                        if data.is_empty() {
-                            self.step = JobStage::Trailer;
-                            return Ok(None);
-                        }
-                        break;
-                    }
-                    data.push(self.writer.chunk(buffer, Part::State, len));
-                }
-                if data.is_empty() {
-                    return Ok(Some(Wants::Pause));
-                }
-                self.written = self.writer.at();
-                Op::Write { file, offset, data }
-            }
-            JobStage::Trailer => {
-                let file = file()?;
-                return Ok(Some(self.write(file, |writer| writer.trailer(buffers))));
+                self.written = made.end;
+                Op::Write { file, offset: made.at, data: made.data }
             }
             JobStage::Sync => Op::Sync { file: file()? },
             JobStage::Close | JobStage::CloseAgain => Op::CloseFile { file: file()? },
             JobStage::Reopen => Op::Open { path: self.tmp.clone(), mode: OpenMode::Read },
             JobStage::ReadBack => {
-                Op::Read { file: file()?, offset: self.walk.at(), buffer: buffers.take(chunks * CHUNK_BYTES) }
+                Op::Read { file: file()?, offset: self.walk.at(), buffer: buffers.take(bytes_max) }
             }
             JobStage::Rename => Op::Rename { from: self.tmp.clone(), to: self.path.clone() },
             JobStage::SyncDir => Op::SyncDir { path: self.dir.clone() },
@@ -218,20 +167,13 @@ impl Job {
                     return Ok(None);
                 }
             },
-            JobStage::Done => return Ok(Some(Wants::Nothing(Ok(self.writer.totals())))),
+            JobStage::Done => return Ok(Some(Wants::Nothing(Ok(self.totals)))),
             JobStage::GiveUp(ops, why) => match ops.pop_front() {
                 Some(op) => op,
                 None => return Ok(Some(Wants::Nothing(Err(why.clone())))),
             },
         };
         Ok(Some(Wants::Op(op)))
-    }
-
-    fn write(&mut self, file: FileId, make: impl FnOnce(&mut Writer) -> bytes::Bytes) -> Wants {
-        let offset = self.written;
-        let piece = make(&mut self.writer);
-        self.written = self.writer.at();
-        Wants::Op(Op::Write { file, offset, data: vec![piece] })
     }
 
     /// Handles the result of the job's operation.
@@ -263,12 +205,10 @@ impl Job {
             JobStage::Clear => JobStage::Create,
             JobStage::Create => {
                 self.file = Some(opened(result)?.0);
-                JobStage::Header
+                JobStage::Write
             }
-            JobStage::Header => JobStage::Base { written: 0 },
-            JobStage::Base { written } => JobStage::Base { written: written + CHUNK_PAYLOAD_MAX },
-            JobStage::State => JobStage::State,
-            JobStage::Trailer => JobStage::Sync,
+            JobStage::Write if self.source.is_some() => JobStage::Write,
+            JobStage::Write => JobStage::Sync,
             JobStage::Sync => JobStage::Close,
             JobStage::Close => {
                 self.file = None;
@@ -309,25 +249,13 @@ impl Job {
     /// Verifies by the checksums that the bytes read back are those that were written.
     fn verify(&mut self, result: Output) -> Result<JobStage, String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
-        let mut rest = buffer.get(..bytes).unwrap_or_default();
-        // A chunk that the read cut off is read again, at the beginning of the next piece.
-        let cut = |rest: &[u8]| rest.len() < CHUNK_BYTES && bytes == buffer.len();
-        loop {
-            let before = self.walk.at();
-            let piece = self.walk.take(rest);
-            match piece.map_err(|error| format!("read back, it is not what was written: {error}"))? {
-                Piece::Header(header) if header == self.expected => {}
-                Piece::Chunk(..) => {}
-                Piece::End(totals) if totals == self.writer.totals() && self.walk.at() == self.written => {
-                    return Ok(JobStage::CloseAgain);
-                }
-                Piece::Header(_) | Piece::End(_) => return Err("read back, it is another file".into()),
+        match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), self.expected, |_, _| {}) {
+            Ok(false) => Ok(JobStage::ReadBack),
+            Ok(true) if (self.walk.totals(), self.walk.at()) == (self.totals, self.written) => {
+                Ok(JobStage::CloseAgain)
             }
-            let taken = usize::try_from(self.walk.at() - before).unwrap_or(usize::MAX);
-            rest = rest.get(taken..).unwrap_or_default();
-            if rest.is_empty() || cut(rest) {
-                return Ok(JobStage::ReadBack);
-            }
+            Ok(true) => Err("read back, it is another file".into()),
+            Err(error) => Err(format!("read back, it is not what was written: {error}")),
         }
     }
 
@@ -343,8 +271,7 @@ impl Job {
         ops.extend(self.file.take().map(|file| Op::CloseFile { file }));
         ops.push_back(Op::Remove { path: self.tmp.clone() });
         ops.push_back(Op::Remove { path: self.path.clone() });
-        self.view = Box::new(std::io::empty());
-        self.filling = None;
+        self.source = None;
         self.step = JobStage::GiveUp(ops, why);
     }
 }
@@ -353,59 +280,5 @@ fn opened(output: Output) -> Result<(FileId, u64), String> {
     match output {
         Output::Opened { file, bytes } => Ok((file, bytes)),
         _ => Err("opening gave no file".into()),
-    }
-}
-
-/// Reads into `out` after its first `len` bytes, until it is full or the view has ended. Returns `false` if the view
-/// has used up its time and must continue later. At least one read is made.
-fn fill(
-    view: &mut (dyn Read + Send),
-    out: &mut [u8],
-    len: &mut usize,
-    enough: &dyn Fn() -> bool,
-) -> std::io::Result<bool> {
-    while *len < out.len() {
-        match view.read(&mut out[*len..]) {
-            Ok(0) => break,
-            Ok(more) => *len += more.min(out.len() - *len),
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-        if *len < out.len() && enough() {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Gives one byte for each read.
-    struct Dripping(std::ops::Range<u8>);
-
-    impl Read for Dripping {
-        fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-            Ok(self.0.next().map_or(0, |byte| {
-                out[0] = byte;
-                1
-            }))
-        }
-    }
-
-    /// Regression: a view that gave one byte every 20 ms blocked the shard until it had given a whole chunk.
-    #[test]
-    fn a_view_that_gives_little_is_read_over_many_turns() {
-        let (mut view, mut out, mut len, mut turns) = (Dripping(0..100), [0; 64], 0, 1);
-        while !fill(&mut view, &mut out, &mut len, &|| true).expect("bytes") {
-            assert_eq!(len, turns, "one read in a turn whose time is over");
-            turns += 1;
-        }
-        assert_eq!((len, turns), (64, 64));
-        assert!(out.iter().copied().eq(0..64));
-        let mut len = 0;
-        assert!(fill(&mut view, &mut out, &mut len, &|| false).expect("bytes"));
-        assert!(out[..len].iter().copied().eq(64..100), "the rest, at the end of the view");
     }
 }

@@ -2,35 +2,36 @@
 //!
 //! | File | Content |
 //! |---|---|
-//! | `format` | the bytes of a snapshot file (`docs/formats/snapshot.md`) |
-//! | `files` | names and paths, and the check of the files when the WAL is opened |
+//! | `source` | the bytes of a new snapshot, which an apply thread encodes |
 //! | `job` | the steps of one snapshot |
 //! | `driver` | the snapshots of a shard, one at a time |
-//! | `restore` | restoring state machines that are attached to a running partition, or get a peer's snapshot |
+//! | `pace` | the share of the disk that snapshots take |
 //! | `remove` | removing the snapshots of deleted partitions |
-//! | `give` | sending snapshots to peers |
+//! | `give`, `stream` | sending a snapshot file to a peer; sending a state on disk, without a file |
 //! | `take` | receiving a peer's snapshot |
+//!
+//! The file of a state on disk has only the protocol's part. It records that the state was flushed.
 //!
 //! A snapshot counts only when its mark is durable in the shard's WAL. The mark is written after the file was made
 //! durable, read back from the device and verified, and renamed, and its directory was synced. So after any crash the
 //! newest marked snapshot is intact. Opening the WAL deletes unmarked files (invariants 10 and 11).
 //!
-//! A file that cannot be written or read back is given up, and a new attempt follows later. A marked file
-//! that is missing or damaged when the WAL is opened is an error that names the partition; its data is never
-//! served.
+//! A file that cannot be written or read back is given up, and a new attempt follows later. A marked file that is
+//! missing or damaged is never served. The state machine then needs the log, or the snapshot of a peer.
 
 mod driver;
-pub(crate) mod files;
-pub mod format;
 mod give;
 mod job;
 mod pace;
 mod remove;
-mod restore;
+mod source;
+mod stream;
 mod take;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use crate::model::snapshot_format as format;
+use crate::replica::snapshot_files as files;
+
 pub(crate) use driver::Snapshots;
 pub(crate) use give::WAITING_MAX as PIECES_WAITING_MAX;
-pub(crate) use restore::{Restored, Restores};

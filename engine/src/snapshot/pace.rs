@@ -1,53 +1,34 @@
-//! The speed at which a node takes a snapshot: the size of its pieces, and the pause after each, which leaves the disk
-//! to the WAL.
+//! The share of the disk that a snapshot takes. It follows what the snapshot costs the appends.
 //!
-//! - While the WAL is idle, pieces are large and there is no pause.
-//! - While the WAL writes, pieces are small, and the pause is ten times as long as the piece took. So few appends
-//!   meet a piece on the disk.
-//! - If the WAL has written more than the snapshot since that began, the pause is only as long as the piece took. A
-//!   busy WAL would otherwise grow without bound during a large snapshot.
+//! An append waits for at most one piece, so pieces are small while the WAL writes. A piece that has met a write of the WAL
+//! is followed by a pause of its own duration. Other pieces have cost nothing, and are followed by none. So a few writes a
+//! second hardly slow a snapshot, and a busy WAL keeps half of the disk's time.
 
+use super::format::CHUNK_BYTES;
 use crate::services::WalLoad;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The pause after a piece, as a multiple of the piece's duration.
-const FACTOR: u32 = 10;
-/// The minimum of a pause that is computed with `FACTOR`.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest pause, even after a stall of the disk.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Chunks in a large piece.
-const CHUNKS: usize = 8;
 
+/// The maximum bytes of the next piece.
+pub(super) fn piece_bytes(load: &WalLoad, now: Monotonic) -> usize {
+    CHUNK_BYTES * if load.is_idle(now) { 16 } else { 4 }
+}
+
+/// The pauses of one sequence of pieces.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Bytes that the WAL had written when the snapshot began.
-    began_at: u64,
-    /// Whether the WAL is idle, so that pieces are large.
-    idle: bool,
+    /// Bytes that the WAL had written at the end of the last piece.
+    written: u64,
 }
 
 impl Pace {
-    /// Resets the pace for a new snapshot.
-    pub(super) fn begin(&mut self, load: &WalLoad) {
-        (self.began_at, self.idle) = (load.bytes(), false);
-    }
-
-    /// How many chunks the next piece has at most.
-    pub(super) fn chunks(&self) -> usize {
-        if self.idle { CHUNKS } else { 1 }
-    }
-
-    /// Returns the pause after a piece whose duration was `took`. `moved` is the number of the snapshot's bytes that
-    /// were written or read back.
-    pub(super) fn pause(&mut self, now: Monotonic, load: &WalLoad, moved: u64, took: Duration) -> Duration {
-        self.idle = load.is_idle(now);
-        match load.bytes().saturating_sub(self.began_at) > moved {
-            _ if self.idle => Duration::ZERO,
-            true => took.min(PAUSE_MAX),
-            false => took.saturating_mul(FACTOR).clamp(PAUSE_MIN, PAUSE_MAX),
-        }
+    /// Returns the pause after a piece whose duration was `took`.
+    pub(super) fn pause(&mut self, load: &WalLoad, took: Duration) -> Duration {
+        let has_met_the_wal = std::mem::replace(&mut self.written, load.bytes()) != load.bytes();
+        if has_met_the_wal { took.min(PAUSE_MAX) } else { Duration::ZERO }
     }
 }
 
@@ -57,25 +38,17 @@ mod tests {
 
     const TOOK: Duration = Duration::from_millis(2);
 
-    fn at(ms: u64) -> Monotonic {
-        Monotonic(0).after(Duration::from_millis(ms))
-    }
-
     #[test]
-    fn a_snapshot_pauses_for_a_log_that_writes_and_never_falls_behind_it() {
+    fn only_a_piece_that_has_met_a_write_is_followed_by_a_pause() {
         let (mut pace, mut load) = (Pace::default(), WalLoad::default());
-        load.observe(at(5000), 5000);
-        pace.begin(&load);
-        let mut step = |ms, log_bytes, moved, took| {
-            load.observe(at(ms), log_bytes);
-            (pace.pause(at(ms), &load, moved, took), pace.chunks())
+        let mut step = |ms, wal_bytes, took| {
+            let now = Monotonic(0).after(Duration::from_millis(ms));
+            load.observe(now, wal_bytes);
+            (pace.pause(&load, took), piece_bytes(&load, now) / CHUNK_BYTES)
         };
-        assert_eq!(step(5000, 5000, 1000, TOOK), (10 * TOOK, 1), "the WAL has just written");
-        assert_eq!(step(5500, 6000, 2000, TOOK), (10 * TOOK, 1), "it has written less than the snapshot");
-        assert_eq!(step(6000, 9000, 3000, TOOK), (TOOK, 1), "it has written more");
-        assert_eq!(step(6900, 9000, 4000, TOOK), (10 * TOOK, 1));
-        assert_eq!(step(7000, 9000, 5000, TOOK), (Duration::ZERO, CHUNKS), "it is idle");
-        assert_eq!(step(7001, 9001, 6000, Duration::ZERO), (PAUSE_MIN, 1));
-        assert_eq!(step(7002, 9002, 7000, Duration::from_secs(9)), (PAUSE_MAX, 1));
+        assert_eq!(step(5000, 5000, TOOK), (TOOK, 4));
+        assert_eq!(step(5004, 5000, TOOK), (Duration::ZERO, 4));
+        assert_eq!(step(7000, 5000, TOOK), (Duration::ZERO, 16), "the WAL is idle");
+        assert_eq!(step(7002, 9000, Duration::from_secs(9)), (PAUSE_MAX, 4));
     }
 }

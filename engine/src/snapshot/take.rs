@@ -1,6 +1,6 @@
 //! Receiving a peer's snapshot.
 //!
-//! The snapshot comes from one peer, piece by piece. Each piece is requested when the one before is written. The file
+//! The snapshot comes from one peer, piece by piece. Each piece is requested while the one before is written. The file
 //! has the suffix `.recv` and the peer's number, and grows only by parts whose checksums are right. So the transfer can
 //! resume after a broken channel, a silent peer, or a restart of either node. The complete file is synced, read back,
 //! verified from the first byte to the last, and renamed. It counts once the log begins after it
@@ -13,7 +13,8 @@
 
 use super::driver::IoTags;
 use super::files::{self, BASE_BYTES_MAX};
-use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
+use super::format::{FormatError, Header, Part, Walk};
+use super::pace::{Pace, piece_bytes};
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
@@ -35,8 +36,6 @@ const GIVEN_UP: u32 = 2 * PATIENCE;
 const PAUSE: Duration = Duration::from_millis(200);
 /// The retry delay after a snapshot could not be stored.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The upper limit on the pause after a disk operation, which otherwise lasts as long as the operation took.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 enum ReceiveStage {
@@ -67,6 +66,16 @@ struct ReceivedPiece {
     ends: bool,
 }
 
+/// A piece as a peer has sent it.
+struct SentPiece {
+    /// The peer, and the last entry that its snapshot covers.
+    of: (NodeId, Position),
+    at: u64,
+    /// The length of the file. The sender of a stream says 0 until the last piece.
+    file_bytes: u64,
+    bytes: Bytes,
+}
+
 /// A snapshot being fetched.
 struct Job {
     partition: PartitionId,
@@ -80,6 +89,8 @@ struct Job {
     file_bytes: u64,
     base: Vec<u8>,
     came: Option<ReceivedPiece>,
+    /// The next piece, until `came` is written.
+    sent: Option<SentPiece>,
     step: ReceiveStage,
     /// The deadline for the peer's answer.
     asked: Option<Monotonic>,
@@ -106,7 +117,9 @@ pub(super) struct SnapshotReceiver {
     job: Option<Job>,
     /// The token and start time of the operation in flight.
     doing: Option<(u64, Monotonic)>,
-    done: Option<Result<Output, IoError>>,
+    /// Its result and its duration.
+    done: Option<(Result<Output, IoError>, Duration)>,
+    pace: Pace,
     resume: Monotonic,
 }
 
@@ -118,6 +131,7 @@ impl SnapshotReceiver {
             job: None,
             doing: None,
             done: None,
+            pace: Pace::default(),
             resume: Monotonic(0),
         }
     }
@@ -154,8 +168,7 @@ impl SnapshotReceiver {
         now: Monotonic,
     ) -> Result<(), Result<Output, IoError>> {
         let Some((_, began)) = self.doing.take_if(|(own, _)| *own == tag) else { return Err(result) };
-        self.resume = now.after(now.since(began).min(PAUSE_MAX));
-        self.done = Some(result);
+        self.done = Some((result, now.since(began)));
         Ok(())
     }
 
@@ -169,7 +182,9 @@ impl SnapshotReceiver {
             return None;
         }
         match &self.job {
-            Some(job) => Some(job.asked.unwrap_or(self.resume)),
+            Some(job) => {
+                Some(job.asked.filter(|_| job.waits_for_peer()).map_or(self.resume, |at| at.max(self.resume)))
+            }
             None => self.wanted.values().copied().min(),
         }
     }
@@ -181,14 +196,13 @@ impl SnapshotReceiver {
         of: PartitionId,
         from: Member,
         message: SnapshotMessage,
-        bytes: &[u8],
+        bytes: Bytes,
     ) {
         let Some(job) = self.job.as_mut().filter(|job| job.partition == of) else { return };
         match message {
             SnapshotMessage::Piece { covered, at, file_bytes } => {
-                if let Err(error) = job.take_piece(cx, (from.node, covered), at, file_bytes, bytes) {
-                    tracing::warn!(partition = %of, from = %from.node, %error, "a piece of a snapshot is not such; it is asked for again");
-                }
+                job.sent = Some(SentPiece { of: (from.node, covered), at, file_bytes, bytes });
+                job.take_sent(cx);
             }
             SnapshotMessage::Lacking if job.asked.is_some() => {
                 job.in_vain += 1;
@@ -211,12 +225,14 @@ impl SnapshotReceiver {
         tags: &mut IoTags,
         touched: &mut impl FnMut(PartitionId),
     ) {
-        if let Some(result) = self.done.take()
+        let now = cx.clock.now;
+        if let Some((result, took)) = self.done.take()
             && let Some(job) = &mut self.job
         {
+            self.resume = self.resume.max(now.after(self.pace.pause(cx.load, took)));
             job.done(result);
+            job.take_sent(cx);
         }
-        let now = cx.clock.now;
         while self.doing.is_none() {
             let Some(job) = &mut self.job else {
                 if !self.begin(cx, partitions) {
@@ -267,6 +283,10 @@ impl SnapshotReceiver {
                 }
                 _ => {
                     if let Some(op) = job.next(cx) {
+                        if matches!(op, Op::Write { .. }) && job.came.as_ref().is_some_and(|came| !came.ends)
+                        {
+                            job.ask(cx, replica);
+                        }
                         self.doing = Some((tags.submit(cx.io, op), now));
                     }
                 }
@@ -302,6 +322,7 @@ impl SnapshotReceiver {
             file_bytes: 0,
             base: Vec::new(),
             came: None,
+            sent: None,
             step: ReceiveStage::Chores(chores.into(), Box::new(ReceiveStage::List)),
             asked: None,
             in_vain: 0,
@@ -338,30 +359,46 @@ impl Job {
         }
     }
 
-    /// Handles a received piece. It is accepted if it continues the file, or begins the file of a later snapshot, or
-    /// begins that of another peer while the current one is silent.
-    fn take_piece(
-        &mut self,
-        cx: &Context<'_>,
-        of: (NodeId, Position),
-        at: u64,
-        file_bytes: u64,
-        bytes: &[u8],
-    ) -> Result<(), FormatError> {
-        if !matches!(self.step, ReceiveStage::Ask) {
-            return Ok(());
+    fn waits_for_peer(&self) -> bool {
+        matches!(self.step, ReceiveStage::Ask)
+    }
+
+    /// Takes the piece that a peer has sent, unless the one before it is still being written.
+    fn take_sent(&mut self, cx: &Context<'_>) {
+        let Some(sent) = self.sent.take_if(|_| !matches!(self.step, ReceiveStage::Write)) else { return };
+        let (from, goes_on) = (sent.of.0, self.source == Some(sent.of) && sent.at > 0);
+        match self.take_piece(cx, sent) {
+            Ok(()) => {}
+            // The peer has begun another stream, and its first piece was lost.
+            Err(error @ FormatError::Contradiction { .. }) if goes_on => self.fail(&error.to_string()),
+            Err(error) => {
+                tracing::warn!(partition = %self.partition, %from, %error, "a piece of a snapshot is not such; it is asked for again");
+            }
         }
+    }
+
+    /// Accepts a piece if it continues the file, or begins the file of a later snapshot or of a new stream, or begins that
+    /// of another peer while the current one is silent.
+    fn take_piece(&mut self, cx: &Context<'_>, sent: SentPiece) -> Result<(), FormatError> {
+        let SentPiece { of, at, file_bytes, bytes } = sent;
         let goes_on = self.source == Some(of) && at == self.walk.at();
         let later = self.source.is_none_or(|(_, covered)| of.1.index > covered.index);
-        let begins = at == 0 && self.source != Some(of) && (later || self.in_vain >= PATIENCE);
-        if !goes_on && !begins {
+        let is_other = match self.source {
+            Some(source) if source == of => !self.walk.is_of(&bytes),
+            Some((node, _)) if node == of.0 => true,
+            _ => later || self.in_vain >= PATIENCE,
+        };
+        if !self.waits_for_peer() || !(goes_on || at == 0 && is_other) {
             return Ok(());
         }
         let mut walk = if goes_on { self.walk.clone() } else { Walk::default() };
-        let (taken, ends) = whole_parts(&mut walk, bytes, self.expected(of.1))?;
-        if ends != (walk.at() == file_bytes) {
+        let ends = walk.take_all(&bytes, self.expected(of.1), |_, _| {})?;
+        if walk.is_stateless() {
+            return Err(FormatError::Stateless);
+        } else if ends != (walk.at() == file_bytes) {
             return Err(FormatError::Length { bytes: file_bytes, said: walk.at() });
         }
+        let taken = usize::try_from(walk.at() - at).unwrap_or(usize::MAX);
         let mut buffer = cx.io.buffers().take(taken);
         buffer.copy_from_slice(bytes.get(..taken).unwrap_or_default());
         let write = |buffer: Bytes| ReceivedPiece { data: buffer, at, ends };
@@ -394,9 +431,11 @@ impl Job {
             },
             ReceiveStage::List => Op::List { path: self.dir.clone() },
             ReceiveStage::OpenOld => Op::Open { path: self.received(), mode: OpenMode::ReadWrite },
-            ReceiveStage::Reread | ReceiveStage::ReadBack => {
-                Op::Read { file, offset: self.walk.at(), buffer: cx.io.buffers().take(CHUNK_BYTES) }
-            }
+            ReceiveStage::Reread | ReceiveStage::ReadBack => Op::Read {
+                file,
+                offset: self.walk.at(),
+                buffer: cx.io.buffers().take(piece_bytes(cx.load, cx.clock.now)),
+            },
             ReceiveStage::Create => Op::Open { path: self.received(), mode: OpenMode::Create },
             ReceiveStage::Write => match &self.came {
                 Some(came) => Op::Write { file, offset: came.at, data: vec![came.data.clone()] },
@@ -420,17 +459,23 @@ impl Job {
     /// Handles the result of the job's operation.
     fn done(&mut self, result: Result<Output, IoError>) {
         if let Err(why) = self.advance(result) {
-            tracing::warn!(partition = %self.partition, %why, "a peer's snapshot could not be stored; it is tried again");
-            self.failed = true;
-            let mut chores: VecDeque<Op> =
-                self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
-            chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
-            self.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
+            self.fail(&why);
         }
+    }
+
+    /// Gives up the file.
+    fn fail(&mut self, why: &str) {
+        tracing::warn!(partition = %self.partition, %why, "a peer's snapshot could not be stored; it is tried again");
+        self.failed = true;
+        let mut chores: VecDeque<Op> =
+            self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
+        chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
+        self.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
     }
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let step = std::mem::replace(&mut self.step, ReceiveStage::Over);
+        let expected = self.expected(self.source.map_or(Position::ZERO, |(_, covered)| covered));
         let output = match (&step, result) {
             (ReceiveStage::Chores(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
             (ReceiveStage::Chores(_, then), Err(_)) if matches!(**then, ReceiveStage::Over) => Output::Done,
@@ -448,15 +493,10 @@ impl Job {
                 if bytes == 0 { ReceiveStage::Ask } else { ReceiveStage::Reread }
             }
             (ReceiveStage::Reread, Output::Read { buffer, bytes }) => {
-                let expected = self.expected(self.source.map_or(Position::ZERO, |(_, covered)| covered));
-                let read = buffer.get(..bytes).unwrap_or_default();
-                let piece = self.walk.take(read);
-                match piece {
-                    Ok(Piece::Header(found)) if found != expected => {
-                        return Err(FormatError::Other { found, expected }.to_string());
-                    }
-                    Ok(Piece::End(_)) => ReceiveStage::Sync,
-                    Ok(_) if self.walk.at() < self.file_bytes => ReceiveStage::Reread,
+                match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), expected, |_, _| {}) {
+                    Err(error @ FormatError::Other { .. }) => return Err(error.to_string()),
+                    Ok(true) => ReceiveStage::Sync,
+                    Ok(false) if self.walk.at() < self.file_bytes => ReceiveStage::Reread,
                     // The rest of the file was still being written when the node stopped.
                     Ok(_) | Err(_) => ReceiveStage::Ask,
                 }
@@ -483,17 +523,14 @@ impl Job {
                 ReceiveStage::ReadBack
             }
             (ReceiveStage::ReadBack, Output::Read { buffer, bytes }) => {
-                match self.walk.take(buffer.get(..bytes).unwrap_or_default()) {
+                let keep_base = |part, payload: &[u8]| {
+                    self.base.extend(payload.iter().take_while(|_| part == Part::Base))
+                };
+                match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), expected, keep_base) {
                     Err(error) => return Err(format!("read back: {error}")),
-                    Ok(Piece::Chunk(Part::Base, bytes)) if self.base.len() + bytes.len() > BASE_BYTES_MAX => {
-                        return Err("its base is too long".into());
-                    }
-                    Ok(Piece::Chunk(Part::Base, bytes)) => {
-                        self.base.extend_from_slice(bytes);
-                        ReceiveStage::ReadBack
-                    }
-                    Ok(Piece::End(_)) => ReceiveStage::CloseAgain,
-                    Ok(_) => ReceiveStage::ReadBack,
+                    Ok(_) if self.base.len() > BASE_BYTES_MAX => return Err("its base is too long".into()),
+                    Ok(true) => ReceiveStage::CloseAgain,
+                    Ok(false) => ReceiveStage::ReadBack,
                 }
             }
             (ReceiveStage::CloseAgain, _) => {
@@ -536,31 +573,11 @@ impl Job {
             self.step = ReceiveStage::Over;
         } else {
             tracing::info!(%partition, %from, covered = %covered.index, "a peer's snapshot is of no use any more");
-            let path = self.dir.join(files::name(covered));
-            self.step = ReceiveStage::Chores([Op::Remove { path }].into(), Box::new(ReceiveStage::Over));
-        }
-    }
-}
-
-/// Verifies `bytes`, which follow what `walk` has verified. Returns how many of them are complete parts of the file,
-/// and whether the file ends with them.
-fn whole_parts(walk: &mut Walk, bytes: &[u8], expected: Header) -> Result<(usize, bool), FormatError> {
-    let from = walk.at();
-    loop {
-        let taken = usize::try_from(walk.at() - from).unwrap_or(usize::MAX);
-        let rest = bytes.get(taken..).unwrap_or_default();
-        if taken > 0 && rest.is_empty() {
-            return Ok((taken, false));
-        }
-        match walk.take(rest.get(..CHUNK_BYTES).unwrap_or(rest)) {
-            Ok(Piece::Header(found)) if found != expected => {
-                return Err(FormatError::Other { found, expected });
-            }
-            Ok(Piece::End(_)) => return Ok((usize::try_from(walk.at() - from).unwrap_or(usize::MAX), true)),
-            Ok(_) => {}
-            // The rest of the part comes with the next piece.
-            Err(FormatError::Short { .. }) if taken > 0 => return Ok((taken, false)),
-            Err(error) => return Err(error),
+            // The file may have replaced this node's own.
+            let path =
+                (covered != replica.replica().log().snapshot()).then(|| self.dir.join(files::name(covered)));
+            let chores = path.map(|path| Op::Remove { path }).into_iter().collect();
+            self.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::mailbox::inbox::{Inbox, inbox};
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::options::Options;
-use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use crate::model::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use crate::model::transport::NoTransport;
 use crate::node::Node;
 use crate::request::{InvalidReason, Level, Operation, Reply, Request, RequestError, Response};
@@ -34,48 +34,59 @@ const DIR: &str = "/data/node";
 struct Kept {
     entries: Vec<(u64, Vec<u8>)>,
     applied_now: u64,
+    /// Zeros at the end of a snapshot, so that it has several pieces.
+    padding: usize,
+    on_shard: bool,
 }
 
 #[derive(Clone, Default)]
 struct Machine(Arc<Mutex<Kept>>);
 
 impl StateMachine for Machine {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         let mut kept = self.0.lock().unwrap();
-        assert!(kept.entries.last().is_none_or(|(last, _)| *last < entry.index.0), "applied twice");
-        kept.entries.push((entry.index.0, entry.payload.to_vec()));
-        kept.applied_now += 1;
-        result.extend_from_slice(&(kept.entries.len() as u64).to_le_bytes());
+        for entry in batch {
+            assert!(kept.entries.last().is_none_or(|(last, _)| *last < entry.index.0), "applied twice");
+            kept.entries.push((entry.index.0, entry.records().flatten().copied().collect()));
+            kept.applied_now += 1;
+            results.set(entry, (kept.entries.len() as u64).to_le_bytes());
+        }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         let mut out = Vec::new();
         for (index, payload) in &self.0.lock().unwrap().entries {
             out.extend_from_slice(&index.to_le_bytes());
             out.extend_from_slice(&(payload.len() as u64).to_le_bytes());
             out.extend_from_slice(payload);
         }
+        out.resize(out.len() + self.0.lock().unwrap().padding, 0);
         Ok(Box::new(Cursor::new(out)))
     }
-    fn restore(&mut self, covered: Index, snapshot: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         let (mut rest, mut entries) = (&bytes[..], Vec::new());
-        while let Some((index, after)) = rest.split_first_chunk::<8>() {
-            let (len, after) = after.split_first_chunk::<8>().ok_or(std::io::ErrorKind::UnexpectedEof)?;
+        while let Some((index, after)) = rest.split_first_chunk::<8>().filter(|(index, _)| **index != [0; 8])
+        {
+            let (len, after) = after.split_first_chunk::<8>().unwrap();
             let (payload, after) = after.split_at(u64::from_le_bytes(*len) as usize);
             entries.push((u64::from_le_bytes(*index), payload.to_vec()));
             rest = after;
         }
-        assert!(entries.last().is_none_or(|(last, _)| *last <= covered.0));
-        *self.0.lock().unwrap() = Kept { entries, applied_now: 0 };
+        assert!(entries.last().is_none_or(|(last, _)| *last <= at.position.index.0));
+        *self.0.lock().unwrap() = Kept { entries, ..Kept::default() };
         Ok(())
+    }
+    fn runs_on_shard(&self) -> bool {
+        self.0.lock().unwrap().on_shard
     }
 }
 
 pub(crate) fn options(keep: Keep) -> Options {
     // No scrubbing, because tests count the WAL's operations and expect a fault at one of them to hit a write.
-    Options { segment_bytes: 8192 + (10 << 20), scrub_rate: 0, keep, ..Options::from(&Config::single(DIR)) }
+    let options = Options { scrub_rate: 0, ..Options::from(&Config::single(DIR)) };
+    Options { segment_bytes: 8192 + (10 << 20), keep, ..options }
 }
 
 pub(crate) fn keep() -> Keep {
@@ -84,8 +95,7 @@ pub(crate) fn keep() -> Keep {
         snapshot_interval: None,
         follower_bytes: 0,
         follower_age: Duration::ZERO,
-        pin_bytes: u64::MAX,
-        pin_age: Duration::from_secs(60),
+        fetcher_bytes: u64::MAX,
         removed_age: Duration::ZERO,
     }
 }
@@ -110,9 +120,17 @@ impl Process {
         options: Options,
         machines: bool,
     ) -> Option<Result<Process, Error>> {
+        Process::open_as(world, options, machines, Machine::default())
+    }
+
+    fn open_as(
+        world: &World,
+        options: Options,
+        machines: bool,
+        machine: Machine,
+    ) -> Option<Result<Process, Error>> {
         let mut io = world.node(1);
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
-        let machine = Machine::default();
         let own = machine.clone();
         let factory = Box::new(move |name: &crate::PartitionName| {
             let machine = if name.id == P { own.clone() } else { Machine::default() };
@@ -127,21 +145,27 @@ impl Process {
             Err(error) => return Some(Err(error)),
         };
         while !life.node.shard().is_settled() {
-            life.turn()?;
+            if let Err(error) = life.try_turn()? {
+                return Some(Err(error));
+            }
         }
         Some(Ok(life))
     }
 
     /// Runs one turn. Returns `None` if the machine lost power.
     pub(crate) fn turn(&mut self) -> Option<()> {
+        self.try_turn().map(|turned| turned.unwrap())
+    }
+
+    fn try_turn(&mut self) -> Option<Result<(), Error>> {
         match self.node.turn(&mut self.io, self.wait) {
             _ if !self.io.is_alive() => return None,
             Ok(Turn::Until(at)) => self.wait = Wait::Until(at),
             Ok(Turn::Stopped) => panic!("nobody stopped it"),
-            Err(error) => panic!("{error}"),
+            Err(error) => return Some(Err(error)),
         }
         self.check();
-        Some(())
+        Some(Ok(()))
     }
 
     /// Checks invariant 10.
@@ -409,6 +433,7 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
         other => panic!("{other:?}"),
     };
     life.run_for(Duration::from_millis(20)).unwrap();
+    assert_eq!(life.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
     world.crash(1);
     drop(life);
     let path = files::dir(Path::new(DIR), P).join(files::name(covered));
@@ -419,14 +444,14 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
         let at = (page * PAGE_BYTES) as u64;
         assert!(world.flip(1, &path, at));
         let why = refused(&world);
-        assert!(why.contains("partition 0 is damaged") && why.contains(&files::name(covered)), "{why}");
+        assert!(why.contains("partition 0") && why.contains(&files::name(covered)), "{why}");
         world.crash(1);
         assert!(world.flip(1, &path, at));
     }
     drop(opened(&world, keep()));
     world.crash(1);
     assert!(world.make_unreadable(1, &path, 8192, 512));
-    assert!(refused(&world).contains("partition 0 is damaged"));
+    assert!(refused(&world).contains(&files::name(covered)));
 }
 
 #[test]

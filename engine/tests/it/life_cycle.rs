@@ -8,10 +8,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{
-    Engine, EngineError, Error, Event, Index, Level, PartitionId, PartitionName, RequestError, Role,
-};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::{Engine, EngineError, Error, Event, Level, PartitionId, PartitionName, RequestError, Role};
 use tidelog::{UnavailableReason, no_machines};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -31,14 +29,17 @@ fn open(dir: &TempDir) -> Engine {
 struct Calling<F>(F);
 
 impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for Calling<F> {
-    fn apply(&mut self, entry: Applied<'_>, _: &mut Vec<u8>) -> std::result::Result<(), Fatal> {
-        (self.0)(entry.payload);
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
+        batch.iter().flat_map(Entry::records).for_each(&mut self.0);
         Ok(())
     }
-    fn snapshot(&mut self) -> Result<SnapshotView> {
+    fn runs_on_shard(&self) -> bool {
+        true
+    }
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(Cursor::new(Vec::new())))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
         Ok(())
     }
 }

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 use tidelog::internal::Options;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{
-    AppendOptions, At, Batch, BusyReason, Error, Fence, Index, InvalidReason, Level, LocalReplica, LogChange,
+    AppendOptions, At, Batch, BusyReason, Error, Fence, InvalidReason, Level, LocalReplica, LogChange,
     LogOptions, MachineFactory, Offset, PartitionId, PartitionName, Record, ReplicatedMs, RequestError,
     Sequence, SessionKey, SessionRef, Start, TailError, TailEvent, no_machines,
 };
@@ -303,7 +303,7 @@ fn a_full_disk_takes_few_cursors_and_the_trim_that_frees_it() {
 
 /// Keeps the offset of each record, and whether it ends its batch. The result is the record.
 #[derive(Clone, Default)]
-struct Seen(Arc<Mutex<Vec<(u64, bool)>>>);
+struct Seen(Arc<Mutex<Vec<u64>>>);
 
 impl Seen {
     fn factory(self) -> MachineFactory {
@@ -314,15 +314,20 @@ impl Seen {
 }
 
 impl StateMachine for Seen {
-    fn apply(&mut self, record: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        self.0.lock().unwrap().push((record.offset.0, record.ends_batch));
-        result.extend_from_slice(record.payload);
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
+        for entry in batch {
+            self.0
+                .lock()
+                .unwrap()
+                .extend((entry.offsets.start.0..).zip(entry.records()).map(|(offset, _)| offset));
+            entry.records().for_each(|record| results.set(entry, record));
+        }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
         Ok(())
     }
 }
@@ -333,7 +338,7 @@ fn a_state_machine_gets_each_record_and_its_snapshot_removes_none() {
     let mut node = Node::create_with(LogOptions::until_trimmed(), seen.clone().factory());
     let result = node.run(|log| log.append(Batch::from_iter((0..3).map(record)))).result;
     assert_eq!(result.unwrap(), record(2));
-    assert_eq!(*seen.0.lock().unwrap(), [(0, false), (1, false), (2, true)]);
+    assert_eq!(*seen.0.lock().unwrap(), [0, 1, 2]);
     let covered = node.run(|log| log.snapshot()).index;
     node.run(|log| log.append(record(3)));
     node.turned.run_for(2 * SECOND);

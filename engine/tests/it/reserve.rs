@@ -116,3 +116,13 @@ fn writers_that_reserve_are_never_told_that_the_node_is_busy() {
         Err(Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }))
     ));
 }
+
+/// Callers beyond the first 1,024 were told *busy*.
+#[test]
+fn any_number_of_callers_waits_for_room() {
+    let mut node = Turned::open(World::new(9), options());
+    let reserving: Vec<_> = (0..3000).map(|_| node.log().reserve(32 << 10)).collect();
+    for permit in reserving {
+        drop(node.run(permit).unwrap());
+    }
+}

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{
     Appended, Engine, EngineError, Error, Index, Outcome, PartitionId, PartitionName, RequestError, Sequence,
     SessionKey, SessionRef,
@@ -26,34 +26,39 @@ struct Echo {
     taken: Arc<Mutex<Vec<Vec<u8>>>>,
     /// If set, the payload "fatal" no longer fails.
     cured: bool,
+    on_shard: bool,
 }
 
 impl StateMachine for Echo {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        assert!(result.is_empty());
-        self.work.spend(self.each);
-        match entry.payload {
-            b"empty" => {}
-            b"longest" => result.resize(RESULT_BYTES_MAX, 7),
-            b"too long" => result.resize(RESULT_BYTES_MAX + 1, 7),
-            b"fatal" if !self.cured => {
-                result.extend_from_slice(b"not to be sent");
-                return Err(Fatal::new("its index file is gone"));
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
+        for entry in batch {
+            self.work.spend(self.each);
+            let payload = entry.records().last().unwrap();
+            match payload {
+                b"empty" => {}
+                b"longest" => results.set(entry, vec![7; RESULT_BYTES_MAX]),
+                b"too long" => results.set(entry, vec![7; RESULT_BYTES_MAX + 1]),
+                b"fatal" if !self.cured => {
+                    results.set(entry, "not to be sent");
+                    return Err(state_machine::MachineError::StopNode("its index file is gone".into()));
+                }
+                payload => {
+                    let sequence = entry.session.map_or(0, |of| of.sequence.get());
+                    let number = self.taken.lock().unwrap().len();
+                    results.set(entry, [format!("{number} {sequence} ").as_bytes(), payload].concat());
+                }
             }
-            payload => {
-                let sequence = entry.session.map_or(0, |of| of.sequence.get());
-                let number = self.taken.lock().unwrap().len();
-                result.extend_from_slice(format!("{number} {sequence} ").as_bytes());
-                result.extend_from_slice(payload);
-            }
+            self.taken.lock().unwrap().extend(entry.records().map(<[u8]>::to_vec));
         }
-        self.taken.lock().unwrap().push(entry.payload.to_vec());
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn runs_on_shard(&self) -> bool {
+        self.on_shard
+    }
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(Cursor::new(Vec::new())))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
         Ok(())
     }
 }
@@ -123,7 +128,7 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
 
 #[test]
 fn a_retry_gets_the_result_until_its_entry_is_applied() {
-    let echo = Echo { each: Duration::from_millis(2), ..Echo::default() };
+    let echo = Echo { each: Duration::from_millis(2), on_shard: true, ..Echo::default() };
     let own = echo.clone();
     let machines = Box::new(move |_: &PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>));
     let mut node = Turned::open_working(World::new(1), turned::options(), machines, &echo.work);
@@ -167,7 +172,8 @@ fn sequence_zero_is_refused() {
 #[test]
 fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     let dir = TempDir::new().unwrap();
-    let echo = Echo::default();
+    // On the shard a batch has one entry, so exactly those before the fatal one are answered.
+    let echo = Echo { on_shard: true, ..Echo::default() };
     let engine = open(dir.path(), &echo);
     let log = engine.replica(PartitionId(0));
     let good = log.append("good").wait().unwrap();
@@ -190,7 +196,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     let at = Index(good.index.get() + 11);
     match engine.join() {
         Err(EngineError::StateMachine { partition: PartitionId(0), index, why }) => {
-            assert_eq!((index, why.as_str()), (at, "its index file is gone"));
+            assert_eq!((index, why.as_str()), (at, "`apply` has failed: its index file is gone"));
         }
         other => panic!("{other:?}"),
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView};
-use tidelog::{Engine, EngineError, Index, PartitionId, PartitionName, StateMachine};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot};
+use tidelog::{Engine, EngineError, PartitionId, PartitionName, StateMachine};
 
 const SHARDS: u32 = 4;
 const PARTITIONS: u64 = 10;
@@ -135,14 +135,17 @@ fn the_number_of_shards_stays() {
 struct Meets(Arc<Barrier>);
 
 impl StateMachine for Meets {
-    fn apply(&mut self, _: Applied<'_>, _: &mut Vec<u8>) -> Result<(), Fatal> {
+    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
         self.0.wait();
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn runs_on_shard(&self) -> bool {
+        true
+    }
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> state_machine::Result<()> {
         Ok(())
     }
 }
@@ -165,13 +168,16 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
 struct Fails;
 
 impl StateMachine for Fails {
-    fn apply(&mut self, _: Applied<'_>, _: &mut Vec<u8>) -> Result<(), Fatal> {
+    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
         panic!("it cannot go on")
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn runs_on_shard(&self) -> bool {
+        true
+    }
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> state_machine::Result<()> {
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! A state machine that takes its time holds up its own partition, and neither the others nor the node's end.
+//! A state machine on the shard that takes its time holds up its own partition, and neither the others nor the node's end.
 
 use crate::turned::{self, Turned, Work};
 use std::io::{Cursor, Read, Result};
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidelog::internal::Options;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Completed, Index, PartitionId, PartitionName, RequestQueue};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::{Completed, PartitionId, PartitionName, RequestQueue};
 use tidelog_sim::World;
 
 /// Works for a fixed simulated time on each entry, and counts the entries.
@@ -25,15 +25,18 @@ impl Slow {
 }
 
 impl StateMachine for Slow {
-    fn apply(&mut self, _: Applied<'_>, _: &mut Vec<u8>) -> std::result::Result<(), Fatal> {
+    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
         self.work.spend(self.each);
         self.applied.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
-    fn snapshot(&mut self) -> Result<SnapshotView> {
+    fn runs_on_shard(&self) -> bool {
+        true
+    }
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(Cursor::new(Vec::new())))
     }
-    fn restore(&mut self, _: Index, _: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
         Ok(())
     }
 }

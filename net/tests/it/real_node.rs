@@ -5,12 +5,12 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{Engine, MachineFactory};
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Client, ClientOptions, Error, Level, Outcome, RequestError};
 use tidelog_protocol::{Request, Until, WaitPolicy};
-use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionKey, SessionRef};
+use tidelog_types::{Offset, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
 
@@ -28,17 +28,18 @@ fn served(data: &Path, partitions: u64, machines: MachineFactory) -> (Engine, Cl
 struct Previous(Vec<u8>);
 
 impl StateMachine for Previous {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        result.append(&mut self.0);
-        self.0 = entry.payload.to_vec();
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
+        for entry in batch {
+            results.set(entry, std::mem::replace(&mut self.0, entry.records().flatten().copied().collect()));
+        }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.clone())))
     }
-    fn restore(&mut self, _: Index, snapshot: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         self.0.clear();
-        snapshot.read_to_end(&mut self.0).map(drop)
+        Ok(snapshot.read_to_end(&mut self.0).map(drop)?)
     }
 }
 
@@ -70,7 +71,7 @@ fn a_client_gets_the_results_of_a_state_machine() {
 
 /// Regression: a program that had dropped its tail blocked until the tail's last request timed out.
 #[test]
-fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
+fn a_client_that_is_dropped_finishes_appends_and_waits_for_no_news() {
     let data = tempfile::tempdir().unwrap();
     let (node, client) = served(data.path(), 1, Box::new(|_| None));
     let mut read = ClientRequest::read(P, Offset(1000).., Level::Local).within(Duration::from_secs(60));

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use tidelog::config::Config;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog::{Engine, Index, PartitionStatus};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::{Engine, PartitionStatus};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::PartitionId;
 
@@ -31,26 +31,28 @@ const PADDING: usize = 1 << 20;
 struct Shared(Arc<Mutex<Sum>>);
 
 impl StateMachine for Shared {
-    fn apply(&mut self, entry: Applied<'_>, _: &mut Vec<u8>) -> Result<(), Fatal> {
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
         let mut sum = self.0.lock().unwrap();
-        assert!(entry.index.get() > sum.last, "an entry is applied once");
-        let crc = crc32c::crc32c_append(sum.crc, entry.payload);
-        *sum = Sum { last: entry.index.get(), entries: sum.entries + 1, crc };
+        for entry in batch {
+            assert!(entry.index.get() > sum.last, "an entry is applied once");
+            let crc = entry.records().fold(sum.crc, crc32c::crc32c_append);
+            *sum = Sum { last: entry.index.get(), entries: sum.entries + 1, crc };
+        }
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         let sum = *self.0.lock().unwrap();
         let numbers = [sum.last, sum.entries, u64::from(sum.crc)].map(u64::to_le_bytes).concat();
         Ok(Box::new(std::io::Cursor::new([numbers, vec![7; PADDING]].concat())))
     }
 
-    fn restore(&mut self, covered: Index, snapshot: &mut dyn Read) -> std::io::Result<()> {
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         assert!(bytes.len() == 24 + PADDING && bytes[24..].iter().all(|byte| *byte == 7), "it came whole");
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-        assert!(number(0) <= covered.get());
+        assert!(number(0) <= at.position.index.get());
         *self.0.lock().unwrap() = Sum { last: number(0), entries: number(8), crc: number(16) as u32 };
         Ok(())
     }

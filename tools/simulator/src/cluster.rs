@@ -173,7 +173,7 @@ pub(crate) struct Node {
     late: Rc<Cell<u64>>,
     /// The partition whose messages this node drops.
     deaf_to: Rc<Cell<Option<PartitionId>>>,
-    journal: Journal,
+    pub(crate) journal: Journal,
     /// The totals of the embedders of earlier processes.
     embedded: Embedded,
 }
@@ -239,7 +239,7 @@ impl Cluster {
                 sent: Sent::default(),
                 late: Rc::default(),
                 deaf_to: Rc::default(),
-                journal: Journal::default(),
+                journal: Journal::new(profile.states, id, world.seed()),
                 embedded: Embedded::default(),
             };
             (id, node)
@@ -269,7 +269,7 @@ impl Cluster {
             ..NetOptions::new(options.node, options.nodes.clone(), options.heartbeat)
         };
         node.sent.borrow_mut().clear();
-        node.journal = Journal::default();
+        node.journal.restart();
         node.boots += 1;
         let (sent, late, deaf_to) = (node.sent.clone(), node.late.clone(), node.deaf_to.clone());
         let transport = |options: &Options| {
@@ -345,7 +345,7 @@ impl Cluster {
                         id,
                         boots,
                         partitions,
-                        machines.then(|| journal.clone()),
+                        self.profile.states.loser == Some(id),
                         handing.handles_with(handings).seeded(id << 32 | boots),
                         random,
                     )

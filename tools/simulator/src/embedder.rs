@@ -4,15 +4,12 @@
 //! dropped. Its answers are checked like those of clients. It also checks that a result is missing only for a
 //! valid reason (invariant 27).
 
-mod machines;
 mod permits;
 mod tails;
 
 use crate::checkers::{Appending, Checkers, Reading, Verdict, broken, ensure};
 use crate::cluster::Replicas;
-use crate::machine::Journal;
 use crate::payload::Ident;
-use machines::Machines;
 use permits::Permits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -60,8 +57,6 @@ pub(crate) struct Embedded {
     pub(crate) tailed: u64,
     pub(crate) cursors: u64,
     pub(crate) permits: u64,
-    /// State machines that were detached and attached again.
-    pub(crate) machines: u64,
 }
 
 /// The embedder of one process of a node.
@@ -84,13 +79,14 @@ pub(crate) struct Embedder {
     damaged: BTreeSet<u64>,
     permits: Permits,
     tails: Tails,
-    machines: Machines,
+    /// Whether the node's states may be lost, so that a leader cannot apply its entries.
+    loses_states: bool,
     done: Embedded,
 }
 
 impl std::ops::AddAssign for Embedded {
     fn add_assign(&mut self, more: Embedded) {
-        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors, permits, machines } = more;
+        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors, permits } = more;
         self.answers += answers;
         self.queued += queued;
         self.dropped += dropped;
@@ -99,17 +95,15 @@ impl std::ops::AddAssign for Embedded {
         self.tailed += tailed;
         self.cursors += cursors;
         self.permits += permits;
-        self.machines += machines;
     }
 }
 
 impl Embedder {
-    /// `machines`: the journal of the partitions' state machines, if they have any.
     pub(crate) fn new(
         node: u64,
         boot: u64,
         partitions: u64,
-        machines: Option<Journal>,
+        loses_states: bool,
         handles: Handles,
         random: Random,
     ) -> Embedder {
@@ -129,7 +123,7 @@ impl Embedder {
             damaged: BTreeSet::new(),
             permits: Permits::default(),
             tails: Tails::default(),
-            machines: Machines::new(machines, random.clone()),
+            loses_states,
             done: Embedded::default(),
             random,
         }
@@ -146,19 +140,9 @@ impl Embedder {
         self.handles.replica(id)
     }
 
-    /// Detaches a partition's state machine now. The embedder also does this at random.
-    #[cfg(test)]
-    pub(crate) fn detach(&mut self, id: PartitionId) {
-        self.machines.detach(&self.handles, id);
-    }
-
     /// Whether nothing is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.pending.is_empty()
-            && self.reads.is_empty()
-            && self.barriers.is_empty()
-            && self.queued.is_empty()
-            && self.machines.are_idle()
+        self.pending.is_empty() && self.reads.is_empty() && self.barriers.is_empty() && self.queued.is_empty()
     }
 
     /// Runs after a turn of `shard`. `asks` allows new requests, and `holds` allows holding entries back.
@@ -175,8 +159,6 @@ impl Embedder {
         let is_damaged =
             |id: &u64| shard.replica(PartitionId(*id)).is_some_and(|r| r.log().damaged_entries() > 0);
         self.damaged = (0..self.partitions).filter(is_damaged).collect();
-
-        self.machines.turn(now, asks && holds, self.partitions, &self.handles, &mut self.done.machines)?;
 
         match asks {
             true => self.done.permits += self.permits.take(),
@@ -367,9 +349,9 @@ impl Embedder {
     }
 
     /// Whether an append may have been acknowledged without its result. Valid reasons: the leader was deposed, its WAL
-    /// was closed, its state machine was detached or behind, or damage kept the entry from being applied.
+    /// was closed, its state machine was lost, or damage kept the entry from being applied.
     fn may_lack_result(&self, done: &Appended, partition: u64, shard: &Replicas<'_>) -> bool {
-        self.machines.is_moving(partition)
+        self.loses_states
             || shard.replica(PartitionId(partition)).is_none_or(|replica| {
                 !replica.is_leader()
                     || replica.generation() != done.generation

@@ -1,13 +1,41 @@
 //! The state machine of every simulated replica. It records the applied entries for the checkers, and keeps a
 //! hash over all of them. Its snapshots hold this hash. Its results follow from it.
+//!
+//! A state lives in memory or on disk, and runs on the shard or on an apply thread. A state on disk outlasts its process
+//! and its WAL, so it can be behind the log or ahead of it.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use std::time::Duration;
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog_sim::Random;
+use tidelog_types::PartitionId;
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{Index, PartitionId};
 
-/// One applied record, or a restored snapshot.
+/// The kinds of state machines in a cluster, and their troubles.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct States {
+    /// Of four replicas, so many have their state on disk, and so many run on the shard.
+    pub(crate) on_disk: u64,
+    pub(crate) on_shard: u64,
+    /// The longest time that a call on an apply thread takes.
+    pub(crate) delay_max: Duration,
+    /// Whether calls ask for another try now and then.
+    pub(crate) retries: bool,
+    /// The node whose states on disk are lost at a start or found damaged now and then.
+    pub(crate) loser: Option<u64>,
+}
+
+/// The kind of a [`Step`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    Opened,
+    Installed,
+    Applied,
+}
+
+/// One applied record, or a state that was opened or installed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Step {
     pub(crate) partition: u64,
@@ -15,10 +43,9 @@ pub(crate) struct Step {
     pub(crate) generation: u64,
     pub(crate) offset: u64,
     pub(crate) ends_batch: bool,
-    /// The CRC32C of the payload. For a restore, the hash over all payloads so far.
+    /// The CRC32C of the payload. For a whole state, the hash over all payloads so far.
     pub(crate) payload_crc: u32,
-    /// Whether this step restored everything up to `index` from a snapshot.
-    pub(crate) restored: bool,
+    pub(crate) kind: Kind,
 }
 
 /// Extends the hash over all payloads by one payload.
@@ -38,33 +65,81 @@ pub(crate) fn result_of(hash: u32, out: &mut Vec<u8>) {
     out.extend(hash.to_le_bytes().into_iter().cycle().take(len));
 }
 
-/// The record of a process's state machines.
-#[derive(Clone, Debug, Default)]
+/// The record of a node's state machines, and their states on disk.
+#[derive(Clone, Debug)]
 pub(crate) struct Journal(Arc<Mutex<Noted>>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Noted {
-    /// The steps applied since the last `take`.
+    states: States,
+    loses: bool,
+    /// Decides the kind of each partition's state machine, which never changes.
+    seed: u64,
+    random: Random,
+    /// The steps since the last `take`.
     steps: Vec<Step>,
-    /// The number of state machines that the node has requested, by partition.
-    made: BTreeMap<PartitionId, u64>,
+    /// The states on disk: as they are visible, and as of the last flush.
+    disk: BTreeMap<PartitionId, (State, State)>,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct State {
+    at: Option<Applied>,
+    hash: u32,
+}
+
+impl Noted {
+    /// Draws an event that has a chance of one in `one_in`, and counts it.
+    fn happens(&mut self, name: &'static str, one_in: u64) -> bool {
+        let happens = self.random.below(one_in) == 0;
+        *self.counts.entry(name).or_default() += u64::from(happens);
+        happens
+    }
 }
 
 impl Journal {
-    /// Takes the steps applied since the last call.
+    pub(crate) fn new(states: States, node: u64, seed: u64) -> Journal {
+        let (seed, (steps, disk, counts)) = (seed ^ node << 48, Default::default());
+        let (loses, random) = (states.loser == Some(node), Random::new(seed));
+        Journal(Arc::new(Mutex::new(Noted { states, loses, seed, random, steps, disk, counts })))
+    }
+
+    /// Takes the steps since the last call.
     pub(crate) fn take(&self) -> Vec<Step> {
         std::mem::take(&mut self.lock().steps)
     }
 
-    /// How many state machines were made for a partition: one for each replica that began in this process.
-    pub(crate) fn made(&self, partition: PartitionId) -> u64 {
-        self.lock().made.get(&partition).copied().unwrap_or(0)
+    /// How often each trouble has happened.
+    pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.lock().counts.clone()
+    }
+
+    /// Removes the states on disk.
+    #[cfg(test)]
+    pub(crate) fn wipe(&self) {
+        self.lock().disk.clear();
+    }
+
+    /// Prepares for a new process. A state on disk may have lost what was not flushed.
+    pub(crate) fn restart(&self) {
+        let mut noted = self.lock();
+        noted.steps.clear();
+        for (partition, (visible, flushed)) in std::mem::take(&mut noted.disk) {
+            if !(noted.loses && noted.happens("states: lost", 3)) {
+                let visible = if noted.happens("states: back at their flush", 2) { flushed } else { visible };
+                noted.disk.insert(partition, (visible, flushed));
+            }
+        }
     }
 
     /// Creates a state machine that reports to this journal.
     pub(crate) fn machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
-        *self.lock().made.entry(partition).or_default() += 1;
-        Box::new(Reporter { partition: partition.0, last: Index::ZERO, hash: 0, journal: self.clone() })
+        let noted = self.lock();
+        let mut random = Random::new(noted.seed ^ partition.0);
+        let (on_disk, on_shard) =
+            (random.below(4) < noted.states.on_disk, random.below(4) < noted.states.on_shard);
+        Box::new(Reporter { partition, on_disk, on_shard, state: State::default(), journal: self.clone() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Noted> {
@@ -73,58 +148,119 @@ impl Journal {
 }
 
 struct Reporter {
-    partition: u64,
-    last: Index,
-    hash: u32,
+    partition: PartitionId,
+    on_disk: bool,
+    on_shard: bool,
+    state: State,
     journal: Journal,
 }
 
-impl StateMachine for Reporter {
-    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        self.last = entry.index;
-        let step = Step {
-            partition: self.partition,
-            index: entry.index.0,
-            generation: entry.generation.0,
-            offset: entry.offset.0,
-            ends_batch: entry.ends_batch,
-            payload_crc: crc32c::crc32c(entry.payload),
-            restored: false,
-        };
-        self.hash = hashed(self.hash, step.payload_crc);
-        result_of(self.hash, result);
-        self.journal.lock().steps.push(step);
+impl Reporter {
+    /// Fails now and then with a request for another try.
+    fn hesitate(&self, one_in: u64) -> Result<()> {
+        let mut noted = self.journal.lock();
+        if noted.states.retries && noted.happens("states: calls that say later", one_in) {
+            return Err(MachineError::RetryAfter(Duration::from_micros(noted.random.below(20_000))));
+        }
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
-        // Pad the snapshot, so that its transfer takes more than one piece.
-        let mut bytes = self.last.0.to_le_bytes().to_vec();
-        bytes.extend_from_slice(&self.hash.to_le_bytes());
-        bytes.resize(200_000, self.hash as u8);
-        Ok(Box::new(std::io::Cursor::new(bytes)))
+    fn set(&mut self, state: State) {
+        self.state = state;
+        if self.on_disk {
+            self.journal.lock().disk.entry(self.partition).or_default().0 = state;
+        }
     }
 
-    fn restore(&mut self, covered: Index, snapshot: &mut dyn std::io::Read) -> std::io::Result<()> {
-        let (mut last, mut hash) = ([0; 8], [0; 4]);
-        snapshot.read_exact(&mut last)?;
-        snapshot.read_exact(&mut hash)?;
-        self.last = Index(u64::from_le_bytes(last));
-        self.hash = u32::from_le_bytes(hash);
-        if self.last > covered {
-            return Err(std::io::Error::other("the snapshot holds more than it covers"));
-        }
-        let (partition, index) = (self.partition, covered.0);
+    fn report_state(&self, kind: Kind) {
+        let (partition, index) = (self.partition.0, self.state.at.map_or(0, |at| at.position.index.0));
         let step = Step {
             partition,
             index,
             generation: 0,
             offset: 0,
             ends_batch: true,
-            payload_crc: self.hash,
-            restored: true,
+            payload_crc: self.state.hash,
+            kind,
         };
         self.journal.lock().steps.push(step);
+    }
+}
+
+impl StateMachine for Reporter {
+    fn open(&mut self) -> Result<Stored> {
+        self.hesitate(8)?;
+        self.state =
+            self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();
+        self.report_state(Kind::Opened);
+        Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
+    }
+
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+        self.hesitate(200)?;
+        let (mut noted, mut state, mut result) = (self.journal.lock(), self.state, Vec::new());
+        if self.on_disk && noted.loses && noted.happens("states: found damaged", 2_000) {
+            return Err(MachineError::Rebuild("as drawn".into()));
+        }
+        for entry in batch {
+            for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
+                let payload_crc = crc32c::crc32c(record);
+                state = State { at: Some(entry.applied()), hash: hashed(state.hash, payload_crc) };
+                noted.steps.push(Step {
+                    partition: self.partition.0,
+                    index: entry.index.0,
+                    generation: entry.generation.0,
+                    offset: offset.0,
+                    ends_batch: offset.next() == entry.offsets.end,
+                    payload_crc,
+                    kind: Kind::Applied,
+                });
+            }
+            result.clear();
+            result_of(state.hash, &mut result);
+            results.set(entry, &result);
+        }
+        drop(noted);
+        self.set(state);
         Ok(())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        assert!(self.on_disk, "a state in memory is never flushed");
+        self.journal.lock().disk.insert(self.partition, (self.state, self.state));
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+        // Pad the snapshot, so that its transfer takes more than one piece.
+        let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
+        bytes.extend_from_slice(&self.state.hash.to_le_bytes());
+        bytes.resize(if self.on_disk { 700_000 } else { 300_000 }, self.state.hash as u8);
+        Ok(Box::new(std::io::Cursor::new(bytes)))
+    }
+
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        self.hesitate(8)?;
+        let (mut end, mut hash) = ([0; 8], [0; 4]);
+        snapshot.read_exact(&mut end)?;
+        snapshot.read_exact(&mut hash)?;
+        if u64::from_le_bytes(end) != at.end.0 {
+            return Err(MachineError::StopNode("the snapshot holds other records than it covers".into()));
+        }
+        self.set(State { at: Some(at), hash: u32::from_le_bytes(hash) });
+        self.report_state(Kind::Installed);
+        Ok(())
+    }
+
+    /// Half of the states stay, and are found by a replica that comes back.
+    fn removed(self: Box<Self>) {
+        let mut noted = self.journal.lock();
+        if self.on_disk && !noted.happens("states: left behind by their replica", 2) {
+            noted.disk.remove(&self.partition);
+        }
+    }
+
+    fn runs_on_shard(&self) -> bool {
+        self.on_shard
     }
 }

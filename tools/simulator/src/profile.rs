@@ -1,6 +1,7 @@
 //! The shape of a run's cluster and clients, drawn from the seed. Limits are small, so that rare paths become
 //! common.
 
+use crate::machine::States;
 use crate::program::Programs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -82,6 +83,7 @@ pub(crate) struct Profile {
     patience: Vec<u32>,
     /// Whether replicas have state machines.
     pub(crate) machines: bool,
+    pub(crate) states: States,
     pub(crate) payload_max: usize,
     /// The minimum payload length. It is 0 unless a script needs to fill disks.
     pub(crate) payload_min: usize,
@@ -161,6 +163,7 @@ impl Profile {
             heartbeat: Duration::from_millis(election_ms / random.between((5, 10))),
             patience: Profile::draw_patience(random, nodes.len()),
             machines: random.below(4) != 0,
+            states: States::default(),
             payload_max: if large { 1 << 20 } else { 80 << 10 },
             payload_min: 0,
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
@@ -245,6 +248,20 @@ impl Profile {
                 batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
             };
         }
+    }
+
+    /// Draws the kinds of state machines. In some clusters one node loses its states.
+    pub(crate) fn draw_states(&mut self, random: &mut Random) {
+        // The node needs a peer that has the state, and room for its snapshot.
+        let has_peers =
+            self.replication >= 3 && !self.liar && !self.can_lose_a_majority() && self.disk_bytes.is_none();
+        self.states = States {
+            on_disk: [0, 2, 4, 4][random.below(4) as usize],
+            on_shard: [0, 0, 2, 4][random.below(4) as usize],
+            delay_max: Duration::from_micros([0, 200, 2_000, 20_000][random.below(4) as usize]),
+            retries: random.coin(),
+            loser: random.pick(&self.nodes).copied().filter(|_| has_peers && random.coin()),
+        };
     }
 
     /// In some clusters the consistent core of one node fails now and then.
@@ -510,8 +527,7 @@ impl Profile {
 
             follower_bytes,
             follower_age,
-            pin_bytes: u64::MAX,
-            pin_age: Duration::MAX,
+            fetcher_bytes: u64::MAX,
             removed_age: self.removed_age,
         }
     }
@@ -585,6 +601,7 @@ impl Profile {
             fences_kept: self.fences_kept,
             inbox_max: 16,
             feature_level: tidelog::internal::feature_level::SPOKEN,
+            call_delay_max: self.states.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
             keep: self.keep(),
         }

@@ -238,7 +238,6 @@ impl Run {
             ("embedder: records of tails", embedded.tailed),
             ("embedder: cursors", embedded.cursors),
             ("embedder: permits", embedded.permits),
-            ("embedder: state machines detached and attached again", embedded.machines),
         ] {
             faults.insert(name.to_owned(), count);
         }
@@ -284,6 +283,9 @@ impl Run {
         faults.insert("deciding: entries came back".to_owned(), healed);
         let clients = self.checkers.history.outcomes;
         faults.insert("results: told".to_owned(), clients.results);
+        for (name, count) in self.cluster.nodes.values().flat_map(|node| node.journal.counts()) {
+            *faults.entry(name.to_owned()).or_default() += count;
+        }
         faults.insert("results: missing".to_owned(), clients.without_result);
         SeedReport {
             seed: options.seed,

@@ -475,8 +475,9 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
             left if left.is_normal() => format!(", and about {left:.0} s more"),
             _ => String::new(),
         };
-        let (came, all) = (about(*received_bytes), about(*bytes));
-        notes.push(format!("a snapshot comes from node {from}: {came} of {all} in {seconds:.0} s{left}"));
+        let all = if *bytes == 0 { String::new() } else { format!(" of {}", about(*bytes)) };
+        let came = about(*received_bytes);
+        notes.push(format!("a snapshot comes from node {from}: {came}{all} in {seconds:.0} s{left}"));
     }
     if !p.lost.is_empty() {
         notes.push(format!(

@@ -50,6 +50,7 @@ fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
     assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
     append_all(&mut life, acked, 20).unwrap();
     life.run_for(Duration::from_millis(50)).unwrap();
+    life.machine.0.lock().unwrap().padding = 1200 << 10;
     life
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use tidelog_sim::DiskFault;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// A turn gives state machines 4 MiB. Here more is committed in one turn, and the WAL fails in the same turn.
+/// A turn gives the state machines on the shard 4 MiB. Here more is committed in one turn, and the WAL fails in the same turn.
 #[test]
 fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_result() {
     let mut between = 0;
@@ -12,7 +12,8 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
     for seed in 0..40 {
         let world = World::new(seed);
         let options = Options { batches_in_flight_max: 4, ..options(keep()) };
-        let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
+        let machine = Machine(Arc::new(Mutex::new(Kept { on_shard: true, ..Kept::default() })));
+        let mut life = Process::open_as(&world, options, true, machine).unwrap().unwrap();
         append_all(&mut life, &mut Vec::new(), 3).unwrap();
         let append = |life: &mut Process| {
             let answer = life.inbox.request(append(None, &vec![7; PAYLOAD_BYTES_MAX]));

@@ -83,6 +83,19 @@ impl Turned {
         while !matches!(self.node.turn(&mut self.io, self.wait).unwrap(), Turn::Stopped) {}
     }
 
+    /// Runs turns until the node ends by itself.
+    pub(crate) fn end(&mut self) -> tidelog::EngineError {
+        let limit = self.now().after(Duration::from_secs(60));
+        loop {
+            assert!(self.now() < limit, "the node goes on");
+            match self.node.turn(&mut self.io, self.wait) {
+                Ok(Turn::Until(at)) => self.wait = Wait::Until(at),
+                Ok(Turn::Stopped) => panic!("nobody stopped it"),
+                Err(error) => return error,
+            }
+        }
+    }
+
     pub(crate) fn turn(&mut self) {
         self.handles.set_time(self.now());
         match self.node.turn(&mut self.io, self.wait).unwrap() {

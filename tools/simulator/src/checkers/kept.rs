@@ -8,7 +8,7 @@ use super::commit::Commits;
 use super::violation::{Verdict, broken, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
-use tidelog::internal::snapshot::format::{CHUNK_BYTES, Piece, Walk};
+use tidelog::internal::snapshot::{CHUNK_BYTES, Piece, Walk};
 use tidelog_consensus::Replica;
 use tidelog_sim::World;
 use tidelog_types::{Index, Position};

@@ -49,8 +49,8 @@ use watches::Watches;
 
 use crate::cluster::{Node, Process};
 use crate::key_history::KeyHistories;
-use crate::machine::Step;
-use crate::members::{Added, Members, number};
+use crate::machine::{Kind, Step};
+use crate::members::{Members, number};
 use crate::platter::{self, Item, Segment};
 use crate::profile::Profile;
 use crate::rot::ShardOf;
@@ -114,8 +114,6 @@ pub(crate) struct Checkers {
     alone: Option<Alone>,
     /// Last entry applied, by node and partition, in one process.
     applied: BTreeMap<(u64, u64), (u64, u64)>,
-    /// The number of each node's replica of each partition.
-    replicas: BTreeMap<(u64, u64), Added>,
     /// The process and epoch of each shard's WAL when it was last observed.
     lives: BTreeMap<(u64, u32), (u64, u64)>,
 }
@@ -166,7 +164,6 @@ impl Checkers {
             decided: Decided::default(),
             alone: None,
             applied: BTreeMap::new(),
-            replicas: BTreeMap::new(),
             lives: BTreeMap::new(),
         }
     }
@@ -402,7 +399,6 @@ impl Checkers {
         }
         self.failures(node)?;
         self.applied(node, node.life_of(0))?;
-        self.note_replicas(node);
         self.bounds(node)?;
         let mut ended = self.hosted.remove(&id).unwrap_or_default();
         if ended == hosted {
@@ -415,21 +411,6 @@ impl Checkers {
         }
         self.hosted.insert(id, hosted);
         Ok(())
-    }
-
-    /// Notes new replicas, which apply their log from the beginning. A replica that continues without its majority also
-    /// gets a new number, but keeps its log.
-    fn note_replicas(&mut self, node: &Node) {
-        let Some(process) = &node.process else { return };
-        for partition in process.partitions() {
-            let Some(replica) = process.replica(PartitionId(partition)) else { continue };
-            let (key, now) = ((node.id, partition), number(replica.member().added));
-            let renumbered = self.replicas.insert(key, now).is_some_and(|before| before != now);
-            let last = replica.marks().last.0;
-            if renumbered && self.applied.get(&key).is_some_and(|(_, applied)| last < *applied) {
-                self.applied.remove(&key);
-            }
-        }
     }
 
     /// Resets the model of a node whose disk was replaced by an empty one.
@@ -510,11 +491,17 @@ impl Checkers {
         for batch in steps.chunk_by(|one, next| {
             !one.ends_batch && (one.partition, one.index) == (next.partition, next.index)
         }) {
-            let Step { partition, index, generation, payload_crc, restored, ends_batch, .. } =
+            let Step { partition, index, generation, payload_crc, kind, ends_batch, .. } =
                 batch[batch.len() - 1];
             let key = (node.id, partition);
             let previous =
                 self.applied.get(&key).filter(|(boot, _)| *boot == life.0).map_or(0, |(_, last)| *last);
+            // The node itself compares an opened state with its log. Whatever follows it must fit.
+            if kind == Kind::Opened {
+                self.applied.insert(key, (life.0, index));
+                continue;
+            }
+            let restored = kind == Kind::Installed;
             if self.alone.is_some() {
                 ensure(5, if restored { previous <= index } else { previous < index }, || {
                     format!("node {} partition {partition}: applied entry {index} behind {previous}", node.id)

@@ -58,6 +58,7 @@ impl Focus {
             profile.programs = Programs { count, tasks, flood: self == Focus::Flood };
         }
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
+        profile.draw_states(&mut Random::new(random.clone().bits() ^ 0x57A7));
         profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));
         if self == Focus::Logs || random.coin() {
             profile.add_owners();

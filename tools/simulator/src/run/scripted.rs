@@ -10,12 +10,12 @@ use tidelog_consensus::Repair;
 use tidelog_metadata::{Command, LogSpec};
 use tidelog_types::{Generation, Index, LogSettings, PartitionId};
 
-mod detached;
 mod disks;
 mod leases;
 mod results;
 mod rolled_back;
 mod shard_heartbeats;
+mod states;
 
 const MILLI: u64 = 1_000_000;
 const PARTITION: PartitionId = PartitionId(0);

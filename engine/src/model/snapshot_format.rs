@@ -99,6 +99,9 @@ pub enum FormatError {
         /// The inconsistent part.
         what: &'static str,
     },
+    /// The file stands for a state on disk, and the reader needs the state itself.
+    #[error("it holds no state, because the state machine had kept that on its own disk")]
+    Stateless,
     /// Bytes follow the trailer.
     #[error("the file has {bytes} bytes, its trailer says {said}")]
     Length {
@@ -124,6 +127,8 @@ fn seal(out: &mut [u8]) -> u32 {
 #[derive(Clone, Debug)]
 pub struct Writer {
     header: Header,
+    has_state: bool,
+    salt: u64,
     header_crc: u32,
     totals: Totals,
     at: u64,
@@ -132,7 +137,13 @@ pub struct Writer {
 impl Writer {
     /// Creates a writer for the snapshot with this header.
     pub fn new(header: Header) -> Writer {
-        Writer { header, header_crc: 0, totals: Totals::default(), at: 0 }
+        Writer { header, has_state: true, salt: 0, header_crc: 0, totals: Totals::default(), at: 0 }
+    }
+
+    /// Says whether the state follows the base. Different `salt`s tell files apart that cover the same entry.
+    #[must_use]
+    pub fn with(self, has_state: bool, salt: u64) -> Writer {
+        Writer { has_state, salt, ..self }
     }
 
     /// The header page.
@@ -144,6 +155,8 @@ impl Writer {
         put(&mut page, 16, &self.header.partition.0.to_le_bytes());
         put(&mut page, 24, &self.header.covered.index.0.to_le_bytes());
         put(&mut page, 32, &self.header.covered.generation.0.to_le_bytes());
+        put(&mut page, 40, &self.salt.to_le_bytes());
+        page[48] = u8::from(!self.has_state);
         self.header_crc = seal(&mut page);
         self.at = PAGE_BYTES as u64;
         page.freeze()
@@ -236,6 +249,7 @@ pub enum Piece<'a> {
 pub struct Walk {
     at: u64,
     header_crc: Option<u32>,
+    is_stateless: bool,
     totals: Totals,
 }
 
@@ -243,6 +257,48 @@ impl Walk {
     /// The offset of the next piece.
     pub fn at(&self) -> u64 {
         self.at
+    }
+
+    /// Whether the header says that the file holds no state.
+    pub fn is_stateless(&self) -> bool {
+        self.is_stateless
+    }
+
+    /// Whether `bytes` begin with the header that this walk has verified.
+    pub fn is_of(&self, bytes: &[u8]) -> bool {
+        bytes.get(..8).is_some_and(|head| Some(u32_at(head, 4)) == self.header_crc)
+    }
+
+    /// Verifies the pieces that are whole in `bytes`, of the file with the header `expected`, and passes the payload of
+    /// each chunk to `chunk`. Returns whether the file ends with them.
+    ///
+    /// # Errors
+    /// If not even the first piece is valid. A later fault is the first one of the next call.
+    pub fn take_all<'a>(
+        &mut self,
+        bytes: &'a [u8],
+        expected: Header,
+        mut chunk: impl FnMut(Part, &'a [u8]),
+    ) -> Result<bool, FormatError> {
+        let from = self.at;
+        loop {
+            let taken = usize::try_from(self.at - from).unwrap_or(usize::MAX);
+            match self.take(bytes.get(taken..).unwrap_or_default()) {
+                Ok(Piece::Header(found)) if found != expected => {
+                    return Err(FormatError::Other { found, expected });
+                }
+                Ok(Piece::Header(_)) => {}
+                Ok(Piece::Chunk(part, payload)) => chunk(part, payload),
+                Ok(Piece::End(_)) => return Ok(true),
+                Err(_) if taken > 0 => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The totals of the chunks verified so far.
+    pub fn totals(&self) -> Totals {
+        self.totals
     }
 
     /// Verifies the next piece. `bytes` are those from [`Self::at`] on: a full chunk's length, or fewer at the end of
@@ -258,10 +314,10 @@ impl Walk {
             if version != VERSION {
                 return Err(FormatError::Version(version));
             }
-            if page[40..].iter().any(|b| *b != 0) {
+            if page[48] > 1 || page[49..].iter().any(|b| *b != 0) {
                 return Err(FormatError::Contradiction { at, what: "header" });
             }
-            self.header_crc = Some(u32_at(page, 4));
+            (self.header_crc, self.is_stateless) = (Some(u32_at(page, 4)), page[48] == 1);
             self.at += PAGE_BYTES as u64;
             let covered = Position::new(Index(u64_at(page, 24)), Generation(u64_at(page, 32)));
             let (cluster, partition) = (u32_at(page, 12), PartitionId(u64_at(page, 16)));

@@ -1,11 +1,11 @@
-//! Holds on a log through the public interface: the entries that a backup or a detached state machine needs are kept.
+//! Holds on a log through the public interface: the entries that a backup or a state machine needs are kept.
 
 use crate::turned::{SEGMENT, Turned};
 use std::io::{Cursor, Read, Result};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::Options;
-use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{
     Appended, Error, Index, Level, LocalReplica, Offset, PartitionName, PartitionStatus, RequestError,
 };
@@ -15,14 +15,14 @@ use tidelog_sim::World;
 struct Counter(u64);
 
 impl StateMachine for Counter {
-    fn apply(&mut self, _: Applied<'_>, _: &mut Vec<u8>) -> std::result::Result<(), Fatal> {
-        self.0 += 1;
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
+        self.0 += batch.len() as u64;
         Ok(())
     }
-    fn snapshot(&mut self) -> Result<SnapshotView> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
     }
-    fn restore(&mut self, _: Index, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         let mut bytes = [0; 8];
         snapshot.read_exact(&mut bytes)?;
         self.0 = u64::from_le_bytes(bytes);
@@ -116,34 +116,6 @@ fn a_cursor_holds_what_a_snapshot_would_let_go() {
     assert_eq!(node.read_from(Offset(79)).unwrap(), 21);
     node.turned.run(node.log.delete_cursor("backup")).unwrap();
     assert_eq!(node.wait_low_water(covered.next()).low_water_held_by, "snapshot");
-}
-
-#[test]
-fn a_pin_that_holds_too_many_bytes_ends() {
-    let mut node =
-        Node::start(|config| (config.retention.bytes, config.retention.pin_bytes) = (8 << 10, 64 << 10));
-    let detached = node.turned.run(node.log.detach()).unwrap();
-    node.append(50);
-    node.turned.run_for(Duration::from_secs(3));
-    // 50 KiB are less than it may hold; 110 KiB are not.
-    assert_eq!((detached.holds_from(), node.log.marks().low_water), (Some(Index(1)), Index(1)));
-    let last = node.append(60).remove(0).index;
-    node.turned.run_for(Duration::from_secs(3));
-    assert!(detached.holds_from().is_none() && node.log.marks().low_water > last, "{:?}", node.log.marks());
-}
-
-#[test]
-fn a_pin_that_stands_still_for_too_long_ends() {
-    let age = Duration::from_millis(700);
-    let mut node = Node::start(|config| config.retention.pin_age = age);
-    node.append(50);
-    let detached = node.turned.run(node.log.detach()).unwrap();
-    let (began, log) = (node.turned.now(), node.log.clone());
-    node.turned.run(log.trim(Offset(30))).unwrap();
-    node.turned.until(|_| (log.marks().low_water > Index(1)).then_some(()));
-    let held = node.turned.now().since(began);
-    assert!(held >= age && held < 4 * age, "it held for {held:?}");
-    assert_eq!(detached.holds_from(), None);
 }
 
 /// Retention lets readers see only the newest entries. The state machine still needs the older ones, because no
