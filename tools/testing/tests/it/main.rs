@@ -1,0 +1,195 @@
+//! The simulator finds mistakes in a small state on disk, and passes it without them. `TestCluster` carries ordinary tests.
+
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::{EngineError, Level, NodeId, PartitionId, RecoveryReason};
+use tidelog_client::Admin;
+use tidelog_client::admin::Removal;
+use tidelog_testing::{Random, Subject, TestCluster, simulate};
+
+const P: PartitionId = PartitionId(0);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Mistake {
+    None,
+    DependsOnItsNode,
+    SnapshotLacksTheSum,
+    PositionIsWrittenApart,
+    FlushLies,
+}
+
+/// The sum of all bytes, and the position, in one file that is written in place.
+struct Sum {
+    mistake: Mistake,
+    path: PathBuf,
+    sum: u64,
+}
+
+impl Sum {
+    fn file(&self) -> io::Result<std::fs::File> {
+        std::fs::File::options().create(true).truncate(false).write(true).open(&self.path)
+    }
+
+    fn store(&self, at: Applied) -> io::Result<()> {
+        let (mut file, bytes) = (self.file()?, [&self.sum.to_le_bytes()[..], &at.to_bytes()].concat());
+        let first = if self.mistake == Mistake::PositionIsWrittenApart { 8 } else { bytes.len() };
+        [&bytes[..first], &bytes[first..]].into_iter().try_for_each(|part| file.write_all(part))
+    }
+}
+
+impl StateMachine for Sum {
+    fn open(&mut self) -> Result<Stored> {
+        let bytes = std::fs::read(&self.path).unwrap_or_default();
+        let Some((sum, at)) = bytes.split_first_chunk().filter(|(_, at)| !at.is_empty()) else {
+            return Ok(Stored::Empty);
+        };
+        self.sum = u64::from_le_bytes(*sum);
+        Applied::from_bytes(at).map(Stored::At)
+    }
+
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
+        self.sum += batch.iter().flat_map(Entry::records).flatten().map(|byte| u64::from(*byte)).sum::<u64>();
+        self.sum += u64::from(self.mistake == Mistake::DependsOnItsNode && self.path.ends_with("node-2/sum"));
+        Ok(self.store(batch[batch.len() - 1].applied())?)
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        Ok(if self.mistake == Mistake::FlushLies { Ok(()) } else { self.file()?.sync_data() }?)
+    }
+
+    fn snapshot(&mut self) -> io::Result<Snapshot> {
+        let sum = if self.mistake == Mistake::SnapshotLacksTheSum { 0 } else { self.sum };
+        Ok(Box::new(io::Cursor::new(sum.to_le_bytes())))
+    }
+
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        let mut sum = [0; 8];
+        snapshot.read_exact(&mut sum)?;
+        self.sum = u64::from_le_bytes(sum);
+        Ok(self.store(at)?)
+    }
+
+    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
+        answer.extend(self.sum.to_string().bytes());
+        true
+    }
+}
+
+impl Subject for Mistake {
+    type Machine = Sum;
+
+    fn machine(&self, dir: &Path) -> Sum {
+        Sum { mistake: *self, path: dir.join("sum"), sum: 0 }
+    }
+
+    fn record(&self, random: &mut Random) -> Vec<u8> {
+        vec![1 + random.below(9) as u8]
+    }
+
+    fn describe(&self, machine: &Sum) -> String {
+        format!("the sum is {}", machine.sum)
+    }
+
+    fn check(&self, machine: &Sum, records: &[&[u8]]) -> std::result::Result<(), String> {
+        let sum = records.iter().map(|record| u64::from(record[0])).sum::<u64>();
+        if sum == machine.sum { Ok(()) } else { Err(format!("the records have the sum {sum}")) }
+    }
+}
+
+#[test]
+fn a_sound_state_machine_passes_every_kind_of_fault() {
+    let seeds = std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
+    let report = simulate(Mistake::None, 0..3 * seeds).unwrap();
+    assert!(report.faults.len() == 8 && report.installs > 3 && report.states_compared > 500, "{report:?}");
+}
+
+#[test]
+fn each_mistake_is_named() {
+    for (mistake, words) in [
+        (Mistake::DependsOnItsNode, "`apply` must depend only on the entries"),
+        (Mistake::SnapshotLacksTheSum, "only now: the sum is 0"),
+        (Mistake::PositionIsWrittenApart, "within `apply`. Its state should hold"),
+        (Mistake::FlushLies, "`flush` must make everything durable"),
+    ] {
+        let failure = simulate(mistake, 0..5).unwrap_err();
+        assert!(failure.what.contains(words), "{failure}");
+    }
+}
+
+/// Nodes whose states are in the directories of `root`, and which keep no entries for each other.
+fn sums(root: &Path, nodes: u64, seed: u64) -> TestCluster {
+    let root = root.to_owned();
+    TestCluster::with(seed, nodes, &[("retention.follower_bytes", "0B")], move |node| {
+        let path = root.join(node.to_string());
+        tidelog::machines(move |_| Some(Sum { mistake: Mistake::None, path: path.clone(), sum: 0 }))
+    })
+}
+
+/// Appends `count` records of the value 1, and lets every node that has the partition remove them.
+fn append_and_flush(cluster: &mut TestCluster, nodes: &[u64], count: u64) {
+    let log = cluster.client().partition_by_id(P);
+    (0..count).for_each(|_| drop(cluster.run(log.append(vec![1])).unwrap()));
+    cluster.run_for(Duration::from_secs(1));
+    nodes.iter().for_each(|node| _ = cluster.run(cluster.replica(NodeId(*node), P).snapshot()).unwrap());
+    cluster.run_for(Duration::from_secs(3));
+}
+
+fn sum_on(cluster: &mut TestCluster, node: u64) -> String {
+    let answer = cluster.run(cluster.replica(NodeId(node), P).query("", Level::Linearizable)).unwrap();
+    String::from_utf8(answer.into()).unwrap()
+}
+
+/// The cluster is idle, so the peers' snapshots cover the same entry as the node's own mark.
+#[test]
+fn a_lost_or_damaged_state_is_rebuilt_in_an_idle_cluster() {
+    for content in ["", "a sum and a damaged position"] {
+        let root = tempfile::tempdir().unwrap();
+        let mut cluster = sums(root.path(), 3, 1);
+        append_and_flush(&mut cluster, &[1, 2, 3], 10);
+        let node = cluster.leader(P).0 % 3 + 1;
+        cluster.kill(NodeId(node));
+        std::fs::write(root.path().join(node.to_string()), content).unwrap();
+        cluster.start(NodeId(node));
+        assert_eq!(sum_on(&mut cluster, node), "10");
+    }
+}
+
+#[test]
+fn a_replaced_node_may_keep_its_state() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = sums(root.path(), 3, 2);
+    append_and_flush(&mut cluster, &[], 10);
+    cluster.replace(NodeId(3)).unwrap();
+    append_and_flush(&mut cluster, &[], 1);
+    assert_eq!(sum_on(&mut cluster, 3), "11");
+}
+
+/// A cluster was formed anew under databases that were kept, and they skipped its first entries.
+#[test]
+fn a_new_cluster_refuses_the_states_of_an_old_one() {
+    let root = tempfile::tempdir().unwrap();
+    append_and_flush(&mut sums(root.path(), 3, 3), &[], 10);
+    let mut cluster = sums(root.path(), 3, 4);
+    let error = cluster.until(|cluster| (1..=3).find_map(|node| cluster.failure(NodeId(node)).cloned()));
+    assert!(matches!(error, EngineError::Recovery { reason: RecoveryReason::StateMachine, .. }), "{error}");
+}
+
+#[test]
+fn a_state_follows_its_replica_off_a_drained_node_and_back() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = sums(root.path(), 4, 5);
+    let (admin, first) = (Admin::new(cluster.client()), cluster.leader(P));
+    append_and_flush(&mut cluster, &[], 10);
+    assert_eq!(cluster.run(admin.drain(first, false)).unwrap().holds, Some(0));
+    let others: Vec<u64> = (1..=4).filter(|node| *node != first.0).collect();
+    append_and_flush(&mut cluster, &others, 10);
+    assert!(matches!(
+        cluster.run(admin.removal(NodeId(others[0]))).unwrap(),
+        Removal::TooFewNodes { replicas: 3, .. }
+    ));
+    cluster.run(admin.undrain(first)).unwrap();
+    cluster.run(admin.remove(NodeId(others[0]), false)).unwrap();
+    assert_eq!(sum_on(&mut cluster, first.0), "20");
+}
