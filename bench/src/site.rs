@@ -185,6 +185,7 @@ pub(crate) fn prepare(config: &Config, nodes: u32, needs: Needs) -> Result<(Work
     let mut own = config.clone();
     own.node.shards = shards(config);
     own.cluster.partitions = needs.partitions.into();
+    own.set("wal.start_small", "off")?;
     own.set("retention.age", "0s")?;
     own.set("retention.bytes", &format!("{}B", needs.retention_bytes().unwrap_or(0)))?;
     let mut own = own.checked()?;

@@ -227,6 +227,8 @@ pub struct WalSection {
     pub in_flight: usize,
     /// Number of segments prepared in advance.
     pub spare_segments: usize,
+    /// Whether the first segments of a new WAL are short.
+    pub start_small: Switch,
     /// Minimum bytes of WAL between two checkpoints.
     pub checkpoint_every: u64,
     /// Target size of the WAL's segments, in bytes.
@@ -626,6 +628,7 @@ impl Config {
                 batch_target: 0,
                 in_flight: 0,
                 spare_segments: 0,
+                start_small: Switch::Off,
                 checkpoint_every: 0,
                 budget: 0,
                 marker_after: Duration::ZERO,

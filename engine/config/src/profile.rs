@@ -38,7 +38,7 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "laptop",
         kind: ProfileKind::Device,
-        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB of locked memory that Linux gives a user, and each begins with 64 MiB of files instead of 256 MiB.",
+        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB of locked memory that Linux gives a user, and the WAL of each takes at least 64 MiB instead of 256 MiB once it has grown.",
         sets: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
     },
     Profile {

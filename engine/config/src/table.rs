@@ -297,6 +297,14 @@ static KEYS: &[Key] = &[
         later: None,
     },
     Key {
+        name: "wal.start_small",
+        scope: Scope::Node,
+        kind: Kind::Switch(field!(wal.start_small)),
+        default: Default::Given("on"),
+        effect: "With \"on\", the first segments of a new WAL hold one and a half of the largest batches (wal.batch_max), so that an empty node starts quickly and takes little space. Segments of wal.segment_size follow as the WAL grows. It has no effect if wal.segment_size is less than four such segments. `tidelog bench` turns it off, because it measures a WAL that has grown.",
+        later: None,
+    },
+    Key {
         name: "wal.checkpoint_every",
         scope: Scope::Node,
         kind: Kind::Size {

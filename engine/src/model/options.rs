@@ -50,6 +50,8 @@ pub struct Options {
     pub retention_bytes: Option<u64>,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
+    /// Whether the first segments of a new WAL are short.
+    pub starts_small: bool,
     /// The mean bytes of a batch from which new segments are only allocated, instead of being filled with zeros.
     pub allocate_from: u64,
     /// Largest batch.
@@ -224,6 +226,8 @@ impl From<&Config> for Options {
             retention_age: some(retention.age),
             retention_bytes: (retention.bytes > 0).then_some(retention.bytes),
             segment_bytes: wal.segment_size,
+            starts_small: wal.start_small == Switch::On
+                && wal.segment_size >= 4 * tidelog_wal::Options::small_bytes(wal.batch_max),
             allocate_from: wal.allocate_from,
             batch_bytes_max: wal.batch_max,
             batch_delay: wal.batch_delay,

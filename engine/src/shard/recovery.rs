@@ -214,6 +214,7 @@ pub(crate) fn wal_options(
         store: identity.incarnation,
         cluster_tag: bootstrapped.cluster.tag(),
         segment_bytes: options.segment_bytes,
+        starts_small: options.starts_small,
         allocate_from: options.allocate_from,
         batch_bytes_max: options.batch_bytes_max,
         in_flight_max: options.batches_in_flight_max,

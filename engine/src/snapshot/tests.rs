@@ -84,8 +84,8 @@ impl StateMachine for Machine {
 }
 
 pub(crate) fn options(keep: Keep) -> Options {
-    // No scrubbing, because tests count the WAL's operations and expect a fault at one of them to hit a write.
-    let options = Options { scrub_rate: 0, ..Options::from(&Config::single(DIR)) };
+    // No scrubbing and no early roll, because tests count the WAL's operations and expect a fault at one of them to hit a write.
+    let options = Options { scrub_rate: 0, starts_small: false, ..Options::from(&Config::single(DIR)) };
     Options { segment_bytes: 8192 + (10 << 20), keep, ..options }
 }
 

@@ -330,3 +330,33 @@ fn a_single_node_is_told_that_it_leads() {
     assert_eq!(leader.get(), 1);
     engine.close().unwrap();
 }
+
+/// The lengths of the files of the WAL.
+fn segment_lengths(dir: &Path) -> Vec<u64> {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
+    let of = |entry: std::fs::DirEntry| match entry.metadata().unwrap() {
+        it if it.is_dir() => segment_lengths(&entry.path()),
+        it => Vec::from_iter(Some(it.len()).filter(|bytes| *bytes > 1 << 20)),
+    };
+    entries.flat_map(of).collect()
+}
+
+#[test]
+fn an_engine_is_small_until_its_log_grows() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = Config::single(dir.path());
+    (config.node.shards, config.wal.segment_size) = (1, 32 << 20);
+    for _ in 0..3 {
+        Engine::open(config.clone()).unwrap().close().unwrap();
+        assert!(segment_lengths(dir.path()).iter().sum::<u64>() < 32 << 20);
+    }
+    let engine = Engine::open(config.clone()).unwrap();
+    let partition = engine.replica(PartitionId(0));
+    for n in 0..64u8 {
+        partition.append(vec![n; 512 << 10]).wait().unwrap();
+    }
+    engine.close().unwrap();
+    assert!(segment_lengths(dir.path()).contains(&(32 << 20)));
+    let engine = Engine::open(config).unwrap();
+    assert_eq!(engine.replica(PartitionId(0)).append("a").wait().unwrap().offsets.start.0, 64);
+}

@@ -31,6 +31,9 @@ pub struct Options {
     pub cluster_tag: u32,
     /// Length of a new segment. Multiple of the page, at least two of the largest batches.
     pub segment_bytes: u64,
+    /// Whether an opening makes short segments ([`Options::small_bytes`]) as long as the WAL has no longer one. The
+    /// segments that a running WAL prepares always have the full length.
+    pub starts_small: bool,
     /// The mean bytes of a batch from which a new segment's space is only reserved, instead of being filled with zeros.
     /// It reads as zeros either way.
     pub allocate_from: u64,
@@ -81,6 +84,7 @@ impl Options {
             store,
             cluster_tag: 0,
             segment_bytes: 64 << 20,
+            starts_small: false,
             allocate_from: 512 << 10,
             batch_bytes_max: BATCH_BYTES_MAX,
             in_flight_max: 1,
@@ -96,6 +100,11 @@ impl Options {
             epoch_min: 0,
             refuses_damage: false,
         }
+    }
+
+    /// The length of the first segments of a WAL that starts small: the headers, and one and a half of the largest batches.
+    pub const fn small_bytes(batch_bytes_max: usize) -> u64 {
+        BATCHES_START + (batch_bytes_max + batch_bytes_max / 2).next_multiple_of(PAGE_BYTES) as u64
     }
 
     pub(crate) fn check(&self) -> Result<(), OpenError> {

@@ -58,6 +58,7 @@ struct Retention {
 /// The values of the keys that `tidelog tune` varies.
 #[derive(Clone, Copy, Debug)]
 struct Tuning {
+    starts_small: bool,
     allocate_from: u64,
     batch_delay: Duration,
     batch_bytes_target: usize,
@@ -65,6 +66,7 @@ struct Tuning {
 
 impl Tuning {
     const DEFAULT: Tuning = Tuning {
+        starts_small: false,
         allocate_from: 512 << 10,
         batch_delay: Duration::from_micros(100),
         batch_bytes_target: 64 << 10,
@@ -246,6 +248,7 @@ impl Profile {
                 allocate_from: if random.coin() { 0 } else { 12 << 10 },
                 batch_delay: Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]),
                 batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
+                starts_small: random.coin(),
             };
         }
     }
@@ -572,6 +575,7 @@ impl Profile {
             retention_age: self.retention.age,
             retention_bytes: self.retention.bytes,
             segment_bytes: self.segment_bytes(),
+            starts_small: self.tuning.starts_small,
             allocate_from: self.tuning.allocate_from,
             batch_bytes_max: self.batch_bytes_max(),
             batch_delay: self.tuning.batch_delay,

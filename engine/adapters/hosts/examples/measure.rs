@@ -90,7 +90,11 @@ fn main() -> Result<()> {
                 let figures = match (host, program) {
                     ("inline", [program]) if writers > 0 => inline(program, dir.path(), writers, time)?,
                     ("inline", _) => continue,
-                    _ => round(host, Config::single(dir.path()), writers, time),
+                    _ => {
+                        let mut config = Config::single(dir.path());
+                        config.wal.start_small = tidelog::config::Switch::Off; // as `tidelog bench` does
+                        round(host, config, writers, time)
+                    }
                 };
                 all.entry((writers, host)).or_default().push(figures);
             }

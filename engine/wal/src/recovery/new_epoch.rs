@@ -3,6 +3,7 @@
 use crate::batch::builder::Growing;
 use crate::error::{Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
+use crate::options::Options;
 use crate::recovery::open::{Opening, ScanResult, Tail};
 use crate::scan::disk::Disk;
 use crate::scan::read_ahead::ReadAhead;
@@ -64,6 +65,8 @@ impl Opening<'_, '_> {
         let epoch = 1 + headers().map(|h| h.epoch).max().unwrap_or(0);
         self.report.epoch = epoch;
         let ends = state.files.iter().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
+        let (full, small) = (self.options.segment_bytes, Options::small_bytes(self.options.batch_bytes_max));
+        let mut is_young = self.options.starts_small && headers().all(|header| header.bytes <= small);
         let upcoming = SegmentHeader {
             shard: self.options.shard,
             store: self.options.store,
@@ -71,7 +74,7 @@ impl Opening<'_, '_> {
             segment_seq: 1 + headers().map(|h| h.segment_seq).max().unwrap_or(0),
             // Start after the left-over segments too, which still exist.
             base: ends.max().unwrap_or(Lsn(0)),
-            bytes: self.options.segment_bytes,
+            bytes: full,
             epoch,
             prev_epoch_end: judged.end,
             recycled: false,
@@ -83,12 +86,13 @@ impl Opening<'_, '_> {
             spare_number = spare_number.max(number + 1);
             let path = self.options.dir.join(name::spare(number));
             let (file, bytes) = disk.open(&path, OpenMode::ReadWrite)?;
-            if bytes == self.options.segment_bytes && free.len() <= self.options.spares.max(RESERVED_SEGMENTS)
-            {
+            is_young &= bytes <= small;
+            let fits = bytes == full || self.options.starts_small && bytes == small;
+            if fits && free.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
                 // A recycled file still has its old segment header.
                 let mut window = ReadAhead::new(file, bytes);
                 let recycled = window.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0);
-                free.push_back(Spare { file, path, recycled });
+                free.push_back(Spare { file, path, bytes, recycled });
             } else {
                 disk.close(file)?;
                 self.remove(disk, &path)?;
@@ -97,8 +101,11 @@ impl Opening<'_, '_> {
         let (pool, clock) = (disk.buffers(), disk.clock());
         let dir = self.options.dir.clone();
         let mut segments = SegmentAllocator::new(self.options, pool.clone(), upcoming, free, spare_number);
+        if is_young {
+            segments.start_small(small);
+        }
         if let Some(error) = self.make_all(disk, &mut segments, true)? {
-            return Err(OpenError::NoSpace { dir, segment_bytes: self.options.segment_bytes, error });
+            return Err(OpenError::NoSpace { dir, segment_bytes: full, error });
         }
         let Some(active) = segments.roll() else {
             return Err(OpenError::Missing { dir, lsn: upcoming.base });

@@ -290,7 +290,7 @@ impl Opening<'_, '_> {
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         let made = self.make_all(disk, wal.segments(), false)?;
-        wal.segments().pace();
+        wal.segments().pace(self.options.segment_bytes);
         if let Some(error) = made {
             tracing::warn!(%error, "no space for all spares");
             self.report.no_space = true;

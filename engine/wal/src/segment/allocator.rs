@@ -13,6 +13,9 @@
 //! zero-filled as long as one is left to continue with, because the next reclaimed one saves that writing. For the same
 //! reason a burst of reclaimed segments is kept, within a bound.
 //!
+//! The opening of a young WAL may make short segments, so that an empty one takes little time and space. They are not
+//! recycled.
+//!
 //! The jobs are plain state machines. The running WAL drives them over its ring, and an opening runs them to
 //! completion.
 
@@ -64,11 +67,12 @@ impl Segment {
     }
 }
 
-/// A file of full length, ready to become a segment.
+/// A file that is ready to become a segment.
 #[derive(Clone, Debug)]
 pub(crate) struct Spare {
     pub(crate) file: FileId,
     pub(crate) path: PathBuf,
+    pub(crate) bytes: u64,
     /// Whether the file was a segment before. Otherwise it holds zeros.
     pub(crate) recycled: bool,
 }
@@ -178,7 +182,7 @@ pub(crate) enum JobOutcome {
 pub(crate) struct SegmentAllocator {
     dir: PathBuf,
     pool: BufferPool,
-    /// Header of the next segment to be made.
+    /// Header of the next segment to be made. Its length is that of new files.
     upcoming: SegmentHeader,
     /// Everything of the epoch before this position is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
@@ -206,6 +210,8 @@ pub(crate) struct SegmentAllocator {
     began: Monotonic,
     /// Whether zero-filling is limited to a share of the disk's time.
     paced: bool,
+    /// Whether this is the opening of a young WAL, which waits for no zeros.
+    is_young: bool,
     /// The earliest time of the next write of zeros.
     fill_at: Monotonic,
     retry: Option<Monotonic>,
@@ -242,6 +248,7 @@ impl SegmentAllocator {
             running: false,
             began: Monotonic::default(),
             paced: false,
+            is_young: false,
             fill_at: Monotonic::default(),
             retry: None,
             backoff: BACKOFF_MIN,
@@ -260,6 +267,11 @@ impl SegmentAllocator {
         usize::from(self.next.is_some()) + self.free.len()
     }
 
+    /// The bytes of the prepared segments.
+    pub(crate) fn ready_bytes(&self) -> u64 {
+        self.next.iter().map(|next| next.header.bytes).chain(self.free.iter().map(|spare| spare.bytes)).sum()
+    }
+
     /// Bytes that new spares took from the file system since the last call.
     pub(crate) fn taken(&mut self) -> u64 {
         std::mem::take(&mut self.taken)
@@ -274,9 +286,15 @@ impl SegmentAllocator {
         }
     }
 
-    /// Starts pacing the zero-filling, so that it does not delay traffic.
-    pub(crate) fn pace(&mut self) {
-        self.paced = true;
+    /// Makes the files of this opening short, and only allocates them.
+    pub(crate) fn start_small(&mut self, bytes: u64) {
+        (self.upcoming.bytes, self.is_young) = (bytes, true);
+    }
+
+    /// Ends the opening. New files get `segment_bytes`, and their zeros are paced, so that they do not delay traffic.
+    pub(crate) fn pace(&mut self, segment_bytes: u64) {
+        debug_assert!(self.job.is_none(), "an opening runs its jobs to completion");
+        (self.paced, self.is_young, self.upcoming.bytes, self.zeros) = (true, false, segment_bytes, None);
     }
 
     /// The pause after a write of zeros, as a multiple of that write's duration. Traffic has the disk meanwhile.
@@ -366,7 +384,8 @@ impl SegmentAllocator {
         if self.next.is_none()
             && let Some(spare) = self.free.pop_front()
         {
-            let header = SegmentHeader { recycled: spare.recycled, durable: self.durable, ..self.upcoming };
+            let Spare { bytes, recycled, .. } = spare;
+            let header = SegmentHeader { bytes, recycled, durable: self.durable, ..self.upcoming };
             self.upcoming.base = header.end();
             self.upcoming.segment_seq += 1;
             return Some(Job::Claim { spare, header });
@@ -402,7 +421,7 @@ impl SegmentAllocator {
 
     /// The job that gives the empty `file` its length.
     fn prepare(&mut self, number: u64, file: FileId) -> Job {
-        let way = self.preparation.way(self.is_urgent());
+        let way = self.preparation.way(self.is_young || self.is_urgent());
         if way != Way::Filled {
             return Job::Allocate { number, file, way };
         }
@@ -544,11 +563,8 @@ impl SegmentAllocator {
             Job::SyncSpareName { number, file } => {
                 self.backoff = BACKOFF_MIN;
                 self.taken += self.upcoming.bytes;
-                self.free.push_back(Spare {
-                    file,
-                    path: self.dir.join(name::spare(number)),
-                    recycled: false,
-                });
+                let path = self.dir.join(name::spare(number));
+                self.free.push_back(Spare { file, path, bytes: self.upcoming.bytes, recycled: false });
                 None
             }
             Job::CloseReturned { path, fits, .. } => {
@@ -563,7 +579,7 @@ impl SegmentAllocator {
                     self.backoff = BACKOFF_MIN;
                     self.retry = None;
                     let path = self.dir.join(name::spare(number));
-                    self.free.push_back(Spare { file, path, recycled: true });
+                    self.free.push_back(Spare { file, path, bytes: self.upcoming.bytes, recycled: true });
                 }
                 None
             }
@@ -596,7 +612,7 @@ impl SegmentAllocator {
             if let Job::Claim { header, .. } | Job::Head { header, .. } | Job::NameHeaded { header, .. } = job
             {
                 // Reuse the position, because an epoch's segments are contiguous.
-                self.upcoming = SegmentHeader { recycled: false, ..*header };
+                self.upcoming = SegmentHeader { bytes: self.upcoming.bytes, recycled: false, ..*header };
             }
             self.job = file.map(|file| Job::CloseDiscarded { file, path });
             return JobOutcome::NoSpace(error);
@@ -655,7 +671,7 @@ mod tests {
             bench.run();
             let active = bench.allocator.roll().unwrap();
             bench.run();
-            bench.allocator.pace();
+            bench.allocator.pace(SEGMENT_BYTES);
             (bench, active)
         }
 
@@ -736,7 +752,8 @@ mod tests {
             recycled: false,
             durable: Lsn(0),
         };
-        let free = (1..=4).map(|n| Spare { file: FileId(n), path: PathBuf::new(), recycled: true }).collect();
+        let spare = |n| Spare { file: FileId(n), path: PathBuf::new(), bytes: header.bytes, recycled: true };
+        let free = (1..=4).map(spare).collect();
         let options = Options::new("wal", header.node, header.shard, header.store);
         let mut segments = SegmentAllocator::new(&options, BufferPool::new(0), header, free, 5);
         segments.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });

@@ -152,8 +152,7 @@ impl Wal {
 
     /// Bytes of the WAL's segments, including the prepared ones.
     pub fn disk_bytes(&self) -> u64 {
-        let ready = self.core.segments.ready() as u64; // a few
-        self.core.files.bytes() + ready * self.core.options.segment_bytes
+        self.core.files.bytes() + self.core.segments.ready_bytes()
     }
 
     /// Whether entries are refused because there is no space.

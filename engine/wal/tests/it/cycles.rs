@@ -206,6 +206,11 @@ fn every_crash_point_of_rolling_into_allocated_segments() {
 }
 
 #[test]
+fn every_crash_point_of_outgrowing_the_first_segments() {
+    exhaust(&Options { starts_small: true, ..tiny() }, rolling_script, 1, false);
+}
+
+#[test]
 fn every_crash_point_with_four_batches_in_flight() {
     let script = |rig: &mut Rig| {
         for i in 0..12u8 {

@@ -166,20 +166,23 @@ impl Disk {
     ) -> Verdict {
         let opened = self.before.is_none() && self.epoch == epoch;
         for (base, by) in std::mem::take(&mut self.given_up) {
-            let again = || files().iter().any(|(path, _)| platter::segment_base(path) == Some(base));
+            let bases: Vec<u64> =
+                files().iter().filter_map(|(path, _)| platter::segment_base(path)).collect();
+            // The first segments may be shorter than `bytes`.
+            let end = bases.iter().copied().filter(|next| *next > base).fold(base + bytes, u64::min);
             match by {
-                GivenUp::Running => self.released(base, bytes)?,
+                GivenUp::Running => self.released(base..end)?,
                 GivenUp::Opening if !opened => self.given_up.push((base, by)),
-                GivenUp::Opening if again() => {}
-                GivenUp::Opening => self.released(base, bytes)?,
+                GivenUp::Opening if bases.contains(&base) => {}
+                GivenUp::Opening => self.released(base..end)?,
             }
         }
         Ok(())
     }
 
     /// Checks that a released segment holds no live entry.
-    fn released(&mut self, base: u64, bytes: u64) -> Verdict {
-        let held = base..base + bytes;
+    fn released(&mut self, held: std::ops::Range<u64>) -> Verdict {
+        let base = held.start;
         for (partition, log) in &self.logs {
             let lost = log.live().find(|(_, entry)| held.contains(&entry.batch));
             ensure(10, lost.is_none(), || {
