@@ -360,3 +360,18 @@ fn an_engine_is_small_until_its_log_grows() {
     let engine = Engine::open(config).unwrap();
     assert_eq!(engine.replica(PartitionId(0)).append("a").wait().unwrap().offsets.start.0, 64);
 }
+
+/// Seed 71: the election timer of a sole voter stayed due while its vote was being written.
+#[test]
+fn a_single_node_sleeps_while_its_disk_delays_its_election() {
+    use crate::turned::{NODE, Turned, options};
+    let mut node = Turned::begin(tidelog_sim::World::new(1), options(), no_machines());
+    let (began, mut turns) = (node.now(), 0);
+    node.world.hang_disk(NODE, Duration::from_secs(5));
+    node.until(|node| {
+        turns += 1;
+        assert!(turns < 1_000, "the node does not sleep");
+        node.shard().is_settled().then_some(())
+    });
+    assert!(node.now().since(began) >= Duration::from_secs(3));
+}

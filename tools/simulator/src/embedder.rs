@@ -167,7 +167,7 @@ impl Embedder {
                 self.tails.end();
             }
         }
-        self.tails.turn(checkers)?;
+        self.tails.turn(now, checkers)?;
         while asks && now >= self.next_at {
             let interval = Duration::from_nanos(self.random.between((0, 2 * INTERVAL_NS)));
             self.next_at = self.next_at.max(now).after(interval);

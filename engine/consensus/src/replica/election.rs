@@ -87,7 +87,9 @@ impl Replica {
         if late && self.timer.stand_back(clock.now, timeout) {
             return;
         }
-        if !self.is_alone() {
+        if self.is_alone() {
+            self.timer.expire_at(clock.now.after(timeout));
+        } else {
             self.timer.begin_campaign(clock.now, timeout);
         }
         match &self.state {

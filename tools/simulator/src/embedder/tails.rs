@@ -3,17 +3,23 @@
 use crate::checkers::{Checkers, Verdict};
 use crate::following::{Following, draw_start};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 use tidelog::{Partition, Tail};
 use tidelog_sim::Random;
+use tidelog_types::Monotonic;
 
 const TAILS_MAX: usize = 3;
 /// The maximum number of records taken in one turn. It models a program that is sometimes slow.
 const TAKEN_MAX: usize = 50;
 
+/// The pause after an error. A program that asked again at once would keep its node awake (seed 18).
+const PAUSE: Duration = Duration::from_millis(1);
+
 /// The tails of one program.
 #[derive(Debug, Default)]
 pub(super) struct Tails {
     tails: Vec<(Following, Tail)>,
+    paused_until: Monotonic,
     /// The number of records received.
     pub(super) records: u64,
 }
@@ -40,7 +46,10 @@ impl Tails {
     }
 
     /// Checks the records that have arrived.
-    pub(super) fn turn(&mut self, checkers: &mut Checkers) -> Verdict {
+    pub(super) fn turn(&mut self, now: Monotonic, checkers: &mut Checkers) -> Verdict {
+        if now < self.paused_until {
+            return Ok(());
+        }
         let mut cx = Context::from_waker(Waker::noop());
         for (following, tail) in &mut self.tails {
             for _ in 0..TAKEN_MAX {
@@ -48,6 +57,7 @@ impl Tails {
                 let failed = next.is_err();
                 self.records += u64::from(following.said(next, checkers)?);
                 if failed {
+                    self.paused_until = now.after(PAUSE);
                     break;
                 }
             }
