@@ -10,7 +10,7 @@
 //! | append, read, trim and seal; keep cursors | [`Partition`], [`RequestQueue`] |
 //! | keep a state that follows the log | [`StateMachine`], [`Engine::open_with`], [`LocalReplica::read_barrier`] |
 //! | hear of leadership, of the disk and of the node's end | [`Engine::events`] |
-//! | watch a node's counters | [`Engine::metrics`] |
+//! | watch a node's counters | [`Engine::metrics`], [`Engine::reports`] |
 //! | run the shards on the program's own executor | [`Engine::hosted`], [`Shard`] |
 //! | configure a node | [`config`] |
 //!
@@ -49,7 +49,6 @@ pub use api::local_replica::LocalReplica;
 pub use api::opening::Opening;
 pub use mailbox::events::{Event, Events};
 pub use mailbox::marks::{Leadership, Marks};
-pub use mailbox::metrics::{Latencies, Metrics};
 pub use model::error::{Error as EngineError, RecoveryReason};
 pub use model::partition_name::PartitionName;
 pub use model::state_machine::{self, StateMachine};

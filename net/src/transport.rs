@@ -21,8 +21,8 @@ use tidelog::internal::transport::{
 };
 use tidelog_connection::{Key, NetOp, of_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op, Pieces};
-use tidelog_protocol::Response;
-use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
+use tidelog_protocol::{Response, Traffic};
+use tidelog_types::{Address, Monotonic, NodeId, PartitionId, filled};
 
 /// Bounds of the tick interval. The upper one also bounds the delay of a keepalive to a client.
 const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
@@ -39,6 +39,8 @@ pub struct NetTransport {
     clients: ClientServer,
     front_ends: Vec<Box<dyn FrontEnd>>,
     ticker: Ticker,
+    peer_sent_bytes: u64,
+    peer_received_bytes: u64,
 }
 
 impl NetTransport {
@@ -50,6 +52,8 @@ impl NetTransport {
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone()),
             front_ends: Vec::new(),
+            peer_sent_bytes: 0,
+            peer_received_bytes: 0,
             ticker: Ticker::new(options.heartbeat, options.channel_timeout),
             peers: PeerNetwork::new(options),
         }
@@ -77,18 +81,21 @@ impl NetTransport {
 
     fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
         let Some(connection) = self.connections.get_mut(key) else { return };
-        match connection.pipe.received(io, completion) {
-            Ok(1..) => {}
+        let bytes = match connection.pipe.received(io, completion) {
             Ok(0) => return self.lost(io, key, None, events),
+            Ok(bytes) => bytes,
             Err(error) => return self.lost(io, key, Some(&error), events),
-        }
+        };
         let role = connection.role();
         if let Role::Lingering { .. } = role {
             connection.discard_input(io);
         }
         let cx = &mut Context { io, connections: &mut self.connections, events };
         match role {
-            Role::Peer => self.peers.read(cx, key),
+            Role::Peer => {
+                self.peer_received_bytes += bytes as u64;
+                self.peers.read(cx, key);
+            }
             Role::Client => self.clients.read(cx, key),
             Role::Unidentified => match self.listener.identify(cx, key) {
                 Some(FirstFrame::Peer(hello)) => self.peers.adopt(cx, key, *hello),
@@ -218,6 +225,11 @@ impl Transport for NetTransport {
         queues
     }
 
+    fn traffic(&self) -> Traffic {
+        let NetTransport { peer_sent_bytes, peer_received_bytes, .. } = *self;
+        filled!(Traffic { peer_sent_bytes, peer_received_bytes, ..self.clients.tally.traffic() })
+    }
+
     fn note_durable(&mut self, epoch: u64, batch: u64) {
         self.peers.note_durable(epoch, batch);
     }
@@ -306,8 +318,13 @@ impl Transport for NetTransport {
     }
 
     fn flush(&mut self, io: &mut dyn Io) {
+        self.clients.tally.end_turn(io);
         self.connections.flush(io, |key, role| match role {
-            Role::Peer => self.peers.take_outgoing(key),
+            Role::Peer => {
+                let pieces = self.peers.take_outgoing(key);
+                self.peer_sent_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+                pieces
+            }
             Role::Client => self.clients.take_outgoing(key),
             Role::Unidentified | Role::Lingering { .. } | Role::Closed => Pieces::new(),
         });

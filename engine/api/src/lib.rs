@@ -69,9 +69,10 @@ pub mod public {
     pub use tidelog_metadata::{LogInfo, LogRefusal, LogState};
     pub use tidelog_protocol::{
         Appended, Batch, BoundStatus, Bounds, BusyReason, Cursor, DamageStatus, Description, FollowerStatus,
-        InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome, Page, PartitionStatus, ReadToken,
-        Record, ReplicaRole, RequestError, ScrubStatus, SessionScope, SlowStatus, SnapshotProgress, Start,
-        TransferReason, UnavailableReason, WaitStatus,
+        Histogram, InvalidReadToken, InvalidReason, Level, Metrics, NodeStatus, Outcome, Page,
+        PartitionStatus, PeerReport, ReadToken, Record, ReplicaCounts, ReplicaRole, RequestError,
+        ScrubStatus, SessionScope, ShardReport, SlowStatus, SnapshotProgress, Start, Symptom, SymptomKind,
+        Traffic, TransferReason, UnavailableReason, WaitStatus,
     };
     pub use tidelog_types::{
         Address, AppendOptions, At, CursorName, Era, Fence, Generation, Index, InvalidName, LogId, LogName,

@@ -74,14 +74,28 @@ pub(super) struct Field<T: 'static> {
 
 /// The type and bounds of a key's value.
 pub(super) enum Kind {
-    Count { field: Number, min: u64, max: u64 },
-    Size { field: Number, min: u64, max: u64, step: u64 },
-    Time { field: Field<Duration>, min: Duration, max: Duration },
+    Count {
+        field: Number,
+        min: u64,
+        max: u64,
+    },
+    Size {
+        field: Number,
+        min: u64,
+        max: u64,
+        step: u64,
+    },
+    Time {
+        field: Field<Duration>,
+        min: Duration,
+        max: Duration,
+    },
     NodeId(Field<NodeId>),
     Shards(Field<u32>),
     Cores(Field<Vec<u16>>),
     Name(Field<String>),
-    Address(Field<Option<Address>>),
+    /// With the word that stands for no address.
+    Address(Field<Option<Address>>, &'static str),
     Zone(Field<String>),
     Path(Field<PathBuf>),
     BackEnd(Field<BackEnd>),
@@ -137,7 +151,8 @@ impl Key {
             Kind::Shards(_) => "a whole number, or \"auto\"",
             Kind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
             Kind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
-            Kind::Address(_) => "IP:port or host:port, or \"auto\"",
+            Kind::Address(_, DERIVED) => "IP:port or host:port, or \"auto\"",
+            Kind::Address(..) => "IP:port or host:port, or \"none\"",
             Kind::Zone(_) => "a name, or \"none\"",
             Kind::Path(_) => "a path",
             Kind::Flag(_) => "true or false",
@@ -163,7 +178,7 @@ impl Key {
             Kind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
             Kind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
             Kind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
-            Kind::Address(_) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
+            Kind::Address(..) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
             Kind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
             Kind::Path(_) => "not empty".into(),
             Kind::BackEnd(_) => words(&BACK_ENDS),
@@ -215,8 +230,8 @@ impl Key {
             },
             Kind::Cores(field) => quoted(&core_list((field.get)(config))),
             Kind::Name(field) => quoted((field.get)(config)),
-            Kind::Address(field) => {
-                quoted(&(field.get)(config).as_ref().map_or(DERIVED.into(), Address::to_string))
+            Kind::Address(field, unset) => {
+                quoted(&(field.get)(config).as_ref().map_or(unset.to_string(), Address::to_string))
             }
             Kind::Zone(field) => match (field.get)(config).as_str() {
                 "" => quoted(NO_ZONE),
@@ -331,8 +346,8 @@ impl Key {
                 }
                 *(field.set)(config) = text.into();
             }
-            Kind::Address(field) if text == DERIVED => *(field.set)(config) = None,
-            Kind::Address(field) => *(field.set)(config) = Some(address(text)?),
+            Kind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
+            Kind::Address(field, _) => *(field.set)(config) = Some(address(text)?),
             Kind::Zone(field) => {
                 if text.is_empty() || text.len() > ZONE_BYTES_MAX || text.chars().any(char::is_control) {
                     return Err(format!("must be {}; {}", self.unit(), self.bounds()));

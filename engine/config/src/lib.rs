@@ -74,6 +74,8 @@ pub struct Config {
     pub retention: RetentionSection,
     /// `[scrub]`.
     pub scrub: ScrubSection,
+    /// `[admin]`.
+    pub admin: AdminSection,
     /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
     /// because it applies to one start only.
     pub joins: bool,
@@ -341,6 +343,18 @@ pub struct ScrubSection {
     pub rate: u64,
     /// Minimum time between the starts of two passes.
     pub every: Duration,
+}
+
+/// The HTTP port for operators, and the thresholds of symptoms.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct AdminSection {
+    /// The address of the HTTP port of `tidelog serve`, or `None` if it has none.
+    pub listen: Option<Address>,
+    /// The time from which a durable write counts as slow.
+    pub slow_write: Duration,
+    /// The bytes of one partition from which a cursor counts as behind.
+    pub cursor_bytes: u64,
 }
 
 /// The origin of a value.
@@ -670,6 +684,7 @@ impl Config {
                 removed_age: Duration::ZERO,
             },
             scrub: ScrubSection { rate: 0, every: Duration::ZERO },
+            admin: AdminSection { listen: None, slow_write: Duration::ZERO, cursor_bytes: 0 },
             joins: false,
             seeds: Vec::new(),
             origins: BTreeMap::new(),

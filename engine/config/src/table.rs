@@ -81,7 +81,7 @@ static KEYS: &[Key] = &[
     Key {
         name: "node.listen",
         scope: Scope::Node,
-        kind: Kind::Address(field!(node.listen)),
+        kind: Kind::Address(field!(node.listen), "auto"),
         default: Default::Given("auto"),
         effect: "The address on which the node listens; 0.0.0.0 stands for all addresses of the host. Shard s listens on its port + s. With \"auto\" it is the node's entry in cluster.nodes, or node.advertise if there is no such entry. `tidelog serve --listen` overrides this key.",
         later: None,
@@ -89,7 +89,7 @@ static KEYS: &[Key] = &[
     Key {
         name: "node.advertise",
         scope: Scope::Node,
-        kind: Kind::Address(field!(node.advertise)),
+        kind: Kind::Address(field!(node.advertise), "auto"),
         default: Default::Given("auto"),
         effect: "The address at which peers and clients reach the node. The node states it to its peers, and they adopt it when they have reached the node there. To move a node, change this key or node.listen, and restart the node. With \"auto\" it is node.listen, or the node's entry in cluster.nodes if node.listen is not set or is a wildcard.",
         later: None,
@@ -640,6 +640,30 @@ static KEYS: &[Key] = &[
         kind: Kind::Time { field: field!(scrub.every), min: ms(100), max: YEARS },
         default: Default::Given("24h"),
         effect: "Least time from the beginning of one pass over the WAL to the beginning of the next. The first pass begins when the WAL is opened.",
+        later: None,
+    },
+    Key {
+        name: "admin.listen",
+        scope: Scope::Node,
+        kind: Kind::Address(field!(admin.listen), "none"),
+        default: Default::Given("none"),
+        effect: "The address on which `tidelog serve` answers HTTP requests for /metrics, /livez, /readyz and /debug. The usual port is 7180. The port changes nothing, but it shows the node's configuration and its recent log lines to everybody who reaches it.",
+        later: None,
+    },
+    Key {
+        name: "admin.slow_write",
+        scope: Scope::Node,
+        kind: Kind::Time { field: field!(admin.slow_write), min: ms(1), max: YEARS },
+        default: Default::Given("100ms"),
+        effect: "The time from which a durable write counts as slow. The node reports the symptom disk_slow if most writes of ten seconds are slow, or if slow writes fill three of these seconds.",
+        later: None,
+    },
+    Key {
+        name: "admin.cursor_bytes",
+        scope: Scope::Node,
+        kind: Kind::Size { field: number!(admin.cursor_bytes), min: 1, max: 1 << 60, step: 1 },
+        default: Default::Given("1GiB"),
+        effect: "The node reports the symptom cursor_behind if a cursor holds this many bytes of a partition that the node leads.",
         later: None,
     },
 ];

@@ -175,7 +175,7 @@ pub enum RequestError {
     #[error("the payload does not match its checksum: it was changed on the way. Send it again")]
     Checksum,
     /// The partition does not exist, or has no replica on this node.
-    #[error("this node has no partition {0}: `tidelog status` lists the partitions")]
+    #[error("this node has no partition {0}: `tidelog status --partitions` lists the partitions")]
     NoSuchPartition(PartitionId),
     /// The node has not committed the entry that the read's level or token needs.
     #[error(

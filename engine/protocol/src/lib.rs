@@ -20,20 +20,24 @@
 mod batch;
 mod error;
 pub mod frame;
+mod histogram;
 mod operation;
 mod read_token;
 mod reason;
 mod reply;
+mod report;
 mod request;
 mod routes;
 mod status;
 
 pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
+pub use histogram::Histogram;
 pub use operation::{Bounds, Cursor, Description, Operation, TakenOver};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
+pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
 pub use request::{Conditions, Level, Request, Start, Until, WaitPolicy, read_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{

@@ -1,6 +1,8 @@
 //! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added.
 
+use crate::{ShardReport, Symptom};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId};
 
 /// State of a node.
@@ -29,6 +31,9 @@ pub struct NodeStatus {
     /// The cluster's tag in hex, which is the same on all its nodes. Empty before bootstrap. Clients never get the
     /// cluster's id itself.
     pub cluster: String,
+    /// The name of the cluster. Empty before bootstrap, when it would let a stranger pose as an initial member.
+    #[serde(default)]
+    pub cluster_name: String,
     /// The reason why the node does not serve its log, or takes no part in the cluster; empty if it does
     /// both.
     #[serde(default)]
@@ -106,6 +111,18 @@ pub struct NodeStatus {
     /// also has those of the node.
     #[serde(default)]
     pub waits: Vec<WaitStatus>,
+    /// The number of partitions in the node's copy of the partition map, without the consistent core.
+    #[serde(default)]
+    pub map_partitions: u64,
+    /// The node's symptoms, one of each kind and peer. Only the first piece of a status has this field and the next two.
+    #[serde(default)]
+    pub symptoms: Vec<Symptom>,
+    /// The last report of each shard that has answered.
+    #[serde(default)]
+    pub reports: Vec<ShardReport>,
+    /// The node's values of the keys in the sections `replication`, `limits` and `admin`.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
 }
 
 impl NodeStatus {
@@ -217,6 +234,9 @@ pub struct FollowerStatus {
     /// removed some of them.
     #[serde(default)]
     pub behind_ms: Option<u64>,
+    /// Whether it answers, takes entries, and lacks at most 16 MiB of the committed ones.
+    #[serde(default)]
+    pub in_sync: bool,
 }
 
 /// A snapshot that a replica gets from another one.
@@ -296,6 +316,9 @@ pub struct PartitionStatus {
     /// Bytes of the entries from the start on, or a little more.
     #[serde(default)]
     pub bytes: u64,
+    /// The number of voters that its log asks for. It is 0 for the consistent core, and if the node's map lacks the partition.
+    #[serde(default)]
+    pub replicas: u32,
     /// The replica's role.
     pub role: ReplicaRole,
     /// The partition's leader, if the replica knows one.

@@ -17,14 +17,13 @@ use crate::config::Config;
 use crate::mailbox::events::Events;
 use crate::mailbox::inbox::{Commands, Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
-use crate::mailbox::metrics::Metrics;
 use crate::mailbox::own_thread;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
-use crate::request::{NodeStatus, Reply, Request};
+use crate::request::{Metrics, NodeStatus, Reply, Request, ShardReport};
 use crate::runtime::{self, MakeTransport, Ready, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
@@ -196,6 +195,21 @@ impl Engine {
     /// ```
     pub fn metrics(&self) -> Metrics {
         self.owner.shared.inboxes.metrics()
+    }
+
+    /// Returns the last report of each shard, with its histograms and symptoms. A shard reports about once a second. The
+    /// call sends no request, so it also returns while a shard hangs.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single("data"))?;
+    /// for report in engine.reports() {
+    ///     println!("shard {}: 99% of the writes within {:?} µs", report.shard, report.write_us.quantile(0.99));
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn reports(&self) -> Vec<Arc<ShardReport>> {
+        self.owner.shared.inboxes.reports()
     }
 
     /// State of this node.
@@ -393,6 +407,11 @@ impl Handles {
     /// As [`Engine::metrics`].
     pub fn metrics(&self) -> Metrics {
         self.shared.inboxes.metrics()
+    }
+
+    /// See [`Engine::reports`].
+    pub fn reports(&self) -> Vec<Arc<ShardReport>> {
+        self.shared.inboxes.reports()
     }
 
     /// As [`Engine::request_queue`].

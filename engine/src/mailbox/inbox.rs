@@ -8,7 +8,7 @@
 use crate::mailbox::answer::Responder;
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
-use crate::mailbox::metrics::{Metrics, SharedMetrics};
+use crate::mailbox::metrics::SharedMetrics;
 use crate::mailbox::reserve::{Lane, Reserved};
 use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
@@ -180,9 +180,9 @@ impl Inbox {
         self.ring();
     }
 
-    /// The shard's counters and gauges, as of its last turn.
-    pub(crate) fn metrics(&self) -> Metrics {
-        self.metrics.load()
+    /// The shard's published figures.
+    pub(crate) fn metrics(&self) -> &SharedMetrics {
+        &self.metrics
     }
 
     /// The waker that [`Self::ring`] wakes.

@@ -1,8 +1,8 @@
 //! The inboxes of all shards of a node. A handle computes locally which one serves a partition.
 
 use crate::mailbox::inbox::Inbox;
-use crate::mailbox::metrics::Metrics;
 use crate::model::router;
+use crate::request::{Metrics, ShardReport};
 use std::sync::Arc;
 use tidelog_types::PartitionId;
 
@@ -44,7 +44,12 @@ impl Inboxes {
 
     /// Counters and gauges of all shards together.
     pub(crate) fn metrics(&self) -> Metrics {
-        self.others.iter().fold(self.first.metrics(), |all, inbox| all.with(&inbox.metrics()))
+        self.others.iter().fold(self.first.metrics().load(), |all, inbox| all.with(&inbox.metrics().load()))
+    }
+
+    /// The last report of each shard.
+    pub(crate) fn reports(&self) -> Vec<Arc<ShardReport>> {
+        std::iter::once(&self.first).chain(&*self.others).map(|inbox| inbox.metrics().report()).collect()
     }
 
     /// Asks all shards to stop, without waiting.

@@ -7,6 +7,7 @@ use crate::model::router;
 use crate::model::seed::Seed;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::FENCES_MAX;
 use tidelog_types::{Address, NodeId, PartitionId, ShardId};
@@ -72,6 +73,12 @@ pub struct Options {
     pub scrub_rate: u64,
     /// The minimum time between the starts of two scrub passes over the WAL.
     pub scrub_every: Duration,
+    /// The time from which a durable write counts as slow.
+    pub slow_write: Duration,
+    /// The bytes of one partition from which a cursor counts as behind.
+    pub cursor_bytes: u64,
+    /// The keys that the status shows, with their values.
+    pub settings: Arc<BTreeMap<String, String>>,
     /// Idle time after which the WAL writes a sync marker.
     pub marker_after: Duration,
     /// Bytes of recent entries kept in memory.
@@ -208,6 +215,9 @@ impl From<&Config> for Options {
         let listed = config.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
         let own = config.advertised().map(|address| (config.node.id, address));
         let nodes: BTreeMap<NodeId, Address> = listed.chain(own).collect();
+        let shown = crate::config::keys()
+            .iter()
+            .filter(|key| matches!(key.section(), "replication" | "limits" | "admin"));
         Options {
             node: config.node.id,
             shard: ShardId(0),
@@ -238,6 +248,11 @@ impl From<&Config> for Options {
             log_bytes_target: wal.budget,
             scrub_rate: config.scrub.rate,
             scrub_every: config.scrub.every,
+            slow_write: config.admin.slow_write,
+            cursor_bytes: config.admin.cursor_bytes,
+            settings: Arc::new(
+                shown.filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?))).collect(),
+            ),
             marker_after: wal.marker_after,
             cache_bytes_max: wal.cache,
             heartbeat: replication.heartbeat,

@@ -16,7 +16,7 @@ use tidelog_types::{
     Address, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
 };
 
-use crate::request::{Request, Response};
+use crate::request::{Request, Response, Traffic};
 
 /// The maximum number of connections that a transport keeps open only to deliver a refusal.
 pub const REFUSED_CONNECTIONS_MAX: usize = 256;
@@ -316,6 +316,10 @@ pub trait Transport {
     /// The transport's queues, for the status.
     fn queues(&self) -> Vec<Queue> {
         Vec::new()
+    }
+    /// The transport's counters, for the shard's report.
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
     }
 }
 

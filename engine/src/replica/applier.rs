@@ -14,6 +14,7 @@ use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use crate::services::Task;
 use bytes::Bytes;
+use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::Prefetch;
@@ -43,6 +44,8 @@ struct Held {
     asking: Option<Task<Answers>>,
     /// Whether a result over the size limit was already logged.
     told_of_long: bool,
+    /// The time at which the last batch went to the apply threads.
+    batch_began: Monotonic,
 }
 
 /// The clock of an applier, and the receiver of its answers.
@@ -55,12 +58,17 @@ pub(super) trait Host {
 
     /// Tells a request that its outcome is unknown.
     fn give_up(&mut self, waiter: Waiter);
+
+    /// Records the time that a batch of entries took in the state machine.
+    fn applied_in(&mut self, time: Duration);
 }
 
 impl Applier {
     /// Creates the applier of a log whose entries up to `floor` were removed.
     pub(super) fn new(machine: Option<Machine>, floor: Index) -> Applier {
-        let machine = machine.map(|machine| Box::new(Held { machine, asking: None, told_of_long: false }));
+        let machine = machine.map(|machine| {
+            Box::new(Held { machine, asking: None, told_of_long: false, batch_began: Monotonic(0) })
+        });
         let mut applier = Applier { machine, floor, reading: false, waiting: WaitingList::new() };
         applier.pass_over(floor);
         applier
@@ -152,6 +160,12 @@ impl Applier {
         self.waiting.attach(generation, position, waiter);
     }
 
+    /// The time of the oldest proposal that this high-water mark commits.
+    #[inline]
+    pub(super) fn proposed_at(&self, high_water: Index) -> Option<Monotonic> {
+        self.waiting.first_uncommitted(high_water).map(|waiter| waiter.since)
+    }
+
     /// Records that the entries up to `high_water` are committed.
     pub(super) fn committed(&mut self, high_water: Index) {
         self.waiting.committed(high_water);
@@ -220,8 +234,9 @@ impl Applier {
     /// See [`Machine::advance`]. Answers the appends of a batch that has ended.
     pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl Host) {
         let floor = self.floor;
-        let Some(machine) = self.machine_mut() else { return };
+        let Some(Held { machine, batch_began, .. }) = self.machine.as_deref_mut() else { return };
         if let Some(results) = machine.advance(replica, floor, now) {
+            host.applied_in(now.since(*batch_began));
             let last = machine.applied();
             self.answer(last, &results, host);
         }
@@ -252,8 +267,9 @@ impl Applier {
         host: &mut impl Host,
     ) -> usize {
         let (mut bytes, begun) = (0, host.moment());
-        if let Some(machine) = self.machine_mut().filter(|machine| machine.here().is_none()) {
-            machine.begin_batch(run, now);
+        if let Some(held) = self.machine.as_mut().filter(|held| held.machine.here().is_none()) {
+            held.batch_began = now;
+            held.machine.begin_batch(run, now);
             return 0;
         }
         for record in record::in_pieces(&run.pieces) {
@@ -270,7 +286,9 @@ impl Applier {
                 break;
             }
         }
-        self.machine_mut().into_iter().for_each(|machine| machine.note_pace(host.moment().since(begun)));
+        let took = host.moment().since(begun);
+        host.applied_in(took);
+        self.machine_mut().into_iter().for_each(|machine| machine.note_pace(took));
         bytes
     }
 
@@ -407,6 +425,8 @@ mod tests {
             self.results.push((position.index.0, result.map(|result| result[0])));
         }
 
+        fn applied_in(&mut self, _: Duration) {}
+
         fn give_up(&mut self, _: Waiter) {
             self.unknown += 1;
         }
@@ -421,7 +441,11 @@ mod tests {
             (Applier::new(Some(machine), Index::ZERO), Told::default(), follower(|_| {}));
         applier.start(&replica, Monotonic(0));
         for index in 1..=4 {
-            let waiter = Waiter { origin: Origin::Node, asked: Asked::Append(Default::default()) };
+            let waiter = Waiter {
+                origin: Origin::Node,
+                asked: Asked::Append(Default::default()),
+                since: Monotonic(0),
+            };
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);
         }
         applier.committed(Index(3));

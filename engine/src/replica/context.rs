@@ -101,6 +101,10 @@ impl Host for Context<'_> {
         self.respond(waiter.origin, Ok(reply));
     }
 
+    fn applied_in(&mut self, time: std::time::Duration) {
+        self.outbox.measures.apply_us.add_time(time);
+    }
+
     fn give_up(&mut self, waiter: Waiter) {
         self.respond(waiter.origin, Err(RequestError::Unknown));
     }

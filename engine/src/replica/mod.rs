@@ -69,7 +69,7 @@ pub(crate) use apply_share::Applying;
 pub(crate) use context::{Context, Scratch};
 use machine::Purpose;
 pub(crate) use machine::{Captured, Machine};
-pub(crate) use outbox::Outbox;
+pub(crate) use outbox::{Measures, Outbox};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
 pub(crate) use snapshots::{Beginning, Begun, Heard, Offer};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
@@ -116,6 +116,7 @@ const _: () = assert!(size_of::<PartitionReplica>() <= 1280, "a part that few re
 struct Waiter {
     origin: Origin,
     asked: Asked,
+    since: Monotonic,
 }
 
 /// The kind of request for which an awaited entry was made.
@@ -427,6 +428,9 @@ impl PartitionReplica {
         if let Some(high_water) = committed {
             cx.wal.note_high_water(self.id, high_water);
             self.marks.raise_high_water(high_water);
+            if let Some(since) = self.applier.proposed_at(high_water) {
+                cx.outbox.measures.commit_us.add_time(cx.clock.now.since(since));
+            }
             self.applier.committed(high_water);
             self.apply(cx);
         }

@@ -6,6 +6,7 @@
 use super::Heard;
 use crate::model::error::Error;
 use crate::model::identity::Excluded;
+use crate::request::Histogram;
 use std::collections::BTreeSet;
 use std::mem::take;
 use tidelog_types::{NodeId, PartitionId, Position};
@@ -22,6 +23,15 @@ pub(crate) struct Outbox {
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<Heard>,
     failure: Option<Error>,
+    pub(crate) measures: Measures,
+}
+
+/// The replicas' part of the shard's report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Measures {
+    pub(crate) commit_us: Histogram,
+    pub(crate) apply_us: Histogram,
+    pub(crate) damage_found: u64,
 }
 
 impl Outbox {
@@ -31,6 +41,7 @@ impl Outbox {
             blocked: _,
             damaged: _,
             parked: _,
+            measures: _,
             accusations,
             exclusion,
             removed,
@@ -58,7 +69,7 @@ impl Outbox {
 
     /// Reports that a partition has damaged entries. The notice stays until [`Self::repaired`].
     pub(crate) fn damaged(&mut self, id: PartitionId) {
-        self.damaged.insert(id);
+        self.measures.damage_found += u64::from(self.damaged.insert(id));
     }
 
     pub(crate) fn repaired(&mut self, id: PartitionId) {

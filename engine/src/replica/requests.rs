@@ -211,7 +211,8 @@ impl PartitionReplica {
             }
             Ok(position) => {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
-                self.applier.await_new(position, Waiter { origin, asked: Asked::Members });
+                self.applier
+                    .await_new(position, Waiter { origin, asked: Asked::Members, since: cx.clock.now });
                 self.settle(cx, Source::None);
             }
             Err(ChangeRefused::NotLeader { hint }) => {

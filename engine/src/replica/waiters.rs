@@ -69,6 +69,18 @@ impl<W> WaitingList<W> {
         self.committed = self.committed.max(high_water);
     }
 
+    /// The first waiter for a proposal up to `to` that is not marked as committed.
+    #[inline]
+    pub(crate) fn first_uncommitted(&self, to: Index) -> Option<&W> {
+        let is_committed = |(position, _): &(Position, W)| position.index <= self.committed;
+        // Only a state machine lets committed entries wait.
+        let (position, waiter) = match self.proposed.front()? {
+            first if is_committed(first) => self.proposed.get(self.proposed.partition_point(is_committed))?,
+            first => first,
+        };
+        (position.index <= to).then_some(waiter)
+    }
+
     /// The last entry that is known to be committed.
     pub(crate) fn committed_to(&self) -> Index {
         self.committed

@@ -9,6 +9,16 @@ use tidelog_types::{Monotonic, NodeId, filled};
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
 const PLAN: &str = "tidelog recover plan";
 
+/// Says why a replica that has a leader makes no progress. Unlike [`of`], this is cheap.
+pub(crate) fn obstacle(local: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
+    let hangs = local.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
+    if hangs || local.has_stopped() || local.stall().is_some() {
+        return Some("its state machine applies nothing");
+    }
+    let since = local.replicator.uncommitted_since()?;
+    (now.since(since) >= COMMIT_WAIT).then_some("no majority writes its entries")
+}
+
 /// The wait of a replica, once it has lasted longer than an election or a write explains.
 pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
     let (partition, node) = (status.partition, local.replica.member().node);

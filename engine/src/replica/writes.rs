@@ -81,8 +81,11 @@ impl PartitionReplica {
             Ok(admitted) => {
                 let receipt = admitted.receipt();
                 let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
-                let waiter =
-                    Waiter { origin, asked: Asked::Append(Offsets::new(receipt.offset, receipt.count)) };
+                let waiter = Waiter {
+                    origin,
+                    asked: Asked::Append(Offsets::new(receipt.offset, receipt.count)),
+                    since: cx.clock.now,
+                };
                 self.await_entry(cx, waiter, &admitted, payload, in_place);
             }
             Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
@@ -96,7 +99,13 @@ impl PartitionReplica {
         match self.replica.propose(cx.clock, Proposal::OpenSession { key }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
-                self.await_entry(cx, Waiter { origin, asked }, &admitted, &Bytes::new(), false);
+                self.await_entry(
+                    cx,
+                    Waiter { origin, asked, since: cx.clock.now },
+                    &admitted,
+                    &Bytes::new(),
+                    false,
+                );
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }

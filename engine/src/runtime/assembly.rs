@@ -88,9 +88,12 @@ impl Assembly {
     /// Returns the parts of the node's handles, once every shard is open.
     pub(crate) fn opened(&self) -> Option<(Inboxes, Ready)> {
         let reports = self.reports();
-        let mut open = reports.open.iter().filter(|_| reports.open.len() == self.shards);
-        let mut ready = open.next()?.1.clone();
-        ready.recovery.extend(open.map(|(shard, other)| format!("; shard {shard}: {}", other.recovery)));
+        let mut ready = reports.open.values().next().filter(|_| reports.open.len() == self.shards)?.clone();
+        if self.shards > 1 {
+            let recovered = reports.open.iter().filter(|(_, ready)| !ready.recovery.is_empty());
+            let parts = recovered.map(|(shard, ready)| format!("shard {shard}: {}", ready.recovery));
+            ready.recovery = Vec::from_iter(parts).join("; ");
+        }
         let mut inboxes = reports.inboxes.values().cloned();
         Some((Inboxes::new(inboxes.next()?, inboxes.collect()), ready))
     }

@@ -230,6 +230,13 @@ impl Liveness {
         self.pairs[self.holder(node, partition)?].1.answered.as_ref()
     }
 
+    /// The last answered heartbeat of the slowest connected shard of a node. `None` if one of them does not answer.
+    pub(crate) fn slowest_answer(&self, node: NodeId) -> Option<&AnsweredHeartbeat> {
+        let answers =
+            self.pairs.iter().filter(|(peer, _)| peer.node == node).map(|(_, pair)| pair.answered.as_ref());
+        answers.max_by_key(|answer| answer.map_or(Duration::MAX, |it| it.answered.since(it.sent)))?
+    }
+
     /// Whether there is a channel to the node's shard of this partition.
     pub(crate) fn is_connected(&self, node: NodeId, partition: PartitionId) -> bool {
         self.holder(node, partition).is_some()

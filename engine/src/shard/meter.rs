@@ -1,8 +1,25 @@
-//! The shard's counters, published for programs at the end of each turn.
+//! The shard's counters and histograms.
 
 use super::open_wal::OpenWal;
-use crate::mailbox::metrics::Metrics;
+use crate::replica::Measures;
+use crate::request::{Histogram, Metrics, ShardReport};
+use std::time::Duration;
 use tidelog_consensus::Role;
+use tidelog_types::filled;
+
+/// A turn that takes this long, or begins this late, counts as lost time.
+const SLOW_TURN: Duration = Duration::from_millis(20);
+
+/// The slow turns and writes of one period between two reports.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Delays {
+    /// The time of slow turns and of late beginnings.
+    pub(super) turns: Duration,
+    pub(super) longest_turn: Duration,
+    pub(super) writes: u64,
+    pub(super) slow_writes: u64,
+    pub(super) slow_write_time: Duration,
+}
 
 /// The counters that persist across openings of the WAL.
 #[derive(Debug, Default)]
@@ -11,6 +28,15 @@ pub(super) struct Meter {
     counted: Metrics,
     /// The number of this opening's durable writes that are in the histogram.
     writes_seen: u64,
+    /// The batches that are in the histogram, and their bytes.
+    batches_seen: (u64, u64),
+    /// The measures of earlier openings.
+    measured: Measures,
+    write_us: Histogram,
+    turn_us: Histogram,
+    batch_bytes: Histogram,
+    last_turn: Duration,
+    pub(super) delays: Delays,
 }
 
 impl Meter {
@@ -26,17 +52,69 @@ impl Meter {
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
-    pub(super) fn wal_completed(&mut self, open: &OpenWal) {
+    pub(super) fn wal_completed(&mut self, open: &OpenWal, slow: Duration) {
         let writes = open.wal.writes();
         if writes != self.writes_seen {
             self.writes_seen = writes;
-            self.counted.durable_writes.add(open.wal.last_write());
+            let time = open.wal.last_write();
+            self.write_us.add_time(time);
+            self.delays.writes += 1;
+            if time >= slow {
+                self.delays.slow_writes += 1;
+                self.delays.slow_write_time += time;
+            }
+        }
+    }
+
+    pub(super) fn wal_read(&mut self, bytes: usize) {
+        self.counted.read_bytes += bytes as u64;
+    }
+
+    /// Records how late a turn begins. A long turn makes the next one late, which counts once.
+    #[inline]
+    pub(super) fn turn_begins(&mut self, late: Duration) {
+        if late >= SLOW_TURN || self.last_turn >= SLOW_TURN {
+            let lost = late.max(self.last_turn);
+            self.delays.turns += lost;
+            self.delays.longest_turn = self.delays.longest_turn.max(lost);
+        }
+    }
+
+    /// Records the duration of a turn, and the batches that it has submitted.
+    #[inline]
+    pub(super) fn turn_ends(&mut self, took: Duration, now: &Metrics) {
+        self.last_turn = took;
+        self.turn_us.add_time(took);
+        let (batches, bytes) = self.batches_seen;
+        if now.batches > batches {
+            self.batch_bytes.add((now.log_bytes - bytes) / (now.batches - batches), now.batches - batches);
+            self.batches_seen = (now.batches, now.log_bytes);
+        }
+    }
+
+    /// Returns a report with the histograms and the count of damage.
+    pub(super) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
+        let Measures { commit_us, apply_us, damage_found } =
+            open.map_or(self.measured, |open| self.measures(open));
+        let Meter { write_us, turn_us, batch_bytes, .. } = *self;
+        filled!(ShardReport { commit_us, apply_us, damage_found, write_us, turn_us, batch_bytes })
+    }
+
+    fn measures(&self, open: &OpenWal) -> Measures {
+        let (before, now, scrubbed) = (&self.measured, &open.outbox.measures, open.wal.scrubbed());
+        // The replicas have counted the entries that scrubbing found lost.
+        let harmless = scrubbed.moved + scrubbed.rewritten + scrubbed.superseded;
+        Measures {
+            commit_us: before.commit_us.with(&now.commit_us),
+            apply_us: before.apply_us.with(&now.apply_us),
+            damage_found: before.damage_found + now.damage_found + harmless,
         }
     }
 
     /// Keeps the counters of a WAL that is being closed.
     pub(super) fn wal_closes(&mut self, open: &OpenWal) {
         self.counted = self.with(open);
+        self.measured = self.measures(open);
         self.writes_seen = 0;
     }
 

@@ -29,7 +29,7 @@
 //! | `siblings` | requests that other shards of the node answer |
 //! | `steady_clock` | the time of day that replicas see |
 //! | `small_file`, `peer_memory` | the files beside the WAL |
-//! | `meter` | counters |
+//! | `meter`, `census`, `monitor` | counters and histograms; the count of the replicas; reports and symptoms |
 //!
 //! After a failed write or sync the shard has *failed*. Waiting writers get `Unknown`, the replicas are dropped, and
 //! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
@@ -39,6 +39,7 @@ mod admin;
 mod arrivals;
 mod cancel;
 mod catalog;
+mod census;
 mod control;
 mod early;
 mod kept_logs;
@@ -46,6 +47,7 @@ mod lifecycle;
 mod machines;
 mod members;
 mod meter;
+mod monitor;
 mod open_wal;
 mod origins;
 pub(crate) mod peer_memory;
@@ -89,7 +91,7 @@ use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, Expelled, PeerShard, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
-use crate::request::{BusyReason, RequestError};
+use crate::request::{BusyReason, RequestError, SymptomKind};
 use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
 use small_file::SmallFile;
 use std::collections::{BTreeSet, VecDeque};
@@ -151,6 +153,7 @@ pub struct Shard {
     /// The health of the disk, kept across openings of the WAL.
     disk: DiskMonitor,
     meter: meter::Meter,
+    monitor: monitor::Monitor,
     controller: Controller,
     balancer: LeaderBalancer,
     admission: Admission,
@@ -201,6 +204,7 @@ impl Shard {
             routes: RouteCache::default(),
             steady: SteadyClock::new(&options, clock),
             disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
+            monitor: monitor::Monitor::new(&options, &inbox.metrics),
             options,
             transport,
             inbox,
@@ -466,10 +470,10 @@ impl Shard {
             && (self.drained() || self.clock.now >= until)
         {
             let closed = self.close(io);
-            self.publish_metrics();
+            self.publish_metrics(io);
             return closed.map(|()| Turn::Stopped);
         }
-        self.publish_metrics();
+        self.publish_metrics(io);
         // A deadline in the past counts as now, so that the next turn does not appear late because of it.
         self.wanted = self.deadline().max(self.clock.now);
         Ok(Turn::Until(self.wanted))
@@ -655,12 +659,15 @@ impl Shard {
     /// Detects a pause of this process, whose silence must not count against its peers (R7).
     fn notice_pause(&mut self) {
         let late = self.clock.now.since(self.wanted);
+        self.meter.turn_begins(late);
         if late > self.options.election_timeout / 2 {
             self.meter.paused();
-            tracing::warn!(
-                late_ms = late.as_millis() as u64,
-                "this process was paused; one round of failure detection is skipped"
-            );
+            if !self.monitor.has(SymptomKind::NodeSlow) {
+                tracing::warn!(
+                    late_ms = late.as_millis() as u64,
+                    "this process was paused; one round of failure detection is skipped"
+                );
+            }
             self.disk.paused(self.clock.now);
             if let Some(open) = self.state.open_mut() {
                 open.liveness.paused(self.clock.now);
@@ -753,8 +760,11 @@ impl Shard {
             }
             (IoClass::Peers, _) => self.peer_memory.complete(io, completion.result),
             (IoClass::Wal, State::Open(open)) => {
+                if let Ok(Output::Read { bytes, .. }) = completion.result {
+                    self.meter.wal_read(bytes);
+                }
                 open.wal.complete(io, completion, &mut self.wal_events);
-                self.meter.wal_completed(open);
+                self.meter.wal_completed(open, self.options.slow_write);
                 self.handle_wal_events(io);
             }
             (IoClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),

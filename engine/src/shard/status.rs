@@ -1,16 +1,20 @@
 //! The reports of a shard for operators: its status, its queues and its metrics, and their sum over the shards of a node.
 
 use super::Shard;
+use super::census::{is_in_sync, wanted_voters};
+use super::monitor::Scene;
 use super::siblings::Siblings;
 use crate::model::space::Need;
 use crate::model::transport::Queue;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
     BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Request, RequestError,
-    Response, ScrubStatus, SlowStatus, SnapshotProgress, UnavailableReason, WaitStatus,
+    Response, ScrubStatus, ShardReport, SlowStatus, SnapshotProgress, UnavailableReason, WaitStatus,
 };
+use crate::services::Liveness;
 use crate::snapshot::PIECES_WAITING_MAX;
 use tidelog_consensus::{Peer, Replica, Role};
+use tidelog_io::Io;
 use tidelog_types::{LogName, NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::{ScrubStats, Slow, SlowCause, Wal};
 
@@ -62,7 +66,8 @@ impl Shard {
                         log_start: replica.log_start(),
                         snapshot: replica.log().snapshot().index,
                         low_water_held_by: held_by.to_string(),
-                        followers: followers(replica),
+                        followers: followers(id, replica, &open.liveness),
+                        replicas: wanted_voters(id, self.node.map.as_deref()),
                         receives_snapshot: open.snapshots.fetched(id).map(|progress| filled!(
                             SnapshotProgress {
                                 from: progress.from,
@@ -113,6 +118,12 @@ impl Shard {
                 .as_ref()
                 .map(|f| format!("{:08x}", f.cluster.tag()))
                 .unwrap_or_default(),
+            cluster_name: self
+                .node
+                .bootstrapped
+                .as_ref()
+                .map(|_| self.options.cluster_name.clone())
+                .unwrap_or_default(),
             waiting: self.node.waiting.clone().unwrap_or_default(),
             cluster_partitions: self.options.partitions,
             core_partition: Some(PartitionId::CORE),
@@ -135,7 +146,7 @@ impl Shard {
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
             slow_batches: self.wal().into_iter().flat_map(Wal::slow_batches).map(slow).collect(),
-            bounds: if first == PartitionId(0) { self.bounds() } else { Vec::new() },
+            map_partitions: self.node.map.as_ref().map_or(0, |map| map.partitions() as u64),
             scrub: self
                 .state
                 .open()
@@ -143,6 +154,13 @@ impl Shard {
                 .map(|open| scrub(self.options.shard, open.wal.scrubbed()))
                 .collect(),
         });
+        if first == PartitionId(0) {
+            status.bounds =
+                self.bounds(self.own_queues().into_iter().chain(self.uncommitted()).chain(self.queues()));
+            status.symptoms.clone_from(&self.monitor.last().symptoms);
+            status.reports = vec![self.monitor.last().clone()];
+            status.settings.clone_from(&self.options.settings);
+        }
         status.waits = self.waits(&status);
         status.trim_waits(first);
         status
@@ -237,36 +255,73 @@ impl Shard {
         })
     }
 
-    /// All queues of the shard and of its transport that have a limit of their own. `docs/guarantees.md` says what
-    /// happens at each bound.
-    fn bounds(&self) -> Vec<BoundStatus> {
+    /// The queues of the shard as a whole, and those of its transport.
+    fn own_queues(&self) -> Vec<Queue> {
         let options = &self.options;
         let mut queues = self.transport.queues();
         queues.push(Queue::new("inbox_requests", self.inbox.len(), options.inbox_max));
         queues.extend(self.siblings.as_ref().map(Siblings::queue));
         if let Some(open) = self.state.open() {
-            let leaders = open.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
-            let uncommitted = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
-            let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
             queues.extend([
                 Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.peer_bytes_max),
                 Queue::new("cache_bytes", open.wal.stats().cache_bytes, options.cache_bytes_max),
-                Queue::new(
-                    "uncommitted_entries",
-                    uncommitted.map_or(0, count),
-                    count(options.uncommitted_entries_max),
-                ),
             ]);
         }
-        let status = |Queue { name, used, limit }| {
-            let (name, shard) = (name.to_owned(), options.shard.get());
-            Some(filled!(BoundStatus { name, shard, used: used as u64, limit: limit? as u64 }))
-        };
-        queues.into_iter().chain(self.queues()).filter_map(status).collect()
+        queues
     }
 
-    /// Publishes the counters and the current gauges.
-    pub(super) fn publish_metrics(&self) {
+    /// The uncommitted entries of the leader that has the most.
+    fn uncommitted(&self) -> Option<Queue> {
+        let leaders =
+            self.state.open()?.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
+        let most = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
+        let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
+        Some(Queue::new(
+            "uncommitted_entries",
+            most.map_or(0, count),
+            count(self.options.uncommitted_entries_max),
+        ))
+    }
+
+    /// Describes the queues that have a limit of their own. `docs/guarantees.md` says what happens at each bound.
+    fn bounds(&self, queues: impl Iterator<Item = Queue>) -> Vec<BoundStatus> {
+        let status = |Queue { name, used, limit }| {
+            let (name, shard) = (name.to_owned(), self.options.shard.get());
+            Some(filled!(BoundStatus { name, shard, used: used as u64, limit: limit? as u64 }))
+        };
+        queues.filter_map(status).collect()
+    }
+
+    /// Lets the monitor count some replicas, and gives it the figures for a report if one is due.
+    #[cold]
+    fn run_monitor(&mut self) {
+        let (now, open, map) = (self.clock.now, self.state.open(), self.node.map.as_deref());
+        if !self.monitor.count(self.clock, open, map) {
+            return;
+        }
+        let (node, reads) = (self.options.node, open.into_iter().flat_map(|open| open.reads.queues()));
+        let report = filled!(ShardReport {
+            shard: self.options.shard.get(),
+            uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
+            leaves: self.is_to_stop() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
+            metrics: self.inbox.metrics.load(),
+            traffic: self.transport.traffic(),
+            queues: self.bounds(self.own_queues().into_iter().chain(reads)),
+            ..self.meter.report(open)
+        });
+        let scene = Scene {
+            now,
+            open,
+            steady: &self.steady,
+            delays: std::mem::take(&mut self.meter.delays),
+            is_full: self.state.lacks_space().is_some() || open.is_some_and(|open| open.wal.is_full()),
+            moves: map.into_iter().flat_map(|map| self.controller.waits(now, map)).collect(),
+        };
+        self.inbox.metrics.publish_report(self.monitor.complete(report, &scene));
+    }
+
+    /// Publishes the counters and the current gauges at the end of a turn.
+    pub(super) fn publish_metrics(&mut self, io: &dyn Io) {
         let mut now = self.meter.read(self.state.open());
         let free = self.state.open().and_then(|open| open.wal.free_bytes());
         now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
@@ -274,6 +329,10 @@ impl Shard {
         now.reservations_waiting = self.reservations.waiting() as u64;
         (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
         self.inbox.metrics.publish(&now);
+        self.meter.turn_ends(io.moment().since(self.clock.now), &now);
+        if self.monitor.is_due(self.clock.now) {
+            self.run_monitor();
+        }
     }
 
     /// Combines the answers of the other shards and this one into the answer of the whole node.
@@ -323,13 +382,14 @@ fn role(replica: &Replica) -> ReplicaRole {
 }
 
 /// Returns the lag of the other replicas. Empty unless this one leads.
-fn followers(replica: &Replica) -> Vec<FollowerStatus> {
+fn followers(id: PartitionId, replica: &Replica, liveness: &Liveness) -> Vec<FollowerStatus> {
     let marks = replica.marks();
     let follower = |peer: Peer| {
         let next = peer.matched.next();
         filled!(FollowerStatus {
             node: peer.node,
             confirmed: peer.matched,
+            in_sync: is_in_sync(id, replica, &peer, liveness),
             entries_behind: marks.last.get() - peer.matched.get(),
             bytes_behind: (next >= marks.low_water).then(|| replica.log().bytes_from(next)),
             behind_ms: (next >= marks.low_water).then(|| replica.log().ms_from(next)),
@@ -405,6 +465,11 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
             all.waits.push(wait);
         }
     }
+    all.symptoms.extend(part.symptoms);
+    all.symptoms.sort_by_key(|symptom| (symptom.kind, symptom.peer, std::cmp::Reverse(symptom.for_ms)));
+    all.symptoms.dedup_by_key(|symptom| (symptom.kind, symptom.peer));
+    all.reports.extend(part.reports);
+    all.reports.sort_by_key(|report| report.shard);
     all.scrub.extend(part.scrub);
     all.scrub.sort_by_key(|scrub| scrub.shard);
 }

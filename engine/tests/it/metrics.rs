@@ -16,9 +16,15 @@ fn what_was_acknowledged_is_counted_and_counters_outlive_a_failure_of_the_log() 
     }
     let full = node.handles.metrics();
     assert!(full.batches >= before.batches + 50 && full.log_bytes > full.payload_bytes);
-    node.turn();
-    let writes = node.handles.metrics().durable_writes;
-    assert!(writes.count() >= 50 && writes.quantile(0.5).unwrap() < Duration::from_millis(5));
+    node.run_for(Duration::from_secs(2));
+    let report = node.handles.reports().remove(0);
+    assert_eq!(
+        (report.batch_bytes.count(), report.batch_bytes.sum()),
+        (report.metrics.batches, report.metrics.log_bytes)
+    );
+    assert!(report.commit_us.count() >= 50 && report.commit_us.sum() > 0 && report.symptoms.is_empty());
+    let writes = report.write_us;
+    assert!(writes.count() >= 50 && writes.quantile(0.5).unwrap() < 5000);
     assert!(writes.quantile(0.5) <= writes.quantile(0.99));
 
     node.world.fail_next(NODE, DiskFault::WriteError);
@@ -28,6 +34,8 @@ fn what_was_acknowledged_is_counted_and_counters_outlive_a_failure_of_the_log() 
     let after = node.handles.metrics();
     assert_eq!(after.wal_failures, 1);
     assert!(after.records > full.records && after.syncs > full.syncs && after.elections_won == 2);
+    node.run_for(Duration::from_secs(2));
+    assert!(node.handles.reports()[0].commit_us.count() > report.commit_us.count());
 }
 
 #[test]

@@ -29,6 +29,7 @@ struct Asked {
     charge: usize,
     reads: bool,
     may_wait: bool,
+    arrived: Monotonic,
 }
 
 #[derive(Debug)]
@@ -199,7 +200,7 @@ impl ClientConnection {
             &call.request,
             Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero()
         );
-        let key = self.asked.insert(Asked { number: call.number, charge, reads, may_wait });
+        let key = self.asked.insert(Asked { number: call.number, charge, reads, may_wait, arrived: now });
         if may_wait {
             self.waiting.insert(call.number, key);
         }
@@ -215,7 +216,8 @@ impl ClientConnection {
     pub(crate) fn put_aside(&mut self, call: ClientCall, now: Monotonic) {
         self.asked_bytes += ANSWER_BYTES;
         self.asked_at = now;
-        let asked = Asked { number: call.number, charge: ANSWER_BYTES, reads: false, may_wait: false };
+        let asked =
+            Asked { number: call.number, charge: ANSWER_BYTES, reads: false, may_wait: false, arrived: now };
         let key = self.asked.insert(asked);
         self.aside.push_back((key, call.request));
     }
@@ -238,11 +240,12 @@ impl ClientConnection {
     }
 
     /// Queues the answer to a request. The result of an append is left out if it needs more memory than the
-    /// request did and `room` together: appends are accepted before the size of their results is known.
+    /// request did and `room` together: appends are accepted before the size of their results is known. Returns the
+    /// time of the request's arrival.
     ///
     /// # Panics
     /// If the request is not in flight: each request is answered exactly once (R20).
-    pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) {
+    pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) -> Monotonic {
         let asked = self.asked.remove(Key(request)).expect("each request is answered exactly once");
         self.asked_bytes -= asked.charge;
         self.read_bytes -= if asked.reads { asked.charge } else { 0 };
@@ -286,6 +289,7 @@ impl ClientConnection {
         };
         self.answers += 1;
         self.answer_bytes += bytes;
+        asked.arrived
     }
 
     fn small(&mut self, number: u64, response: &Response) -> usize {

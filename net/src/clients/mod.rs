@@ -7,6 +7,7 @@
 
 mod budget;
 mod connection;
+mod tally;
 
 use crate::connections::{CLIENT_BUFFER, Connections, Context};
 use crate::options::Limits;
@@ -15,12 +16,13 @@ use budget::{Budget, Held, Share, cost};
 use bytes::Bytes;
 use connection::ClientConnection;
 use std::collections::{BTreeMap, VecDeque};
+use tally::Tally;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
 use tidelog_io::Pieces;
-use tidelog_protocol::{Operation, Request, RequestError, Response, SessionScope};
+use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope};
 use tidelog_types::{Address, Monotonic};
 
 /// The owner of the clients' connections.
@@ -38,6 +40,7 @@ pub(crate) struct ClientServer {
     /// Clients whose large request is arriving, oldest first. The first one may always proceed.
     uploads: BTreeMap<u64, Key>,
     uploads_begun: u64,
+    pub(crate) tally: Tally,
 }
 
 /// A client's requests, and its place in the competition for memory.
@@ -93,6 +96,7 @@ impl ClientServer {
             waiting_others: VecDeque::new(),
             uploads: BTreeMap::new(),
             uploads_begun: 0,
+            tally: Tally::default(),
         }
     }
 
@@ -239,6 +243,7 @@ impl ClientServer {
             match cost(&header) {
                 // The read is put aside and the connection goes on, so that later appends do not wait for the read.
                 (Share::Reads, bytes) if client.read_waits(&self.budget, bytes) => {
+                    self.tally.asked(header.kind);
                     client.requests.put_aside(take_request(&header, pipe)?, now);
                     self.queue_reader(cx, key);
                     continue;
@@ -267,6 +272,7 @@ impl ClientServer {
             if !is_request(header.kind) {
                 return Err(WireError::Unexpected(header.kind));
             }
+            self.tally.asked(header.kind);
             let call = take_request(&header, pipe)?;
             let request = client.requests.ask(&call, now);
             if let Request::OpenSession { partition, key: name }
@@ -277,6 +283,7 @@ impl ClientServer {
                 if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
                     let (scope, limit) = (SessionScope::Connection, max as u64);
                     let full = RequestError::SessionsFull { scope, limit, retry_after };
+                    self.tally.refused(&full);
                     client.requests.answer(request, Err(full), 0);
                     cx.connections.mark(key);
                     continue;
@@ -325,7 +332,14 @@ impl ClientServer {
     pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, response: Response) {
         let key = Key(to.connection);
         if let (Some(client), Some(connection)) = (self.clients.get_mut(key), connections.get(key)) {
-            client.requests.answer(to.request, response, self.budget.room());
+            let is_append = matches!(
+                response.as_ref().inspect_err(|error| self.tally.refused(error)),
+                Ok(Reply::Appended { .. })
+            );
+            let arrived = client.requests.answer(to.request, response, self.budget.room());
+            if is_append {
+                self.tally.appended(arrived);
+            }
             client.charge(&mut self.budget, &connection.pipe);
             connections.mark(key);
         }

@@ -533,6 +533,7 @@ impl Cluster {
             all.partitions.extend(part.partitions);
             all.scrub.extend(part.scrub);
             all.waits.extend(part.waits);
+            all.reports.extend(part.reports);
         }
         Some(all)
     }

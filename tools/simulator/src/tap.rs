@@ -252,6 +252,9 @@ impl Transport for TapTransport {
     fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
         self.inner.introduce(io, hello);
     }
+    fn traffic(&self) -> tidelog::Traffic {
+        self.inner.traffic()
+    }
     fn queues(&self) -> Vec<Queue> {
         self.inner.queues()
     }

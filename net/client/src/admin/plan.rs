@@ -346,7 +346,7 @@ impl RecoveryPlan {
         wanted.retain(|partition| only.is_none_or(|only| only == *partition));
         if let Some(only) = only.filter(|_| wanted.is_empty()) {
             let why = format!("there is no partition {only}");
-            return Err(RecoveryError::new(why, "`tidelog status` lists the partitions"));
+            return Err(RecoveryError::new(why, "`tidelog status --partitions` lists the partitions"));
         }
         let mut orphans = orphans(&survey);
         orphans.retain(|orphan| wanted.contains(&orphan.partition));

@@ -1,0 +1,141 @@
+//! The count of a shard's replicas and of their troubles, for its report.
+//!
+//! A turn counts a few replicas, in proportion to the time that has passed. So neither a turn nor a reader of the report
+//! pays for the number of partitions.
+
+use super::open_wal::OpenWal;
+use crate::replica::{PartitionReplica, waits};
+use crate::request::{PeerReport, ReplicaCounts};
+use crate::services::Liveness;
+use std::time::Duration;
+use tidelog_consensus::{Health, Peer, Replica};
+use tidelog_metadata::Map;
+use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, ReplicatedMs, filled};
+
+/// The time for which one replica is counted, and the most replicas in one turn.
+const PACE: Duration = Duration::from_micros(250);
+const STEP_MAX: u128 = 4000;
+/// The most committed bytes that a replica in sync lacks.
+const LAG_BYTES_MAX: u64 = 16 << 20;
+
+/// The result of one pass over the replicas.
+#[derive(Debug, Default)]
+pub(super) struct Count {
+    pub(super) replicas: ReplicaCounts,
+    /// The other members of the partitions, in ascending order.
+    pub(super) peers: Vec<PeerReport>,
+    /// The cursor that holds the most bytes.
+    pub(super) cursor: Option<(PartitionId, CursorName)>,
+    /// The first partition that makes no progress although it has a leader, with the reason.
+    pub(super) stuck: Option<(PartitionId, &'static str)>,
+}
+
+/// The pass that is under way, and the result of the last one.
+#[derive(Debug, Default)]
+pub(super) struct Census {
+    pub(super) last: Count,
+    /// The next partition, and the count of those before it. `None` between two passes.
+    pass: Option<(PartitionId, Count)>,
+    stepped: Monotonic,
+}
+
+impl Census {
+    /// Begins a pass, unless one is under way.
+    pub(super) fn begin(&mut self) {
+        self.pass.get_or_insert_default();
+    }
+
+    /// Counts the next replicas.
+    pub(super) fn step(&mut self, clock: Clock, open: Option<&OpenWal>, map: Option<&Map>) {
+        let passed = clock.now.since(std::mem::replace(&mut self.stepped, clock.now));
+        let Some((first, mut count)) = self.pass.take() else { return };
+        if let Some(open) = open {
+            let mut left = open.replicas.partitions.starting_at(first);
+            for (_, local) in
+                left.by_ref().take((passed.as_micros() / PACE.as_micros()).min(STEP_MAX) as usize)
+            {
+                count.add(clock, local, &open.liveness, map);
+            }
+            if let Some((next, _)) = left.next() {
+                self.pass = Some((next, count));
+                return;
+            }
+        }
+        self.last = count;
+    }
+}
+
+impl Count {
+    fn add(
+        &mut self,
+        Clock { now, wall }: Clock,
+        local: &PartitionReplica,
+        liveness: &Liveness,
+        map: Option<&Map>,
+    ) {
+        let (id, replica) = (local.id(), local.replica());
+        let (log, members, own) = (replica.log(), replica.configuration(), replica.member().node);
+        self.replicas.all += 1;
+        self.replicas.damaged_entries += log.damaged_entries();
+        if replica.is_long_leaderless(now) {
+            self.replicas.leaderless += 1;
+        } else if self.stuck.is_none() {
+            self.stuck = waits::obstacle(local, now).map(|why| (id, why));
+        }
+        for node in members.voters().iter().chain(members.learners()).filter(|node| **node != own) {
+            self.peer(*node);
+        }
+        if !replica.is_leader() {
+            return;
+        }
+        let mut in_sync = 1;
+        for follower in replica.followers() {
+            in_sync +=
+                usize::from(members.is_voter(follower.node) && is_in_sync(id, replica, &follower, liveness));
+            let peer = self.peer(follower.node);
+            peer.lag_entries += replica.marks().high_water.get().saturating_sub(follower.matched.get());
+            peer.lag_bytes += lag_bytes(replica, &follower);
+        }
+        self.replicas.leaders += 1;
+        self.replicas.under_replicated +=
+            u64::from(in_sync < members.voters().len().max(wanted_voters(id, map) as usize));
+        for cursor in replica.state().cursors(ReplicatedMs(wall.get())) {
+            let bytes = log.bytes_from_offset(cursor.offset);
+            if bytes > self.replicas.cursor_bytes {
+                (self.replicas.cursor_bytes, self.cursor) = (bytes, Some((id, cursor.name)));
+            }
+        }
+    }
+
+    fn peer(&mut self, node: NodeId) -> &mut PeerReport {
+        let at = self.peers.partition_point(|peer| peer.node < node);
+        if self.peers.get(at).is_none_or(|peer| peer.node != node) {
+            self.peers.insert(at, filled!(PeerReport { node }));
+        }
+        &mut self.peers[at]
+    }
+}
+
+/// The number of voters that a partition's log asks for, or 0 if the map does not have the partition.
+pub(super) fn wanted_voters(id: PartitionId, map: Option<&Map>) -> u32 {
+    map.and_then(|map| map.held(id)).map_or(0, |held| held.replicas)
+}
+
+/// Whether a follower could confirm the leader's next entry soon.
+pub(super) fn is_in_sync(id: PartitionId, leader: &Replica, follower: &Peer, liveness: &Liveness) -> bool {
+    liveness.answered(follower.node, id).is_some_and(|answer| answer.disk.health != Health::Stalled)
+        && !(follower.lost || follower.stuck || follower.needs_snapshot)
+        && follower.matched.get() > 0
+        && follower.matched.next() >= leader.marks().low_water
+        && lag_bytes(leader, follower) <= LAG_BYTES_MAX
+}
+
+/// The bytes of the committed entries that the leader keeps and the follower has not confirmed.
+fn lag_bytes(leader: &Replica, follower: &Peer) -> u64 {
+    let (marks, log) = (leader.marks(), leader.log());
+    if follower.matched >= marks.high_water {
+        return 0;
+    }
+    log.bytes_from(follower.matched.next().max(marks.low_water))
+        .saturating_sub(log.bytes_from(marks.high_water.next()))
+}
