@@ -1,8 +1,8 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, bench, cluster, config, cursor, demo, doctor, init, keys, leader, leases, log, member, node,
-    read, serve, sim, snapshot, status, tail, tune, wal,
+    append, bench, cluster, config, cursor, debug, demo, doctor, init, keys, leader, leases, log, member,
+    node, read, serve, sim, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{Parser, Subcommand};
@@ -51,9 +51,15 @@ pub(crate) enum Command {
     /// Set, list and delete cursors: named offsets that hold records back
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
-    /// Show each node and each partition: roles, commit indexes, nodes that do not answer
+    /// Show a summary of the cluster, or every replica in detail
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
+    /// Watch rates, latencies, lag and disks by node and shard, and the busiest logs
+    #[command(after_help = top::EXAMPLES)]
+    Top(top::Args),
+    /// Collect the facts for a report of a fault
+    #[command(subcommand, after_help = debug::EXAMPLES)]
+    Debug(debug::Command),
     /// Let nodes join and leave the cluster; list and change the members of a partition
     #[command(subcommand, after_help = member::EXAMPLES)]
     Member(member::Command),
@@ -69,7 +75,7 @@ pub(crate) enum Command {
     /// Distribute tasks over a group of running programs
     #[command(subcommand, after_help = leases::TASK_EXAMPLES)]
     Task(leases::TaskCommand),
-    /// Raise the feature level of a cluster, or confirm a step of its clocks
+    /// Check the health of a cluster, raise its feature level, or confirm a step of its clocks
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
     /// Recover partitions that have permanently lost their quorum
@@ -84,7 +90,7 @@ pub(crate) enum Command {
     /// Inspect, verify, compare and repair the WAL in a data directory
     #[command(subcommand, after_help = wal::EXAMPLES)]
     Wal(wal::Command),
-    /// Drain or undrain a node, or let it adopt a data directory that was moved
+    /// List the nodes; drain or undrain a node, or let it adopt a data directory that was moved
     #[command(subcommand, after_help = node::EXAMPLES)]
     Node(node::Command),
     /// Check, show and explain the configuration of a node
@@ -128,6 +134,8 @@ impl Command {
             Command::Read(args) => read::run(args),
             Command::Tail(args) => tail::run(args),
             Command::Status(args) => status::run(args),
+            Command::Top(args) => top::run(args),
+            Command::Debug(command) => debug::run(command),
             Command::Member(command) => member::run(command),
             Command::Partition(command) => member::partitions::run(command),
             Command::Core(command) => keys::run(command),

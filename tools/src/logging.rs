@@ -9,11 +9,12 @@
 //! [`FLUSH_MAX`] for the queued lines.
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Most lines that wait for stderr.
@@ -24,8 +25,15 @@ const LINE_BYTES_MAX: usize = 4096;
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 /// How often lost lines are reported again while stderr refuses even that.
 const RETRY: Duration = Duration::from_secs(1);
+/// The number of lines that are kept for a debug bundle.
+const RECENT_MAX: usize = 1000;
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
+/// The last lines. Only the thread that writes to stderr adds to them.
+static RECENT: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
+/// Whether each line is a JSON object.
+static IS_JSON: LazyLock<bool> =
+    LazyLock::new(|| std::env::var("TIDELOG_LOG_FORMAT").is_ok_and(|format| format == "json"));
 
 enum Message {
     Line(Vec<u8>),
@@ -54,12 +62,16 @@ impl Logging {
             let _ = QUEUE.set(queue);
         }
         // A line that cannot be written is counted here, not complained about on the stderr that just failed.
-        tracing_subscriber::fmt()
+        let subscriber = tracing_subscriber::fmt()
             .with_writer(|| Line)
             .with_ansi(terminal)
             .with_env_filter(filter)
-            .log_internal_errors(false)
-            .init();
+            .log_internal_errors(false);
+        if *IS_JSON {
+            subscriber.json().flatten_event(true).init()
+        } else {
+            subscriber.init()
+        }
         std::panic::set_hook(Box::new(|panic| {
             let thread = std::thread::current();
             say(&format!("thread '{}' {panic}", thread.name().unwrap_or("without a name")));
@@ -77,8 +89,32 @@ impl Drop for Logging {
 /// Queues a line as it stands, without level and time.
 pub(crate) fn say(line: &str) {
     if let Some(queue) = QUEUE.get() {
-        queue.put(format!("{line}\n").into_bytes());
+        queue.put(bare(line));
     }
+}
+
+/// A line that has only a message, in the format of the log.
+fn bare(message: &str) -> Vec<u8> {
+    if *IS_JSON { format!("{}\n", serde_json::json!({ "message": message })) } else { format!("{message}\n") }
+        .into_bytes()
+}
+
+/// The last lines of the log.
+pub(crate) fn recent() -> String {
+    RECENT
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .iter()
+        .map(|line| String::from_utf8_lossy(line))
+        .collect()
+}
+
+fn remember(line: Vec<u8>) {
+    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    if recent.len() == RECENT_MAX {
+        recent.pop_front();
+    }
+    recent.push_back(line);
 }
 
 /// Waits until everything queued so far was tried, at most [`FLUSH_MAX`]. For a
@@ -121,8 +157,7 @@ impl Queue {
 
     fn put(&self, mut line: Vec<u8>) {
         if line.len() > LINE_BYTES_MAX {
-            line.truncate(LINE_BYTES_MAX - 1);
-            line.push(b'\n');
+            line = bare(&String::from_utf8_lossy(&line[..LINE_BYTES_MAX - 1]));
         }
         if self.sender.try_send(Message::Line(line)).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
@@ -156,13 +191,16 @@ impl Drain {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             match message {
-                Some(Message::Line(line)) => refused += u64::from(stderr.write_all(&line).is_err()),
+                Some(Message::Line(line)) => {
+                    refused += u64::from(stderr.write_all(&line).is_err());
+                    remember(line);
+                }
                 Some(Message::Flush(done)) => drop(done),
                 None => {}
             }
             let lost = refused + self.lost.swap(0, Ordering::Relaxed);
-            let notice = format!("log: {lost} lines are missing here, stderr did not take them\n");
-            let reported = lost == 0 || stderr.write_all(notice.as_bytes()).is_ok();
+            let notice = || bare(&format!("log: {lost} lines are missing here, stderr did not take them"));
+            let reported = lost == 0 || stderr.write_all(&notice()).is_ok();
             refused = if reported { 0 } else { lost };
         }
     }
@@ -172,7 +210,6 @@ impl Drain {
 mod tests {
     use super::*;
     use std::io::{Error, ErrorKind};
-    use std::sync::Mutex;
 
     /// Stderr that refuses its first writes, and keeps the others.
     struct Refusing(usize, Arc<Mutex<String>>);

@@ -4,6 +4,7 @@
 //!   success, 1 for a failure, and 2 for wrong usage or configuration.
 //! - **Not done here.** The work itself: each command calls the crate that does it.
 
+mod admin_port;
 mod advice;
 mod announcer;
 mod cli;
@@ -12,12 +13,14 @@ mod disk_space;
 mod failure;
 mod flag;
 mod framing;
+mod health;
 mod interrupted;
 mod local_cluster;
 mod logging;
 mod output;
 mod preflight;
 mod progress;
+mod roll_call;
 
 use clap::Parser;
 use std::process::ExitCode;

@@ -36,6 +36,24 @@ impl Printer {
         writeln!(self.stdout, "{line}")
     }
 
+    /// Writes a table, each column as wide as its widest cell. A row may end early.
+    pub(crate) fn table(
+        &mut self,
+        head: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> std::io::Result<()> {
+        let rows =
+            Vec::from_iter([head.iter().map(|title| title.to_string()).collect()].into_iter().chain(rows));
+        let width = |column: usize| {
+            rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
+        };
+        let widths = Vec::from_iter((0..head.len()).filter_map(width));
+        rows.iter().try_for_each(|row| {
+            let cells = Vec::from_iter(row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")));
+            self.line(cells.join("  ").trim_end())
+        })
+    }
+
     /// Writes an object as one line of JSON.
     pub(crate) fn object(&mut self, object: &impl Serialize) -> std::io::Result<()> {
         serde_json::to_writer(&mut self.stdout, object)?;

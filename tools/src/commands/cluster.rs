@@ -1,12 +1,13 @@
 //! `tidelog cluster`. `raise` raises the feature level of a cluster whose nodes were all updated.
 
+mod health;
 mod time;
 
 use super::ClusterArgs;
-use super::status::ask_all;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::roll_call::ask_all;
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
@@ -14,6 +15,7 @@ use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest};
 
 pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog cluster health --cluster 127.0.0.1:7101
   tidelog cluster raise --cluster 127.0.0.1:7101
   tidelog cluster accept-time --cluster 127.0.0.1:7101";
 const RAISE_EXAMPLES: &str = "Examples:
@@ -28,6 +30,9 @@ const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
+    /// Say whether everything is served, what is at risk, slow or stuck, and what to do
+    #[command(after_help = health::EXAMPLES)]
+    Health(health::Args),
     /// Let a cluster use the new features of the version that its nodes run
     #[command(after_help = RAISE_EXAMPLES)]
     Raise(RaiseArgs),
@@ -61,6 +66,7 @@ struct Raised {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
+        Command::Health(args) => return health::run(&args),
         Command::Raise(args) => args,
         Command::AcceptTime(args) => return time::run(&args),
     };

@@ -51,6 +51,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     interrupted::leave_nothing_in(dir.clone())?;
     let mut refusals: Vec<String> =
         tidelog_net::internal::refusals(&config).iter().map(ToString::to_string).collect();
+    refusals.extend(crate::admin_port::listen(&config).err());
     refusals.extend(DiskSpace::of(&config).ok().and_then(|space| space.refusal(&config)));
     let (preflight, not_measured) = match Preflight::measure(&dir, &config) {
         Ok(preflight) => (Some(preflight), None),

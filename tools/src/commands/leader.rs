@@ -1,7 +1,7 @@
 //! `tidelog leader`: moves the leadership of partitions.
 
+use super::ClusterArgs;
 use super::log::LogArgs;
-use super::{ClusterArgs, status};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -177,7 +177,7 @@ fn submit(
 /// Returns the selected partitions, each with its leader as far as the nodes know it.
 fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
     let named = args.log.ids(client, args.partition)?;
-    let lines = status::ask_all(client, &args.cluster.cluster)?;
+    let lines = crate::roll_call::ask_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| line.partitions()) {
         let meant = named.as_ref().is_none_or(|named| named.contains(&p.partition.get()))
@@ -188,8 +188,9 @@ fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, F
         }
     }
     if leaders.is_empty() {
-        return Err(Failure::failed("no node that answers has a replica of such a partition")
-            .advise("see with `tidelog status` which nodes run, and which partitions they have"));
+        return Err(Failure::failed("no node that answers has a replica of such a partition").advise(
+            "see with `tidelog status --partitions` which nodes run, and which partitions they have",
+        ));
     }
     Ok(leaders.into_iter().map(|(partition, (_, leader))| (partition, leader)).collect())
 }

@@ -272,7 +272,7 @@ impl PartitionArgs {
 /// The log of the partitions that an operator names.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// Name of the log in which the partition has its number. Without it, the number is an id from `tidelog status`
+    /// Name of the log in which the partition has its number. Without it, the number is an id from `tidelog status --partitions`
     #[arg(long, value_name = "NAME")]
     pub(crate) log: Option<LogName>,
 }
@@ -364,7 +364,7 @@ struct Settings {
 #[derive(Serialize)]
 struct PartitionLine {
     partition: u32,
-    /// The id by which `tidelog status` and the commands for operators name the partition.
+    /// The id by which `tidelog status --partitions` and the commands for operators name the partition.
     id: u64,
     #[serde(flatten)]
     state: Option<PartitionState>,

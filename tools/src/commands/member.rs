@@ -10,10 +10,10 @@ pub(crate) mod recover;
 
 use super::ClusterArgs;
 use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
-use super::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

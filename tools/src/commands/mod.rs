@@ -5,6 +5,7 @@ pub(crate) mod bench;
 pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod cursor;
+pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod init;
@@ -21,6 +22,7 @@ pub(crate) mod skip_entry;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tail;
+pub(crate) mod top;
 pub(crate) mod tune;
 pub(crate) mod wal;
 

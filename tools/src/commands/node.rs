@@ -1,4 +1,6 @@
-//! `tidelog node`: drains a running node, or adopts the data directory of a stopped one.
+//! `tidelog node`: lists the nodes, drains a running one, or adopts the data directory of a stopped one.
+
+pub(super) mod list;
 
 use super::ClusterArgs;
 use super::member::Cluster;
@@ -18,6 +20,7 @@ use tidelog_metadata::Command as CoreCommand;
 use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog node list --cluster 127.0.0.1:7101
   tidelog node drain 2 --cluster 127.0.0.1:7101
   tidelog node adopt data/n1";
 const ADOPT_EXAMPLES: &str = "Examples:
@@ -49,6 +52,9 @@ The node gets leaderships back when no partition has changed its leader for `rep
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
+    /// List the nodes with their state, their replicas and their disks
+    #[command(after_help = list::EXAMPLES)]
+    List(list::Args),
     /// Move everything off a node: leaderships at once, replicas as far as other nodes can take them
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain(DrainArgs),
@@ -136,6 +142,7 @@ struct Line {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
+        Command::List(args) => return list::run(&args),
         Command::Adopt(args) => args,
         Command::Drain(args) => return drain(&args.node, true, args.keep_replicas),
         Command::Undrain(args) => return drain(&args, false, false),

@@ -1,5 +1,6 @@
 //! `tidelog serve`: runs one node in the foreground.
 
+use crate::admin_port::{AdminPort, why_waiting};
 use crate::announcer::Announcer;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -54,6 +55,8 @@ struct Ready {
     event: &'static str,
     node: u64,
     addresses: Vec<SocketAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    admin: Option<SocketAddr>,
     recovered_ms: u64,
     recovery: String,
 }
@@ -104,15 +107,17 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     config.joins = !args.join.is_empty();
     config.seeds = args.join;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
+    let (port, admin) = AdminPort::start(&config)?;
     let begun = tidelog_bench::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
     let recovered_ms =
         u64::try_from(tidelog_bench::clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
     stop.opened(&engine);
+    port.opened(&engine)?;
     let ready = engine.ready().clone();
     let serves = engine.wait_serving(|why| announcer.say(&Waiting { event: "waiting", node, why })).wait();
     let addresses = ready.address.into_iter().collect();
-    let serving = Ready { event: "ready", node, addresses, recovered_ms, recovery: ready.recovery };
+    let serving = Ready { event: "ready", node, addresses, admin, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
     if serves.is_ok() {
         announcer.say(&serving);
@@ -138,8 +143,7 @@ const WATCH: Duration = Duration::from_secs(1);
 fn watch(engine: &Engine, say: impl Fn(Option<&str>)) {
     let mut told: Option<String> = None;
     while engine.ended().wait_timeout(WATCH).is_none() {
-        let mut why = None;
-        let _ = engine.wait_serving(|now| why = Some(now.to_owned())).wait_timeout(Duration::ZERO);
+        let why = why_waiting(engine);
         if why != told {
             say(why.as_deref());
             told = why;

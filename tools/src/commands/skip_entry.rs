@@ -1,9 +1,9 @@
 //! `tidelog recover skip-entry`: makes the consistent core skip an entry that no node can apply.
 
 use super::ClusterArgs;
-use super::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
+use crate::roll_call::nodes_of;
 use serde::Serialize;
 use tidelog::NodeStatus;
 use tidelog_net::Client;

@@ -8,6 +8,7 @@ mod architecture;
 mod cli;
 mod links;
 mod logs;
+mod monitoring;
 mod replication;
 mod wal;
 

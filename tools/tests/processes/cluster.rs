@@ -231,6 +231,11 @@ impl Cluster {
         said.json().iter().map(index).collect()
     }
 
+    /// Waits until every node and every partition serves.
+    pub(crate) fn wait_served(&self) {
+        wait_for("all partitions to be served", || (self.command(&["status"]).code == 0).then_some(()));
+    }
+
     /// Returns a node's status, or `None` if it does not answer.
     pub(crate) fn status(&self, node: u64) -> Option<Value> {
         let said = tidelog(&["status", "--cluster", &self.address(node).to_string(), "--output", "json"]);

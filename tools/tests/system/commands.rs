@@ -114,6 +114,10 @@ fn every_command_that_looks_at_a_node_says_how_much_space_it_needs() {
     cluster.start_all();
     cluster.node(1).wait_logged(&["disk space: ", too_small, "a smaller retention.bytes"]);
     let address = cluster.address(1).to_string();
-    says(&["status", "--cluster", &address], &["the configuration needs 1250000 GiB", too_small]);
+    cluster.wait_served();
+    says(
+        &["status", "--partitions", "--cluster", &address],
+        &["the configuration needs 1250000 GiB", too_small],
+    );
     cluster.stop();
 }

@@ -75,6 +75,7 @@ fn a_directory_is_created_by_init_or_by_a_key() {
     let with = |name: &str, value: &str, args: &[&str]| {
         run(std::process::Command::new(PROGRAM).env(name, value).args(args), Vec::new())
     };
+    cluster.wait_served();
     let status = with("TIDELOG_CLUSTER", &cluster.contact(), &["status"]);
     assert_eq!(status.code, 0, "{status:?}");
     for (name, code) in [("acceptance", 0), ("elsewhere", 1)] {

@@ -1,9 +1,9 @@
 //! `tidelog cluster accept-time`: confirms a large step of the nodes' wall clocks.
 
 use crate::commands::ClusterArgs;
-use crate::commands::status::ask_all;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
+use crate::roll_call::ask_all;
 use serde::Serialize;
 use tidelog::internal::request::Reply;
 use tidelog_net::{Client, ClientRequest};

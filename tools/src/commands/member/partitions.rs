@@ -3,10 +3,10 @@
 use super::forecast::{self, DryRunArgs};
 use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, REQUEST, names, reach};
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
-use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::output::{Output, OutputArgs, Printer, count};
+use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,10 +5,10 @@
 
 use crate::commands::ClusterArgs;
 use crate::commands::log::{LogArgs, named};
-use crate::commands::status::ask_all;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::roll_call::ask_all;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;

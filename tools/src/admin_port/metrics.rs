@@ -1,0 +1,207 @@
+//! The reports of the shards as OpenMetrics. `docs/monitoring.md` describes the series.
+
+use super::http::Response;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
+use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
+use std::fmt::Result;
+use std::sync::Arc;
+use tidelog::config::Config;
+use tidelog::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, SymptomKind};
+
+/// The name, the type, the help text and the value of a metric.
+type Row<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
+
+#[rustfmt::skip]
+const OF_SHARDS: [Row<ShardReport>; 23] = [
+    ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
+    ("wal_records", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
+    ("wal_payload_bytes", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
+    ("wal_written_bytes", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
+    ("wal_read_bytes", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
+    ("wal_size_bytes", Gauge, "Bytes of the WAL's segments, with the prepared ones.", |r| r.metrics.disk_bytes as f64),
+    ("wal_failures", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
+    ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
+    ("disk_stalls", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
+    ("peer_sent_bytes", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
+    ("peer_received_bytes", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
+    ("elections_won", Counter, "Elections won, also after a transfer.", |r| r.metrics.elections_won as f64),
+    ("leadership_changes", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
+    ("pauses", Counter, "Turns that began half an election time-out late.", |r| r.metrics.pauses as f64),
+    ("replicas", Gauge, "Replicas, with that of the consistent core.", |r| r.replicas.all as f64),
+    ("partitions_led", Gauge, "Replicas that lead.", |r| r.replicas.leaders as f64),
+    ("partitions_leaderless", Gauge, "Replicas without a leader for ten election time-outs.", |r| r.replicas.leaderless as f64),
+    ("partitions_under_replicated", Gauge, "Leaders with too few voters in sync.", |r| r.replicas.under_replicated as f64),
+    ("damage_found", Counter, "Findings of damage in the WAL.", |r| r.damage_found as f64),
+    ("damaged_entries", Gauge, "Damaged entries that wait for repair.", |r| r.replicas.damaged_entries as f64),
+    ("repaired_entries", Counter, "Entries that scrubbing has had repaired or rewritten.", |r| r.metrics.repaired as f64),
+    ("cursor_held_bytes", Gauge, "The most bytes that one cursor holds at a leader.", |r| r.replicas.cursor_bytes as f64),
+    ("clock_skew_seconds", Gauge, "Lead of the host's clock over most of the peers.", |r| r.clock_skew_ms as f64 / 1e3),
+];
+
+#[rustfmt::skip]
+const OF_PEERS: [Row<PeerReport>; 4] = [
+    ("peer_up", Gauge, "1 if the peer answers heartbeats.", |p| p.round_trip_us.is_some().into()),
+    ("peer_round_trip_seconds", Gauge, "Round trip of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
+    ("peer_lag_entries", Gauge, "Committed entries that the peer has not confirmed to leaders here.", |p| p.lag_entries as f64),
+    ("peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not confirmed.", |p| p.lag_bytes as f64),
+];
+
+/// The name, the recorded units in one of the name's, the help text, and the histogram.
+type HistogramRow = (&'static str, f64, &'static str, fn(&ShardReport) -> &Histogram);
+
+const HISTOGRAMS: [HistogramRow; 6] = [
+    ("append_seconds", 1e6, "Acknowledged appends, from arrival to answer.", |r| &r.traffic.append_us),
+    ("commit_seconds", 1e6, "Commits, from the proposal of their oldest entry.", |r| &r.commit_us),
+    ("wal_write_seconds", 1e6, "Durable writes to the WAL.", |r| &r.write_us),
+    ("apply_seconds", 1e6, "Batches of entries in state machines.", |r| &r.apply_us),
+    ("turn_seconds", 1e6, "Turns of the shard, without the wait for work.", |r| &r.turn_us),
+    ("wal_batch_bytes", 1.0, "Sizes of the WAL's batches.", |r| &r.batch_bytes),
+];
+
+type Labels = Vec<(&'static str, String)>;
+
+/// Encodes metrics, each with the labels `cluster` and `node`.
+pub(super) fn page(config: &Config, metrics: impl Collector) -> Response {
+    let labels = [("cluster", config.cluster.name.clone()), ("node", config.node.id.to_string())];
+    let labels = labels.into_iter().map(|(name, value)| (name.into(), value.into()));
+    let (mut registry, mut body) = (Registry::with_prefix_and_labels("tidelog", labels), String::new());
+    registry.register_collector(Box::new(metrics));
+    text::encode(&mut body, &registry).expect("a string takes any text");
+    Response { code: 200, content_type: "application/openmetrics-text; version=1.0.0; charset=utf-8", body }
+}
+
+fn family(
+    out: &mut DescriptorEncoder<'_>,
+    (name, kind, help): (&str, MetricType, &str),
+    series: impl IntoIterator<Item = (Labels, f64)>,
+) -> Result {
+    let mut family = out.encode_descriptor(name, help, None, kind)?;
+    series.into_iter().try_for_each(|(labels, value)| match kind {
+        _ if labels.is_empty() => family.encode_gauge(&value),
+        Counter => family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, f64>(&value, None),
+        _ => family.encode_family(&labels)?.encode_gauge(&value),
+    })
+}
+
+/// The metrics of a node. Their number does not depend on its partitions.
+#[derive(Debug)]
+pub(super) struct Node {
+    pub(super) reports: Vec<Arc<ShardReport>>,
+    pub(super) is_live: bool,
+    pub(super) is_ready: bool,
+}
+
+impl Node {
+    /// The series of all shards that have one further label.
+    fn by<'a, L: ToString, I: Iterator<Item = (L, f64)>>(
+        &'a self,
+        label: &'static str,
+        values: impl Fn(&'a ShardReport) -> I,
+    ) -> impl Iterator<Item = (Labels, f64)> {
+        self.reports.iter().flat_map(move |report| {
+            values(report).map(move |(of, value)| (vec![shard(report), (label, of.to_string())], value))
+        })
+    }
+}
+
+fn shard(report: &ShardReport) -> (&'static str, String) {
+    ("shard", report.shard.to_string())
+}
+
+impl Collector for Node {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
+        let (out, version) = (&mut out, vec![("version", env!("CARGO_PKG_VERSION").into())]);
+        family(out, ("build_info", Gauge, "The version of the program."), [(version, 1.0)])?;
+        family(out, ("live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
+        family(out, ("ready", Gauge, "1 if /readyz passes."), [(Labels::new(), self.is_ready.into())])?;
+        for (name, kind, help, value) in OF_SHARDS {
+            family(out, (name, kind, help), self.reports.iter().map(|r| (vec![shard(r)], value(r))))?;
+        }
+        for (name, kind, help, value) in OF_PEERS {
+            family(
+                out,
+                (name, kind, help),
+                self.by("peer", |r| r.peers.iter().map(|peer| (peer.node, value(peer)))),
+            )?;
+        }
+        let requests = self.by("kind", |r| r.traffic.requests.iter().map(|(kind, n)| (kind, *n as f64)));
+        family(out, ("requests", Counter, "Requests of clients."), requests)?;
+        let errors = self.by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
+        family(out, ("request_errors", Counter, "Errors that clients were told."), errors)?;
+        let used = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
+        family(out, ("queue_used", Gauge, "Content of a queue, in the unit that ends its name."), used)?;
+        let limits = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
+        family(out, ("queue_limit", Gauge, "Capacity of a queue."), limits)?;
+        let symptoms = self.by("kind", |r| {
+            SymptomKind::NAMES
+                .iter()
+                .map(|(kind, name)| (name, r.symptoms.iter().any(|it| it.kind == *kind).into()))
+        });
+        family(out, ("symptom", Gauge, "1 while the shard has this symptom."), symptoms)?;
+        for (name, per_unit, help, of) in HISTOGRAMS {
+            let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+            for report in &self.reports {
+                let (histogram, labels) = (of(report), [shard(report)]);
+                let (sum, buckets) = (histogram.sum() as f64 / per_unit, octaves(histogram, per_unit));
+                family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
+                    sum,
+                    histogram.count(),
+                    &buckets,
+                    None,
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Joins the buckets into one for each power of two, which halves the number of series.
+fn octaves(histogram: &Histogram, per_unit: f64) -> Vec<(f64, u64)> {
+    let mut joined = 0;
+    let octave = |(end, count): (u64, u64)| {
+        joined += count;
+        let end = if end == u64::MAX {
+            f64::INFINITY
+        } else {
+            end.is_power_of_two().then_some(end as f64 / per_unit)?
+        };
+        Some((end, std::mem::take(&mut joined)))
+    };
+    histogram.buckets().filter_map(octave).collect()
+}
+
+/// The metrics of each log, summed over the node's replicas of it.
+#[derive(Debug, Default)]
+pub(super) struct Logs(BTreeMap<String, [u64; OF_LOGS.len()]>);
+
+const OF_LOGS: [(&str, &str); 4] = [
+    ("log_replicas", "The node's replicas of the log."),
+    ("log_partitions_led", "Those of them that lead."),
+    ("log_size_bytes", "Bytes that they keep."),
+    ("log_end_offsets", "The sum of their end offsets."),
+];
+
+impl Logs {
+    pub(super) fn of(status: &NodeStatus) -> Logs {
+        let mut logs = Logs::default();
+        for replica in status.partitions.iter().filter(|replica| !replica.log.is_empty()) {
+            let values =
+                [1, u64::from(replica.role == ReplicaRole::Leader), replica.bytes, replica.end.get()];
+            let sums = logs.0.entry(replica.log.clone()).or_default();
+            sums.iter_mut().zip(values).for_each(|(sum, value)| *sum = sum.saturating_add(value));
+        }
+        logs
+    }
+}
+
+impl Collector for Logs {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
+        OF_LOGS.into_iter().enumerate().try_for_each(|(at, (name, help))| {
+            let series = self.0.iter().map(|(log, sums)| (vec![("log", log.clone())], sums[at] as f64));
+            family(&mut out, (name, Gauge, help), series)
+        })
+    }
+}

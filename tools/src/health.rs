@@ -1,0 +1,520 @@
+//! The health of a cluster, judged from the statuses of its nodes. The judgement does no I/O.
+//!
+//! Each node judges its own [symptoms](tidelog::Symptom). This module adds what no single node knows: silent nodes, partitions
+//! that are not served, and settings that differ. It leaves out effects whose cause it names.
+
+use crate::output::count;
+use crate::roll_call::Line;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use tidelog::{NodeStatus, PartitionStatus, ReplicaRole, Symptom, SymptomKind};
+use tidelog_types::{NodeId, PartitionId, is_before_recovery};
+
+/// The most partitions that a finding names.
+const NAMED_MAX: usize = 3;
+
+/// The weight of a finding, heaviest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Severity {
+    /// A node or a partition does not serve.
+    Error,
+    /// Everything serves, but something is slow, stuck or at risk.
+    Warning,
+    /// The cluster is healthy all the same.
+    Note,
+}
+
+/// One thing that is wrong.
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding {
+    pub(crate) severity: Severity,
+    pub(crate) kind: &'static str,
+    /// The nodes to look at.
+    pub(crate) nodes: BTreeSet<NodeId>,
+    pub(crate) text: String,
+    /// The time for which it has lasted at least, or 0 if that is not known.
+    pub(crate) for_ms: u64,
+    pub(crate) advice: &'static str,
+}
+
+impl Finding {
+    fn new(
+        severity: Severity,
+        kind: &'static str,
+        nodes: impl IntoIterator<Item = NodeId>,
+        text: String,
+        for_ms: u64,
+    ) -> Finding {
+        Finding { severity, kind, nodes: nodes.into_iter().collect(), text, for_ms, advice: advice(kind) }
+    }
+}
+
+impl std::fmt::Display for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let age = if self.for_ms < 1000 { String::new() } else { format!(" (for {})", age(self.for_ms)) };
+        write!(f, "{}: {}{age}", self.kind, self.text)
+    }
+}
+
+fn advice(kind: &str) -> &'static str {
+    match kind {
+        "two_logs" => "Stop the node that was given up. `tidelog recover plan` names all such nodes.",
+        "unavailable" => {
+            "Bring the missing nodes back. If they are lost for good, run `tidelog recover plan`."
+        }
+        "node_down" => {
+            "Start it. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
+        }
+        "under_replicated" => "Stop no further node until the replicas have caught up.",
+        "disk_full" => "Free space, or run `tidelog log trim`.",
+        "node_slow" => "Check the host's processors, its swap and the limits of the process.",
+        "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
+        "clock_skew" => "Correct the clock. If it is right, run `tidelog cluster accept-time`.",
+        "damage" => "Check the disk, and replace it if the findings go on.",
+        "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
+        "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
+        "settings_differ" => "Make the nodes equal, unless a rolling change is under way.",
+        _ => "`tidelog status --partitions` and the node's log have the details.",
+    }
+}
+
+/// A time for people: `42 s`, `7 min`, `3 h`, `12 d`.
+pub(crate) fn age(ms: u64) -> String {
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000)];
+    let (unit, length) = units.into_iter().find(|(_, length)| ms >= 2 * length).unwrap_or(("s", 1000));
+    format!("{} {unit}", ms / length)
+}
+
+/// The state of a cluster.
+#[derive(Debug, Serialize)]
+pub(crate) struct Health {
+    pub(crate) healthy: bool,
+    nodes: usize,
+    nodes_up: usize,
+    /// With the consistent core.
+    partitions: usize,
+    served: usize,
+    under_replicated: usize,
+    pub(crate) findings: Vec<Finding>,
+}
+
+impl Health {
+    pub(crate) fn of(lines: &[Line]) -> Health {
+        let view = View::of(lines);
+        let (served, unserved): (Vec<_>, Vec<_>) =
+            view.partitions.values().partition(|it| it.is_served(None));
+        let weak = Vec::from_iter(served.iter().copied().filter(|it| it.is_under_replicated()));
+        let partitions = view.partitions.len() + view.unseen();
+        let mut findings = Vec::from_iter(view.two_logs());
+        if served.len() < partitions {
+            let waits = view.up.values().flat_map(|node| &node.waits);
+            let waited = waits
+                .filter(|wait| matches!(&*wait.kind, "leader" | "commit"))
+                .map(|wait| wait.waited_ms)
+                .max();
+            let (nodes, text) =
+                describe(partitions - served.len(), &unserved, "without a leader and a working majority");
+            findings.push(Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0)));
+        }
+        findings.extend(lines.iter().filter_map(|line| view.trouble_of(line)));
+        view.add_symptoms(&mut findings);
+        if !weak.is_empty() {
+            let (nodes, text) = describe(weak.len(), &weak, "with too few replicas in sync");
+            findings.push(Finding::new(Severity::Warning, "under_replicated", nodes, text, 0));
+        }
+        findings.extend(view.differences());
+        findings.sort_by_key(|finding| finding.severity);
+        Health {
+            healthy: findings.iter().all(|finding| finding.severity == Severity::Note),
+            nodes: lines.len(),
+            nodes_up: view.up.len(),
+            partitions,
+            served: served.len(),
+            under_replicated: weak.len(),
+            findings,
+        }
+    }
+
+    /// Whether every node and every partition serves.
+    pub(crate) fn serves(&self) -> bool {
+        self.findings.iter().all(|finding| finding.severity != Severity::Error)
+    }
+
+    /// The verdict and the counts in one line.
+    pub(crate) fn summary(&self) -> String {
+        let Health { nodes, nodes_up, partitions, served, .. } = self;
+        let verdict = if self.healthy { "healthy" } else { "NOT HEALTHY" };
+        match nodes_up {
+            0 => format!("{verdict}: no node answers"),
+            _ => format!(
+                "{verdict}: {nodes_up} of {nodes} nodes up, {served} of {partitions} partitions served"
+            ),
+        }
+    }
+
+    /// At most `most` lines with the heaviest findings, and what to do.
+    pub(crate) fn lines(&self, most: usize) -> Vec<String> {
+        let shown = if self.findings.len() > most { most - 1 } else { most };
+        let line = |finding: &Finding| format!("  {finding}. {}", finding.advice);
+        let more = self.findings.len().checked_sub(shown).filter(|more| *more > 0);
+        let more =
+            more.map(|more| format!("  {more} more findings: see `tidelog cluster health --output json`"));
+        self.findings.iter().take(shown).map(line).chain(more).collect()
+    }
+}
+
+/// Says why a node must not be stopped now. It may be if every partition in which it votes is served without it.
+pub(crate) fn obstacle_to_stop(lines: &[Line], node: NodeId) -> Option<String> {
+    let view = View::of(lines);
+    if view.up.is_empty() || !lines.iter().any(|line| line.status.node == node) {
+        return Some("no node that answers knows it".into());
+    }
+    let needs = |it: &&Partition<'_>| it.voters().any(|voter| voter == node) && !it.is_served(Some(node));
+    let needing = Vec::from_iter(view.partitions.values().filter(needs));
+    // A silent node may have the only replica of a partition.
+    let is_known = view.up.get(&node).is_some_and(|status| status.has_all_shards());
+    let all = needing.len() + if is_known { 0 } else { view.unseen() };
+    (all > 0).then(|| describe(all, &needing, "would have no working majority").1)
+}
+
+/// Describes `all` partitions, of which some are known. Also returns their voters that do not work.
+fn describe(all: usize, known: &[&Partition<'_>], state: &str) -> (BTreeSet<NodeId>, String) {
+    let missing: BTreeSet<NodeId> =
+        known.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect();
+    let mut names = Vec::from_iter(known.iter().take(NAMED_MAX).map(|it| match &*it.status.log {
+        "" => it.status.partition.to_string(),
+        log => format!("{log}/{}", it.status.number),
+    }));
+    names.extend((known.len() > NAMED_MAX).then(|| "…".into()));
+    names.extend((all > known.len()).then(|| format!("{} on no node that answers", all - known.len())));
+    let lacks =
+        if missing.is_empty() { String::new() } else { format!("; missing: {}", nodes_text(&missing)) };
+    (missing, format!("{} {state} ({}){lacks}", count(all as u64, "partition"), names.join(", ")))
+}
+
+fn nodes_text(nodes: &BTreeSet<NodeId>) -> String {
+    let numbers = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
+    format!("node{} {numbers}", if nodes.len() == 1 { "" } else { "s" })
+}
+
+/// A partition, as its newest replica describes it.
+struct Partition<'a> {
+    status: &'a PartitionStatus,
+    /// The voters that answer and can write. If there is a leader, they are also in sync with it.
+    working: Vec<NodeId>,
+}
+
+impl Partition<'_> {
+    fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.status.voters.iter().chain(&self.status.outgoing).copied()
+    }
+
+    fn working_among(&self, voters: &[NodeId], without: Option<NodeId>) -> usize {
+        voters.iter().filter(|node| self.working.contains(node) && Some(**node) != without).count()
+    }
+
+    fn is_served(&self, without: Option<NodeId>) -> bool {
+        let has_majority =
+            |voters: &[NodeId]| voters.is_empty() || self.working_among(voters, without) > voters.len() / 2;
+        self.status.role == ReplicaRole::Leader
+            && has_majority(&self.status.voters)
+            && has_majority(&self.status.outgoing)
+    }
+
+    fn is_under_replicated(&self) -> bool {
+        self.working_among(&self.status.voters, None)
+            < self.status.voters.len().max(self.status.replicas as usize)
+    }
+}
+
+/// The answers of the nodes, by node and by partition.
+struct View<'a> {
+    up: BTreeMap<NodeId, &'a NodeStatus>,
+    partitions: BTreeMap<PartitionId, Partition<'a>>,
+}
+
+impl<'a> View<'a> {
+    fn of(lines: &'a [Line]) -> View<'a> {
+        let up =
+            lines.iter().filter(|line| line.reachable).map(|line| (line.status.node, &line.status)).collect();
+        let mut view = View { up, partitions: BTreeMap::new() };
+        let rank =
+            |status: &PartitionStatus| (status.role == ReplicaRole::Leader, status.generation, status.last);
+        let unfit = BTreeSet::from_iter(
+            view.replicas()
+                .filter(|(_, it)| it.damaged > 0 || it.excluded)
+                .map(|(node, it)| (node, it.partition)),
+        );
+        for (_, status) in Vec::from_iter(view.replicas()) {
+            // A replica that the map lacks belongs to a log that was deleted.
+            let exists = status.replicas > 0 || status.partition == PartitionId::CORE;
+            if exists
+                && view
+                    .partitions
+                    .get(&status.partition)
+                    .is_none_or(|known| rank(known.status) < rank(status))
+            {
+                let works = |node: &NodeId| {
+                    view.up.get(node).is_some_and(|node| can_write(node))
+                        && !unfit.contains(&(*node, status.partition))
+                        && status.followers.iter().all(|follower| follower.node != *node || follower.in_sync)
+                };
+                let working = status.voters.iter().chain(&status.outgoing).copied().filter(works).collect();
+                view.partitions.insert(status.partition, Partition { status, working });
+            }
+        }
+        view
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = (NodeId, &'a PartitionStatus)> {
+        self.up.values().flat_map(|&node| node.partitions.iter().map(move |replica| (node.node, replica)))
+    }
+
+    /// The number of partitions of which no node has reported a replica.
+    fn unseen(&self) -> usize {
+        let newest = self.up.values().max_by_key(|node| node.map_version);
+        newest
+            .map_or(0, |node| (node.map_partitions as usize).saturating_add(1))
+            .saturating_sub(self.partitions.len())
+    }
+
+    fn symptoms(&self) -> impl Iterator<Item = (NodeId, &'a Symptom)> {
+        self.up.values().flat_map(|&node| node.symptoms.iter().map(move |symptom| (node.node, symptom)))
+    }
+
+    /// Finds a partition with one leader from before a recovery and one from after it. Two leaders with closer generations share
+    /// one log, and the older one is about to step down.
+    fn two_logs(&self) -> Option<Finding> {
+        let (node, old) =
+            self.replicas().filter(|(_, it)| it.role == ReplicaRole::Leader).find(|(_, old)| {
+                self.partitions
+                    .get(&old.partition)
+                    .is_some_and(|new| is_before_recovery(old.generation, new.status.generation))
+            })?;
+        let text = format!(
+            "partition {} has two logs that serve clients: node {node} was given up as lost in a recovery, and leads again",
+            old.partition
+        );
+        Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
+    }
+
+    /// The reason why a node does not serve.
+    fn trouble_of(&self, Line { status, error, .. }: &Line) -> Option<Finding> {
+        let NodeStatus { node, address, .. } = status;
+        let named = Some(*node).filter(|node| node.get() > 0);
+        let (kind, text) = match error {
+            Some(_) if named.is_none() => {
+                ("node_down", format!("no node of the cluster answers at {address}"))
+            }
+            Some(_) => ("node_down", format!("node {node} at {address} does not answer")),
+            None if !status.waiting.is_empty() => {
+                ("node_waiting", format!("node {node} does not serve: {}", status.waiting))
+            }
+            None if status.reports.len() < status.shards as usize => (
+                "shard_silent",
+                format!(
+                    "only {} of the {} shards of node {node} answer",
+                    status.reports.len(),
+                    status.shards
+                ),
+            ),
+            None if status.partitions.iter().any(|replica| replica.contradicted) => (
+                "contradicted",
+                format!("node {node} has committed entries that its leader lacks: keep its directory"),
+            ),
+            None => return None,
+        };
+        let missed = self.symptoms().filter(|(_, it)| it.peer == Some(*node)).map(|(_, it)| it.for_ms).max();
+        Some(Finding::new(Severity::Error, kind, named, text, missed.unwrap_or(0)))
+    }
+
+    fn add_symptoms(&self, findings: &mut Vec<Finding>) {
+        let mut symptoms = Vec::from_iter(self.symptoms());
+        symptoms.sort_by_key(|(_, symptom)| symptom.kind);
+        for (node, Symptom { kind, peer, text, for_ms, .. }) in symptoms {
+            let nodes = BTreeSet::from_iter(peer.iter().copied().chain([node]));
+            let explains = |known: &Finding| match known.kind {
+                "node_down" | "node_waiting" | "shard_silent" | "node_slow" => {
+                    !known.nodes.is_disjoint(&nodes)
+                }
+                other => other == kind.name() && known.nodes == nodes,
+            };
+            if peer.is_some() && findings.iter().any(explains) {
+                continue;
+            }
+            let severity = match kind {
+                SymptomKind::DiskFull | SymptomKind::PartitionStuck => Severity::Error,
+                SymptomKind::Damage if self.up[&node].partitions.iter().all(|it| it.damaged == 0) => {
+                    Severity::Note
+                }
+                _ => Severity::Warning,
+            };
+            findings.push(Finding::new(
+                severity,
+                kind.name(),
+                nodes,
+                format!("on node {node}, {text}"),
+                *for_ms,
+            ));
+        }
+    }
+
+    fn differences(&self) -> Option<Finding> {
+        let mut values: BTreeMap<&str, BTreeMap<&str, BTreeSet<NodeId>>> = BTreeMap::new();
+        for node in self.up.values() {
+            let settings = node
+                .settings
+                .iter()
+                .map(|(key, value)| (&**key, value))
+                .filter(|(key, _)| !key.starts_with("admin."));
+            for (key, value) in settings.chain([("the version", &node.version)]) {
+                values.entry(key).or_default().entry(value).or_default().insert(node.node);
+            }
+        }
+        let differences =
+            Vec::from_iter(values.iter().filter(|(_, values)| values.len() > 1).map(|(key, values)| {
+                let values = Vec::from_iter(
+                    values.iter().map(|(value, nodes)| format!("{value} on {}", nodes_text(nodes))),
+                );
+                format!("{key} is {}", values.join(" and "))
+            }));
+        (!differences.is_empty())
+            .then(|| Finding::new(Severity::Note, "settings_differ", [], differences.join("; "), 0))
+    }
+}
+
+fn can_write(node: &NodeStatus) -> bool {
+    node.waiting.is_empty()
+        && node.stalled_ms == 0
+        && node.symptoms.iter().all(|it| it.kind != SymptomKind::DiskFull)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use tidelog::FollowerStatus;
+    use tidelog_types::{Generation, filled};
+
+    /// Four nodes. The nodes 1 to 3 have the core and one partition, and node 1 leads both.
+    pub(crate) fn cluster() -> Vec<Line> {
+        let node = |id: u64| {
+            let followers = [2, 3].map(|id| filled!(FollowerStatus { node: NodeId(id), in_sync: true }));
+            let replica = |(partition, log, replicas): (PartitionId, &str, u32)| {
+                let (role, followers) =
+                    if id == 1 { (ReplicaRole::Leader, followers.to_vec()) } else { Default::default() };
+                filled!(PartitionStatus {
+                    partition,
+                    log: log.into(),
+                    replicas,
+                    role,
+                    followers,
+                    voters: [1, 2, 3].map(NodeId).into()
+                })
+            };
+            let held = [(PartitionId(0), "orders", 3), (PartitionId::CORE, "", 0)];
+            let partitions = held.into_iter().filter(|_| id < 4).map(replica).collect();
+            let (reports, scrub) = (vec![Default::default()], vec![Default::default()]);
+            let status = filled!(NodeStatus {
+                node: NodeId(id),
+                partitions,
+                map_partitions: 1,
+                shards: 1,
+                reports,
+                scrub
+            });
+            Line { reachable: true, status, ..Line::default() }
+        };
+        (1..=4).map(node).collect()
+    }
+
+    fn stop(line: &mut Line) {
+        *line = Line {
+            status: filled!(NodeStatus { node: line.status.node }),
+            error: Some("refused".into()),
+            ..Line::default()
+        };
+    }
+
+    fn suffer(line: &mut Line, kind: SymptomKind, peer: Option<u64>) {
+        line.status.symptoms.push(filled!(Symptom { kind, peer: peer.map(NodeId) }));
+    }
+
+    fn found(lines: &[Line]) -> Vec<String> {
+        Health::of(lines).findings.iter().map(|it| format!("{} {}", it.kind, nodes_text(&it.nodes))).collect()
+    }
+
+    #[test]
+    fn a_stopped_node_is_named_once_and_a_second_one_ends_the_service() {
+        let mut lines = cluster();
+        assert_eq!(Health::of(&lines).summary(), "healthy: 4 of 4 nodes up, 2 of 2 partitions served");
+        stop(&mut lines[2]);
+        suffer(&mut lines[0], SymptomKind::PeerUnreachable, Some(3));
+        assert_eq!(found(&lines), ["node_down node 3", "under_replicated node 3"]);
+        stop(&mut lines[1]);
+        assert_eq!(found(&lines)[0], "unavailable nodes 2, 3", "node 1 still believes that it leads");
+        stop(&mut lines[0]);
+        assert!(Health::of(&lines).findings[0].text.contains("2 on no node that answers"));
+    }
+
+    /// `status` exited with 0 in both cases.
+    #[test]
+    fn nodes_that_answer_do_not_serve_without_a_leader_or_without_space() {
+        let (mut leaderless, mut full) = (cluster(), cluster());
+        leaderless[0].status.partitions[0].role = ReplicaRole::Candidate;
+        suffer(&mut full[3], SymptomKind::DiskFull, None);
+        assert_eq!(
+            [cluster(), leaderless, full].map(|lines| Health::of(&lines).serves()),
+            [true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_slow_node_is_blamed_and_not_the_links_to_it() {
+        let mut lines = cluster();
+        suffer(&mut lines[0], SymptomKind::PeerSlow, Some(4));
+        suffer(&mut lines[3], SymptomKind::PeerSlow, Some(1));
+        assert_eq!(found(&lines), ["peer_slow nodes 1, 4"]);
+        suffer(&mut lines[3], SymptomKind::NodeSlow, None);
+        assert_eq!(found(&lines), ["node_slow node 4"]);
+    }
+
+    #[test]
+    fn a_node_may_stop_only_if_the_others_are_a_majority_in_sync() {
+        let may =
+            |lines: &[Line]| [1, 2, 3, 4, 9].map(|node| obstacle_to_stop(lines, NodeId(node)).is_none());
+        assert_eq!(may(&cluster()), [true, true, true, true, false]);
+        let [mut behind, mut damaged, mut joint] = [(); 3].map(|()| cluster());
+        behind[0].status.partitions[0].followers[1].in_sync = false;
+        damaged[2].status.partitions[0].damaged = 1;
+        joint[0].status.partitions[0].outgoing = [1, 2, 7].map(NodeId).into();
+        for lines in [behind, damaged, joint] {
+            assert_eq!(may(&lines), [false, false, true, true, false]);
+        }
+    }
+
+    #[test]
+    fn leaders_of_two_logs_are_told_from_a_change_of_the_leader() {
+        let mut lines = cluster();
+        lines[1].status.partitions[0].role = ReplicaRole::Leader;
+        lines[0].status.partitions[0].generation = Generation(8);
+        assert!(Health::of(&lines).healthy);
+        lines[0].status.partitions[0].generation = Generation(8 + Generation::ERA);
+        assert_eq!(found(&lines), ["two_logs node 2"]);
+    }
+
+    #[test]
+    fn repaired_damage_and_different_settings_are_only_notes() {
+        let mut lines = cluster();
+        for (line, value) in lines.iter_mut().zip(["1s", "1s", "2s", "1s"]) {
+            line.status.settings.insert("replication.election_timeout".into(), value.into());
+            suffer(line, SymptomKind::Damage, None);
+        }
+        let health = Health::of(&lines);
+        assert!(health.healthy && health.lines(3)[2].contains("3 more findings"));
+        assert_eq!(
+            health.findings[4].text,
+            "replication.election_timeout is 1s on nodes 1, 2, 4 and 2s on node 3"
+        );
+    }
+}
