@@ -33,7 +33,7 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
         );
     }
     cluster.done(&["log", "create", "many", "--partitions", "100"]);
-    cluster.done(&["cursor", "set", "default", "reader", "0"]);
+    cluster.done(&["cursor", "set", "reader", "--offset", "0"]);
     assert_eq!(scrape_with("tidelog_partitions_led", " 102.0").lines().count(), few.lines().count());
     assert!(get(&ready, "/metrics/logs").contains("log=\"many\"} 100.0"));
     assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
