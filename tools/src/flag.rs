@@ -105,7 +105,7 @@ mod tests {
     fn bytes_with_and_without_a_unit() {
         assert_eq!(bytes("1024"), Ok(1024));
         assert_eq!(bytes("16KiB"), Ok(16384));
-        assert!(bytes("16KB").unwrap_err().contains("KiB"));
+        assert!(bytes("16K").unwrap_err().contains("KiB"));
         assert!(bytes("-1").is_err());
     }
 

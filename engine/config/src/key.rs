@@ -146,8 +146,8 @@ impl Key {
     pub fn unit(&self) -> &'static str {
         match self.kind {
             Kind::Count { .. } | Kind::NodeId(_) => "a whole number",
-            Kind::Size { .. } => "a size: a whole number with B, KiB, MiB, GiB or TiB",
-            Kind::Time { .. } => "a duration: a whole number with us, ms, s, min or h",
+            Kind::Size { .. } => "a size with its unit, such as 16MiB or 1.5GB",
+            Kind::Time { .. } => "a duration with its unit, such as 50ms, 1.5s or 7d",
             Kind::Shards(_) => "a whole number, or \"auto\"",
             Kind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
             Kind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
@@ -323,10 +323,11 @@ impl Key {
             Kind::Size { field, min, max, step } => {
                 let bytes = unit::size(text).map_err(|e| e.to_string())?;
                 self.within(bytes, *min, *max)?;
-                if !bytes.is_multiple_of(*step) {
+                // Hardly any size in powers of 1000 is a multiple, so those are rounded down.
+                if !bytes.is_multiple_of(*step) && (bytes < *step || !unit::is_decimal(text)) {
                     return Err(format!("must be a multiple of {}", unit::size_text(*step)));
                 }
-                (field.set)(config, bytes);
+                (field.set)(config, bytes - bytes % step);
             }
             Kind::Time { field, min, max } => {
                 let duration = unit::duration(text).map_err(|e| e.to_string())?;

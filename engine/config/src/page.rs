@@ -127,6 +127,7 @@ One TOML file configures a node. The file is checked before anything is opened. 
 units and contradictions between keys are refused. All complaints are reported at once, each with key, value, bound, line and column.
 
 ```
+tidelog config init node.toml                     # a new file, with comments
 tidelog config check node.toml                    # all errors and warnings
 tidelog config show node.toml                     # every key with its value and the origin of the value
 tidelog config explain node.toml wal.segment_size # one key: value, effect, origin, unit, bounds
@@ -166,6 +167,9 @@ election_timeout = "500ms"
 [snapshot]
 every = "64MiB"
 ```
+
+Durations take `us`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
+(powers of 1000, rounded down where a key needs a multiple). Fractions and sums work too: `1.5s`, `1h30m`.
 
 The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. A value has no quotes, but
 `TIDELOG_CLUSTER_NODES` is written as in the file. A variable that names a section and none of its keys is refused. `TIDELOG_CLUSTER`
