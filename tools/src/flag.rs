@@ -1,5 +1,6 @@
 //! Parsing the values of flags: durations, sizes, addresses, partitions, ranges of seeds.
 
+use chrono::DateTime;
 use std::ops::Range;
 use std::time::Duration;
 use tidelog::Address;
@@ -50,20 +51,32 @@ pub(crate) fn place(text: &str) -> Result<At, String> {
     Ok(At { offset: Offset(number(offset)?), era: era.map(number).transpose()?.map(Era) })
 }
 
-/// The start of a read: a [`place`], `first`, `now`, a time ago, or `@` and milliseconds since 1970.
-pub(crate) fn start(text: &str) -> Result<Start, String> {
-    let wrong = || "expected an offset, `first`, `now`, a time ago such as `10min`, or `@` and milliseconds since 1970";
-    let ms = match (text, text.strip_prefix('@'), place(text)) {
-        ("first", ..) => return Ok(Start::First),
-        ("now", ..) => return Ok(Start::End),
-        (.., Ok(at)) => return Ok(Start::At(at)),
-        (_, Some(since_1970), _) => since_1970.parse().map_err(|_| wrong())?,
-        _ => {
-            let at = clock::wall().saturating_sub(duration(text).map_err(|_| wrong())?);
-            u64::try_from(at.as_millis()).unwrap_or(u64::MAX)
-        }
+/// A moment: a time of RFC 3339, a date (at midnight UTC), a time ago, or `@` and milliseconds since 1970.
+pub(crate) fn time(text: &str) -> Result<ReplicatedMs, String> {
+    let iso = DateTime::parse_from_rfc3339(text)
+        .or_else(|_| DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")));
+    let ms = match (text.strip_prefix('@'), iso) {
+        (Some(since_1970), _) => since_1970.parse().ok(),
+        (_, Ok(time)) => u64::try_from(time.timestamp_millis()).ok(),
+        _ => duration(text)
+            .ok()
+            .and_then(|ago| u64::try_from(clock::wall().saturating_sub(ago).as_millis()).ok()),
     };
-    Ok(Start::Time(ReplicatedMs(ms)))
+    ms.map(ReplicatedMs).ok_or_else(|| {
+        "write a time with its zone (2026-03-01T12:00:00Z), a date in UTC (2026-03-01), a time ago (10min), or `@` and milliseconds since 1970".into()
+    })
+}
+
+/// The start of a read: a [`place`], `first`, `now`, or a [`time`].
+pub(crate) fn start(text: &str) -> Result<Start, String> {
+    match (text, place(text)) {
+        ("first", _) => Ok(Start::First),
+        ("now", _) => Ok(Start::End),
+        (_, Ok(at)) => Ok(Start::At(at)),
+        _ => time(text)
+            .map(Start::Time)
+            .map_err(|how| format!("expected an offset, `first`, `now` or a time: {how}")),
+    }
 }
 
 /// The address of a node: `IP:port` or `host:port`.
@@ -124,7 +137,10 @@ mod tests {
         );
         assert_eq!(start("@1760000000000"), Ok(Start::Time(ReplicatedMs(1_760_000_000_000))));
         assert!(matches!(start("10min"), Ok(Start::Time(ReplicatedMs(1..)))));
-        for wrong in ["", "later", "@noon", "-3", "3@"] {
+        for midnight in ["1970-01-02", "1970-01-02T00:00:00Z", "1970-01-02 02:00:00.000+02:00"] {
+            assert_eq!(start(midnight), Ok(Start::Time(ReplicatedMs(86_400_000))), "{midnight}");
+        }
+        for wrong in ["", "2026-02-30", "2026-03-01T12:00:00", "later", "@noon", "-3", "3@"] {
             assert!(start(wrong).is_err(), "{wrong}");
         }
     }

@@ -1,7 +1,7 @@
 //! Output on stdout: lines for people, or one JSON object on each line for programs.
 
 use serde::Serialize;
-use std::io::{BufWriter, StdoutLock, Write};
+use std::io::{BufWriter, IsTerminal, StdoutLock, Write};
 
 /// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
@@ -17,18 +17,39 @@ pub(crate) enum Output {
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct OutputArgs {
     /// Format of the output
-    #[arg(long, value_enum, default_value_t = Output::Text)]
+    #[arg(short, long, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,
+}
+
+impl OutputArgs {
+    /// Prints a single answer, as JSON or as text.
+    pub(crate) fn print(self, json: &impl Serialize, text: impl std::fmt::Display) -> std::io::Result<()> {
+        let mut out = Printer::new();
+        match self.output {
+            Output::Json => out.object(json)?,
+            Output::Text => out.line(text)?,
+        }
+        out.flush()
+    }
+
+    /// Prints the line that sums up the earlier ones. JSON has none, because programs count for themselves.
+    pub(crate) fn sum_up(self, text: impl std::fmt::Display) -> std::io::Result<()> {
+        if self.output == Output::Text { self.print(&(), text) } else { Ok(()) }
+    }
 }
 
 /// Buffered stdout. Call [`Printer::flush`] after output that a reader waits for.
 pub(crate) struct Printer {
     stdout: BufWriter<StdoutLock<'static>>,
+    is_terminal: bool,
 }
 
 impl Printer {
     pub(crate) fn new() -> Printer {
-        Printer { stdout: BufWriter::new(std::io::stdout().lock()) }
+        Printer {
+            stdout: BufWriter::new(std::io::stdout().lock()),
+            is_terminal: std::io::stdout().is_terminal(),
+        }
     }
 
     /// Writes a line of text.
@@ -65,6 +86,11 @@ impl Printer {
         &mut self.stdout
     }
 
+    /// Whether the bytes of records and values must be [`escaped`], because a terminal would obey them.
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.is_terminal
+    }
+
     pub(crate) fn flush(&mut self) -> std::io::Result<()> {
         self.stdout.flush()
     }
@@ -73,6 +99,27 @@ impl Printer {
 /// Ignores a broken pipe, because a reader that has left (`| head`) is no failure.
 pub(crate) fn unless_gone(written: std::io::Result<()>) -> std::io::Result<()> {
     written.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+}
+
+/// Any bytes as one line of text. Control characters other than tabs, and bytes that are not UTF-8, become `\n` or `\xff`.
+pub(crate) fn escaped(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c.is_control() && c != '\t' {
+                true => text.extend(c.to_string().as_bytes().escape_ascii().map(char::from)),
+                false => text.push(c),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
+/// Milliseconds since 1970 as a time that [`crate::flag::time`] reads: `2026-03-01T12:00:00.000Z`.
+pub(crate) fn iso_time(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
+    time.map_or_else(|| format!("@{ms}"), |time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
 }
 
 /// Formats a number with its noun: `1 record`, `2 records`.
@@ -97,6 +144,12 @@ pub(crate) fn about(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escaped_bytes_have_no_control_characters() {
+        assert_eq!(escaped("grün \"a\"".as_bytes()), "grün \"a\"");
+        assert_eq!(escaped(b"\x1b[2J\n\xff\xc2\x9b"), r"\x1b[2J\n\xff\xc2\x9b");
+    }
 
     #[test]
     fn numbers_read_well() {

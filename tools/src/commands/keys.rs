@@ -2,7 +2,7 @@
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, unless_left};
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::{Output, OutputArgs, Printer, escaped};
 use crate::{interrupted, logging};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,8 @@ all of them together 64 MiB. Everything else belongs into partitions.";
 const GET_EXAMPLES: &str = "Example:
   tidelog core get jobs/limit --cluster 127.0.0.1:7101
 
-Prints the value as it is, without a line end. Exits with 1 if there is no such key, or if no node answers: with --output json, a \
+Prints the value as it is, without a line end. On a terminal, bytes that are not text are escaped. \
+Exits with 1 if there is no such key, or if no node answers: with --output json, a \
 key that is not there has a line with version 0.";
 const PUT_EXAMPLES: &str = "Examples:
   tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
@@ -229,6 +230,10 @@ fn get(args: &KeyArgs) -> Result<Exit, Failure> {
     };
     match args.output.output {
         Output::Json => out.object(&Line::of(&view.key, &view.value, view.version))?,
+        Output::Text if out.is_terminal() => {
+            let value = view.value.strip_suffix(b"\n").unwrap_or(&view.value);
+            value.split(|byte| *byte == b'\n').try_for_each(|line| out.line(escaped(line)))?;
+        }
         Output::Text => out.writer().write_all(&view.value)?,
     }
     out.flush()?;
@@ -242,7 +247,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         match args.output.output {
             Output::Json => out.object(&Line::of(&view.key, &view.value, view.version))?,
             Output::Text => {
-                let (key, value) = (String::from_utf8_lossy(&view.key), String::from_utf8_lossy(&view.value));
+                let (key, value) = (escaped(&view.key), escaped(&view.value));
                 out.line(format!("{key} = {value}  (version {})", view.version))?;
             }
         }
@@ -266,11 +271,11 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
             (Output::Json, Some(value)) => out.object(&Line::of(&key, value, version))?,
             (Output::Json, None) => out.object(&Deleted { key: Bytes::of(&key), deleted: true, version })?,
             (Output::Text, Some(value)) => {
-                let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(value));
+                let (key, value) = (escaped(&key), escaped(value));
                 out.line(format!("{key} = {value}  (version {version})"))?;
             }
             (Output::Text, None) => {
-                out.line(format!("{} was deleted  (version {version})", String::from_utf8_lossy(&key)))?;
+                out.line(format!("{} was deleted  (version {version})", escaped(&key)))?;
             }
         }
         out.flush()?;

@@ -2,7 +2,7 @@
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, unless_left};
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::{Output, OutputArgs, Printer, escaped};
 use crate::{flag, interrupted, logging};
 use serde::Serialize;
 use std::time::Duration;
@@ -363,8 +363,10 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
                 out.object(&Listed { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
             }
             Output::Text => out.line(format!(
-                "{}: {what} {name}, held by {holder}, {} s, {keys} keys",
+                "{}: {what} {}, held by {}, {} s, {keys} keys",
                 lease.lease,
+                escaped(name.as_bytes()),
+                escaped(holder.as_bytes()),
                 f64::from(ttl_ms) / 1000.0
             ))?,
         }

@@ -4,7 +4,7 @@ use super::ClusterArgs;
 use super::cursor::CursorLine;
 use crate::failure::{Exit, Failure, unless_left};
 use crate::flag::{self, Limit};
-use crate::output::{Output, OutputArgs, Printer, about, count};
+use crate::output::{OutputArgs, about, count};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -101,12 +101,7 @@ impl CommonArgs {
 
     /// Prints an answer as JSON or as text.
     pub(super) fn print(&self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        let mut out = Printer::new();
-        match self.output.output {
-            Output::Json => out.object(json)?,
-            Output::Text => out.line(text())?,
-        }
-        Ok(out.flush()?)
+        Ok(self.output.print(json, text())?)
     }
 }
 

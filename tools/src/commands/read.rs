@@ -1,10 +1,10 @@
 //! `tidelog read`: prints committed records.
 
-use super::{ClusterArgs, RecordArgs};
+use super::{ClusterArgs, Framing, RecordArgs};
 use crate::failure::{Exit, Failure, unless_left};
 use crate::flag;
 use crate::framing;
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::{Output, OutputArgs, Printer, escaped, iso_time};
 use base64::Engine as _;
 use serde::Serialize;
 use std::io::Write;
@@ -20,7 +20,8 @@ pub(crate) const READ_EXAMPLES: &str = "Examples:
   tidelog read --cluster 127.0.0.1:7101,127.0.0.1:7102 --node 2 --framing length > copy
   tidelog read --cluster 127.0.0.1:7101 --node 2 --max-staleness 200ms --output json
 
-Without --from or --last the command begins at the first record that is kept.";
+Without --from or --last the command begins at the first record that is kept. On a terminal, bytes that are not text are \
+escaped. A file or a pipe gets them as they are.";
 
 /// Most bytes asked for at a time.
 const PIECE_BYTES: u32 = 2 << 20;
@@ -43,12 +44,12 @@ pub(crate) enum Level {
 /// The first record of a read or a tail.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Where to begin: an offset (`17`, or `17@2` with its era), `first`, `now`, a time ago (`10min`), or milliseconds
-    /// since 1970 (`@1760000000000`)
+    /// Where to begin: an offset (`17`, or `17@2` with its era), `first`, `now`, a time (`2026-03-01T12:00:00Z`), a date
+    /// in UTC, a time ago (`10min`), or milliseconds since 1970 (`@1760000000000`)
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
     from: Option<Start>,
     /// Begin with the last N records
-    #[arg(long, value_name = "N", conflicts_with = "from")]
+    #[arg(short = 'n', long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
 }
 
@@ -59,6 +60,39 @@ impl StartArgs {
         let bounds = partition.read_page(..Offset::ZERO, level).wait()?.bounds;
         let first = Offset(bounds.end.0.saturating_sub(last));
         Ok(Some(if first > bounds.start { first.into() } else { Start::First }))
+    }
+}
+
+/// The form in which records are printed.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PrintArgs {
+    /// Begin each line of text with the record's time and offset
+    #[arg(long, conflicts_with = "framing")]
+    timestamps: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+impl PrintArgs {
+    pub(super) fn is_json(&self) -> bool {
+        self.output.output == Output::Json
+    }
+
+    pub(super) fn record(&self, out: &mut Printer, framing: Framing, record: &Record) -> std::io::Result<()> {
+        if self.is_json() {
+            out.object(&Line::of(record))
+        } else if self.timestamps {
+            out.line(format_args!(
+                "{} {} {}",
+                iso_time(record.timestamp.get()),
+                record.offset,
+                escaped(&record.payload)
+            ))
+        } else if out.is_terminal() {
+            out.line(escaped(&record.payload))
+        } else {
+            framing::write(out.writer(), framing, &record.payload)
+        }
     }
 }
 
@@ -89,12 +123,12 @@ pub(crate) struct Args {
     #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
-    pub(crate) output: OutputArgs,
+    print: PrintArgs,
 }
 
 /// The line of one record.
 #[derive(Serialize)]
-pub(super) struct Line {
+struct Line {
     offset: u64,
     era: u64,
     index: u64,
@@ -104,7 +138,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    pub(super) fn of(record: &Record) -> Line {
+    fn of(record: &Record) -> Line {
         Line {
             offset: record.offset.get(),
             era: record.generation.era().get(),
@@ -246,16 +280,10 @@ fn read(args: Args) -> Result<Exit, Failure> {
         timeout: args.timeout,
     };
     let mut out = Printer::new();
-    let json = args.output.output == Output::Json;
     let Page { bounds, high_water, staleness, .. } = read_all(&client, &reading, |record| {
-        if json {
-            out.object(&Line::of(&record))?;
-        } else {
-            framing::write(out.writer(), args.records.framing, &record.payload)?;
-        }
-        Ok(())
+        Ok(args.print.record(&mut out, args.records.framing, &record)?)
     })?;
-    if json {
+    if args.print.is_json() {
         // A linearizable read includes everything from before it began.
         let staleness = if level.is_linearizable() { Some(Duration::ZERO) } else { staleness };
         let staleness_ms = staleness.map(milliseconds);

@@ -1,11 +1,11 @@
 //! `tidelog tail`: prints committed records, and each new one when it is committed.
 
 use super::member::LOOK;
-use super::read::{Line, StartArgs};
+use super::read::{PrintArgs, StartArgs};
 use super::{ClusterArgs, RecordArgs};
 use crate::failure::{Exit, Failure, unless_left};
-use crate::output::{Output, OutputArgs, Printer};
-use crate::{flag, framing, interrupted, logging};
+use crate::output::Printer;
+use crate::{flag, interrupted, logging};
 use serde::Serialize;
 use std::task::Poll;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "D", default_value = "60s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
-    pub(crate) output: OutputArgs,
+    print: PrintArgs,
 }
 
 /// A line of the JSON output that is no record.
@@ -67,7 +67,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let mut tail = partition.tail(from.unwrap_or(Start::End)).within(args.timeout);
     interrupted::on_reader_gone(|| Exit::Done)?;
     let mut out = Printer::new();
-    let json = args.output.output == Output::Json;
+    let json = args.print.is_json();
     // `has_begun` is set after the first answer. `lacking` has the first and the latest time at which the node had no
     // replica.
     let (mut has_begun, mut lacking) = (false, None);
@@ -87,10 +87,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             return Ok(Exit::Done);
         };
         match next {
-            Ok(TailEvent::Record(record)) if json => out.object(&Line::of(&record))?,
-            Ok(TailEvent::Record(record)) => {
-                framing::write(out.writer(), args.records.framing, &record.payload)?;
-            }
+            Ok(TailEvent::Record(record)) => args.print.record(&mut out, args.records.framing, &record)?,
             Ok(TailEvent::CaughtUp { end }) if json => out.object(&Event::CaughtUp { end })?,
             Ok(TailEvent::Sealed { end }) if json => out.object(&Event::Sealed { end })?,
             Ok(_) => {}
