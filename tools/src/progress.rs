@@ -4,7 +4,8 @@ use crate::logging;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::cell::Cell;
 use std::io::IsTerminal;
-use tidelog_bench::Progress;
+use std::time::Duration;
+use tidelog_bench::{Progress, clock};
 
 /// Shows progress. It draws only when it is called, so it takes no processor time from a measurement. Dropping it
 /// removes the bar.
@@ -64,5 +65,36 @@ impl Drop for Bar {
     fn drop(&mut self) {
         self.bar.iter().for_each(ProgressBar::finish_and_clear);
         logging::flush();
+    }
+}
+
+/// Least time between two plain lines of a [`Wait`].
+const TOLD_EVERY: Duration = Duration::from_secs(1);
+
+/// Shows what a command waits for while the cluster does the work. Drop it before the result is printed.
+pub(crate) struct Wait {
+    bar: Bar,
+    /// The most work that was left at any time.
+    total: u64,
+    /// The last plain line, and its time.
+    told: (String, clock::Moment),
+}
+
+impl Wait {
+    pub(crate) fn new() -> Wait {
+        Wait { bar: Bar::new(), total: 1, told: (String::new(), clock::now()) }
+    }
+
+    /// Shows the obstacle. `left` counts the remaining work, if that is known.
+    pub(crate) fn tell(&mut self, why: &str, left: Option<u64>) {
+        if let Some(bar) = &self.bar.bar {
+            self.total = self.total.max(left.unwrap_or(0));
+            bar.set_length(self.total);
+            bar.set_position(left.map_or(bar.position(), |left| self.total - left));
+            bar.set_message(why.to_owned());
+        } else if self.told.0 != why && clock::now().since(self.told.1) >= TOLD_EVERY {
+            logging::say(&format!("waiting: {why}"));
+            self.told = (why.to_owned(), clock::now());
+        }
     }
 }

@@ -13,11 +13,11 @@ use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::progress::Wait;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError};
 use tidelog_bench::clock;
@@ -386,13 +386,13 @@ fn reach(
     let mut out = Printer::new();
     for &partition in partitions {
         let mut why = "no node that answers leads it".to_owned();
-        let mut told = String::new();
+        let mut wait = None;
         // The members that this command has found or asked for.
         let mut own: Vec<Members> = Vec::new();
         loop {
             let view = cluster.look(partition)?;
             match &view {
-                None if told.is_empty() => check_exists(&cluster.client, partition)?,
+                None if wait.is_none() => check_exists(&cluster.client, partition)?,
                 None => {}
                 Some(view) => {
                     let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
@@ -422,7 +422,8 @@ fn reach(
             });
             match (view, step) {
                 (Some(view), Some(None)) => {
-                    show(how, &view)?;
+                    drop(wait);
+                    how.output.print(&view, view.text())?;
                     break;
                 }
                 (Some(view), Some(Some(next))) if how.dry_run => {
@@ -450,25 +451,11 @@ fn reach(
                 return Err(Failure::failed(format!("partition {partition}: {why}"))
                     .advise("give the command again: it goes on from there"));
             }
-            if told != why {
-                // A terminal that is gone is no reason to stop.
-                let _ = writeln!(std::io::stderr(), "partition {partition}: waiting: {why}");
-                told.clone_from(&why);
-            }
+            wait.get_or_insert_with(Wait::new).tell(&format!("partition {partition}: {why}"), None);
             std::thread::park_timeout(LOOK);
         }
     }
     Ok(Exit::Done)
-}
-
-/// Prints the members of a partition.
-fn show(how: &HowArgs, view: &View) -> Result<(), Failure> {
-    let mut out = Printer::new();
-    match how.output.output {
-        Output::Json => out.object(view)?,
-        Output::Text => out.line(view.text())?,
-    }
-    Ok(out.flush()?)
 }
 
 /// The reason why a step is not done.

@@ -195,6 +195,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         watch.admin(move |waiting| waiting.drained.into_iter().for_each(|progress| _ = tell.send(progress)));
     let watched =
         if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
+    drop(admin);
     let last = watched.as_ref().ok().copied().or_else(|| told.try_iter().last());
     let last = last.map(|it| Drained { node, drained, leads: it.leads, holds: it.holds, keeps: it.keeps });
     let mut out = Printer::new();

@@ -146,11 +146,9 @@ fn operators_decide_about_zones_and_balance() {
     let (before, _) = voters("1");
     let from = before[0].as_u64().expect("a node");
     let to = (1..=4).find(|node| !before.contains(&json!(node))).expect("a node");
-    cluster.done(&["partition", "move", "1", "--from", &from.to_string(), "--to", &to.to_string()]);
-    wait_for("the replica to move", || {
-        let (now, rests) = voters("1");
-        (rests && now.contains(&json!(to)) && !now.contains(&json!(from))).then_some(())
-    });
+    cluster.done(&["partition", "move", "1", "--from", &from.to_string(), "--to", &to.to_string(), "--wait"]);
+    let (now, rests) = voters("1");
+    assert!(rests && now.contains(&json!(to)) && !now.contains(&json!(from)), "{now:?}");
     let (gone, there) = (from.to_string(), to.to_string());
     let again = ["partition", "move", "1", "--from", &gone, "--to", &there, "--cluster", &cluster.contact()];
     let again = tidelog(&again);

@@ -27,6 +27,8 @@ const REQUEST: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 pub struct Waiting {
     /// The obstacle, in words.
     pub why: String,
+    /// The number of replicas and leaderships that have yet to move, if it is known.
+    pub left: Option<u64>,
     /// The progress of a drain, if it is known.
     pub drained: Option<Drained>,
 }
@@ -137,7 +139,11 @@ impl From<Error> for NotDone {
 }
 
 fn later(why: String) -> NotDone {
-    NotDone::Later(Waiting { why, drained: None })
+    NotDone::Later(Waiting { why, left: None, drained: None })
+}
+
+fn moving(left: u64, why: String) -> NotDone {
+    NotDone::Later(Waiting { why, left: Some(left), drained: None })
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -273,7 +279,7 @@ impl Change {
             match self.progress(node).await? {
                 progress @ NodeProgress { lost: 0, .. } => Ok(progress),
                 NodeProgress { lost, holds, .. } => {
-                    Err(later(format!("node {node} lacks {lost} of its {}", count(holds, "replica"))))
+                    Err(moving(lost, format!("node {node} lacks {lost} of its {}", count(holds, "replica"))))
                 }
             }
         })
@@ -303,10 +309,10 @@ impl Change {
         self.until(|| async {
             match self.progress(node).await?.holds {
                 0 if self.core().await?.all.contains(&node.get()) => {
-                    Err(later(format!("node {node} is still a member of the consistent core")))
+                    Err(moving(0, format!("node {node} is still a member of the consistent core")))
                 }
                 0 => Ok(version),
-                holds => Err(later(format!("node {node} still holds {}", count(holds, "partition")))),
+                holds => Err(moving(holds, format!("node {node} still holds {}", count(holds, "partition")))),
             }
         })
         .await
@@ -348,7 +354,11 @@ impl Change {
                 }
                 _ => return Ok(progress),
             };
-            Err(NotDone::Later(Waiting { why, drained: Some(progress) }))
+            Err(NotDone::Later(Waiting {
+                why,
+                left: Some(leads + progress.holds.unwrap_or(0)),
+                drained: Some(progress),
+            }))
         })
         .await
     }

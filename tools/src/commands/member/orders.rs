@@ -5,8 +5,9 @@
 use super::partitions::said;
 use super::{Cluster, HowArgs, LOOK, forecast, nodes_of};
 use crate::failure::{Exit, Failure};
+use crate::flag;
 use crate::output::count;
-use crate::{flag, logging};
+use crate::progress::Wait;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tidelog::internal::request::{NodeStatus, RequestError};
@@ -16,9 +17,6 @@ use tidelog_net::Error;
 use tidelog_net::client::Admin;
 use tidelog_net::client::admin::{Removal, Waiting};
 use tidelog_types::{Address, Incarnation, NodeId};
-
-/// Least time between two lines about the progress.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct AdmitArgs {
@@ -55,17 +53,14 @@ impl<'a> Watch<'a> {
         Watch { cluster, until: clock::now().after(timeout) }
     }
 
-    /// Returns an `Admin` for the rest of the time. It prints what it waits for, and passes that to `heard`.
+    /// Returns an `Admin` for the rest of the time. Until it is dropped, it shows what it waits for, and passes that
+    /// to `heard`.
     pub(crate) fn admin(&self, heard: impl Fn(&Waiting) + Send + Sync + 'static) -> Admin {
-        let told = Mutex::new((String::new(), clock::now()));
+        let wait = Mutex::new(Wait::new());
         Admin::new(self.cluster.client.clone()).within(self.until.since(clock::now())).reporting(
             move |waiting| {
                 heard(waiting);
-                let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
-                if told.0 != waiting.why && clock::now().since(told.1) >= TOLD_EVERY {
-                    logging::say(&format!("waiting: {}", waiting.why));
-                    *told = (waiting.why.clone(), clock::now());
-                }
+                wait.lock().unwrap_or_else(PoisonError::into_inner).tell(&waiting.why, waiting.left);
             },
         )
     }
@@ -122,9 +117,10 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
     let (admin, id) = (watch.admin(|_| {}), NodeId(node));
     let progress =
         if replace { admin.replace(id, address) } else { admin.add(id, address) }.wait().map_err(failure)?;
+    drop(admin);
     let text = match replace {
         true => format!("node {node} has its {} again", count(progress.holds, "replica")),
-        false => format!("node {node} is a member of the cluster, and gets its share of the partitions"),
+        false => format!("node {node} has joined the cluster, and gets its share of the partitions"),
     };
     said(&args.how.output, progress.version, &text)
 }

@@ -1,21 +1,22 @@
 //! `tidelog partition`: the placement and the moves of partitions, and emergency changes of their members.
 
 use super::forecast::{self, DryRunArgs};
-use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, REQUEST, names, reach};
+use super::{Cluster, ClusterArgs, HowArgs, LEADER, LOOK, Members, Nodes, REQUEST, names, orders, reach};
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::output::{Output, OutputArgs, Printer, count};
+use crate::progress::Wait;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog::internal::request::RequestError;
+use tidelog::internal::request::{Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_cluster::Ring;
 use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::client::{Members as Held, NodeView, PartitionView};
-use tidelog_net::{ClientRequest, Error};
+use tidelog_net::{ClientRequest, Error, Target};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 
@@ -136,6 +137,12 @@ pub(crate) struct MoveArgs {
     /// The node that receives the replica
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: u64,
+    /// Wait until the replica has moved, and show the progress
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// How long --wait waits
+    #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
+    timeout: Duration,
     #[command(flatten)]
     plan: DryRunArgs,
     #[command(flatten)]
@@ -368,7 +375,10 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
     if let Some(text) = view_of(&cluster, partition)?.and_then(|view| is_moved(&view, from, to)) {
-        return said(&args.output, cluster.map_version()?, &text);
+        return match args.wait {
+            true => watch_move(&cluster, partition, args),
+            false => said(&args.output, cluster.map_version()?, &text),
+        };
     }
     cluster.expect_member(to)?;
     if !nodes_of(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
@@ -390,7 +400,50 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
             told => break told.map_err(Failure::failed)?,
         }
     };
+    if args.wait {
+        return watch_move(&cluster, partition, args);
+    }
     said(&args.output, map_version, &format!("partition {partition} moves from node {from} to node {to}"))
+}
+
+/// Waits for the end of a move. The progress is the number of entries that the new replica lacks.
+fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
+    let (from, to, until) = (args.from, args.to, clock::now().after(args.timeout));
+    let high_water = |node: NodeId| {
+        let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
+        let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER)).wait() else {
+            return None;
+        };
+        Some(
+            status
+                .partitions
+                .iter()
+                .find(|p| p.partition.get() == partition)
+                .map_or(0, |p| p.high_water.get()),
+        )
+    };
+    let mut wait = Wait::new();
+    while let Some(view) = view_of(cluster, partition)?.filter(|view| is_moved(view, from, to).is_some()) {
+        if view.order.is_none() {
+            drop(wait);
+            let text = format!("partition {partition} has moved from node {from} to node {to}");
+            return said(&args.output, cluster.map_version()?, &text);
+        }
+        let end = view.members.voters.iter().filter_map(|node| high_water(*node)).max();
+        let left = high_water(NodeId(to)).zip(end).map(|(has, end)| end.saturating_sub(has));
+        let why = match left {
+            None => format!("node {to}, or every voter of partition {partition}, does not answer"),
+            Some(0) => format!("node {to} is becoming a voter of partition {partition}"),
+            Some(left) => format!("node {to} lacks {left} of the entries of partition {partition}"),
+        };
+        wait.tell(&why, left);
+        if clock::now() >= until {
+            return Err(orders::failure(Error::Unknown { why }));
+        }
+        std::thread::park_timeout(LOOK);
+    }
+    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back"))
+        .advise(format!("`tidelog partition explain {partition}` says where the partition is, and why")))
 }
 
 fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
@@ -444,12 +497,7 @@ struct Done {
 
 /// Says that the consistent core has carried out a command.
 pub(crate) fn said(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
-    let mut out = Printer::new();
-    match output.output {
-        Output::Json => out.object(&Done { map_version })?,
-        Output::Text => out.line(text)?,
-    }
-    out.flush()?;
+    output.print(&Done { map_version }, text)?;
     Ok(Exit::Done)
 }
 

@@ -8,10 +8,10 @@ use crate::commands::log::{LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::progress::Wait;
 use crate::roll_call::ask_all;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_net::client::admin::{
@@ -153,7 +153,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     {
         say(&mut out, &args.of, (&plan, &found), p)?;
     }
-    let mut told = String::new();
+    let mut wait = Wait::new();
     while !args.dry_run
         && let Some(step) = recovery
             .next(&admin.statuses(recovery.nodes()).wait().map_err(Failure::failed)?)
@@ -163,13 +163,10 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         if clock::now() >= until {
             return Err(Failure::failed(why).advise("give the command again: it goes on from there"));
         }
-        if told != why {
-            // A terminal that is gone is no reason to stop.
-            let _ = writeln!(std::io::stderr(), "waiting: {why}");
-            told = why;
-        }
+        wait.tell(&why, None);
         std::thread::park_timeout(LOOK);
     }
+    drop(wait);
     let beyond: Nodes =
         plan.partitions.iter().filter(|p| p.is_beyond_recovery()).map(|p| p.partition).collect();
     if let Some(first) = beyond.first() {
