@@ -2,12 +2,14 @@
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, unless_left};
-use crate::output::{Output, OutputArgs, Printer, escaped};
+use crate::output::{Output, OutputArgs, Printer, count, escaped};
 use crate::{interrupted, logging};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::io::{Read, Write};
+use std::pin::Pin;
+use std::task::Poll;
 use tidelog_metadata::VALUE_BYTES_MAX;
 use tidelog_net::Error;
 use tidelog_net::client::{Change, Conflict, Outcome, WatchError};
@@ -19,7 +21,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 The key space is for small things that must be the same for all programs: settings, owners, places. A value has at most 24 KiB, and \
 all of them together 64 MiB. Everything else belongs into partitions.";
-const GET_EXAMPLES: &str = "Example:
+const GET_EXAMPLES: &str = "Examples:
+  tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
   tidelog core get jobs/limit --cluster 127.0.0.1:7101
 
 Prints the value as it is, without a line end. On a terminal, bytes that are not text are escaped. \
@@ -28,16 +31,19 @@ key that is not there has a line with version 0.";
 const PUT_EXAMPLES: &str = "Examples:
   tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
   tidelog core put jobs/owner worker-7 --if-version 0 --cluster 127.0.0.1:7101
-  tidelog core put settings - --cluster 127.0.0.1:7101 <settings.json
+  date | tidelog core put jobs/started - --cluster 127.0.0.1:7101
 
 With --if-version, the key is set only if it has that version: `core get --output json` and `core list` show versions, and 0 \
 means that there must be no such key. Exits with 1 if it has another one. With --output json, `outcome` says what was done: \
 \"done\", \"conflict\", \"unknown\" or \"refused\". With --lease, the key is deleted when that lease ends.";
-const DELETE_EXAMPLES: &str = "Example:
-  tidelog core delete jobs/owner --if-version 12 --cluster 127.0.0.1:7101";
+const DELETE_EXAMPLES: &str = "Examples:
+  tidelog core delete jobs/owner --cluster 127.0.0.1:7101
+  tidelog core delete --prefix jobs/ --cluster 127.0.0.1:7101
+
+With --prefix, the keys are deleted one by one. A key that is created meanwhile may stay.";
 const WATCH_EXAMPLES: &str = "Examples:
   tidelog core watch jobs/ --cluster 127.0.0.1:7101 --output json
-  tidelog core watch jobs/ --from 812 --cluster 127.0.0.1:7101
+  tidelog core watch jobs/ --from 1 --cluster 127.0.0.1:7101
 
 The command goes on until it is interrupted, through fail-over and restarts: it prints every change once. About 16,000 changes are \
 kept. Exits with 1 if those that come next are not.";
@@ -52,7 +58,7 @@ pub(crate) enum Command {
     /// Set a key
     #[command(after_help = PUT_EXAMPLES)]
     Put(PutArgs),
-    /// Delete a key
+    /// Delete a key, or all keys with a prefix
     #[command(after_help = DELETE_EXAMPLES)]
     Delete(DeleteArgs),
     /// List the keys with a given prefix, and their values
@@ -96,6 +102,9 @@ pub(crate) struct DeleteArgs {
     /// Delete the key only if it has this version
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
+    /// Delete all keys that begin with KEY
+    #[arg(long, conflicts_with = "if_version")]
+    prefix: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -189,12 +198,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Get(args) => get(&args),
         Command::Put(args) => {
             let value = match &*args.value {
-                "-" => {
-                    // Read one byte more than the limit, so that the core reports an oversized value.
-                    let mut value = Vec::new();
-                    std::io::stdin().lock().take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
-                    value
-                }
+                "-" => value_from_stdin()?,
                 value => value.into(),
             };
             let core = consistent_core(&args.at.cluster)?;
@@ -203,19 +207,67 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
                 (None, Some(lease)) => core.put_leased(args.at.key.as_str(), value, lease).wait().map(Ok),
                 (None, None) => core.put(args.at.key.as_str(), value).wait().map(Ok),
             };
-            changed(&args.at, done)
+            changed(&args.at, "set", done)
         }
+        Command::Delete(args) if args.prefix => delete_all(&args.at),
         Command::Delete(args) => {
             let core = consistent_core(&args.at.cluster)?;
             let done = match args.if_version {
                 Some(expected) => core.delete_if(args.at.key.as_str(), expected).wait(),
                 None => core.delete(args.at.key.as_str()).wait().map(Ok),
             };
-            changed(&args.at, done)
+            changed(&args.at, "deleted", done)
         }
         Command::List(args) => unless_left(list(&args)),
         Command::Watch(args) => unless_left(watch(&args)),
     }
+}
+
+/// Reads a value. The rest of an oversized one is only counted, and not to the end of an endless input.
+fn value_from_stdin() -> Result<Vec<u8>, Failure> {
+    const COUNTED_MAX: u64 = 1 << 30;
+    let unreadable = |error| Failure::failed(format!("cannot read the value from standard input: {error}"));
+    let (mut input, mut value) = (std::io::stdin().lock().take(COUNTED_MAX), Vec::new());
+    input.by_ref().take(VALUE_BYTES_MAX as u64).read_to_end(&mut value).map_err(unreadable)?;
+    let rest = std::io::copy(&mut input, &mut std::io::sink()).map_err(unreadable)?;
+    if rest == 0 {
+        return Ok(value);
+    }
+    let (bytes, more) = (value.len() as u64 + rest, if input.limit() == 0 { " or more" } else { "" });
+    Err(Failure::failed(format!(
+        "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {bytes}{more}"
+    ))
+    .advise("append it to a log, and keep its offset here"))
+}
+
+/// Deletes the keys that have a prefix now, one by one.
+fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit, Failure> {
+    const AT_ONCE: usize = 64;
+    if prefix.is_empty() {
+        // A script with an unset variable passes an empty argument.
+        return Err(Failure::usage("an empty prefix would delete all keys").advise("name a prefix"));
+    }
+    let core = consistent_core(cluster)?;
+    let keys = core.list(prefix.as_str()).wait().map_err(Failure::failed)?;
+    for some in keys.chunks(AT_ONCE) {
+        let mut sent: Vec<_> = some.iter().map(|view| core.delete(view.key.clone())).collect();
+        // A deletion begins when it is first polled.
+        let deleted = tidelog_io::wait_on_this_thread(None, |cx| {
+            for mut one in std::mem::take(&mut sent) {
+                if Pin::new(&mut one).poll(cx)?.is_pending() {
+                    sent.push(one);
+                }
+            }
+            if sent.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
+        });
+        deleted.transpose().map_err(|error| {
+            Failure::failed(format!("some keys with the prefix {prefix:?} may be left: {error}"))
+                .advise("give the command again")
+        })?;
+    }
+    let json = serde_json::json!({ "outcome": "done", "deleted": keys.len() });
+    output.print(&json, format!("deleted {} with the prefix {prefix:?}", count(keys.len() as u64, "key")))?;
+    Ok(Exit::Done)
 }
 
 fn get(args: &KeyArgs) -> Result<Exit, Failure> {
@@ -310,6 +362,7 @@ fn outcome(done: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option
 
 fn changed(
     KeyArgs { key, output, .. }: &KeyArgs,
+    verb: &str,
     done: Result<Result<u64, Conflict>, Error>,
 ) -> Result<Exit, Failure> {
     let (outcome, version) = outcome(&done);
@@ -339,7 +392,7 @@ fn changed(
         }
     };
     if output.output == Output::Text {
-        out.line(format!("version {version}"))?;
+        out.line(format!("the key {key:?} is {verb}  (version {version})"))?;
         out.flush()?;
     }
     Ok(Exit::Done)

@@ -33,7 +33,7 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "as it is");
     core(&cluster, &["put", "big", &"x".repeat(24577)]).refused(1, &["a value has at most 24576 bytes"]);
     let long = tidelog_with(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
-    long.refused(1, &["a value has at most 24576 bytes"]);
+    long.refused(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
     let absent = core(&cluster, &["get", "big"]);
     absent.refused(1, &["there is no key \"big\""]);
     assert_eq!(absent.json(), [json!({ "key": "big", "version": 0 })], "scripts can tell it from a failure");
@@ -54,5 +54,9 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     line(&core(&cluster, &["put", "other", "c"]));
     assert_eq!(watch.next_line(), json!({ "key": "other", "value": "c", "version": 5 }));
     assert_eq!(watch.stop_reading(), Some(0));
+
+    core(&cluster, &["delete", "--prefix", ""]).refused(2, &["would delete all keys"]);
+    assert_eq!(line(&core(&cluster, &["delete", "--prefix", "jobs/"]))["deleted"], 2);
+    assert_eq!(core(&cluster, &["list"]).json(), [json!({ "key": "other", "value": "c", "version": 5 })]);
     cluster.stop();
 }
