@@ -69,7 +69,7 @@ pub(crate) enum Command {
     /// Get, set, delete, list and watch keys in the cluster's consistent key-value store
     #[command(subcommand, after_help = keys::EXAMPLES)]
     Core(keys::Command),
-    /// Grant, renew, revoke and list leases on resources
+    /// Grant, renew, revoke and list leases on resources; run a command under a lease
     #[command(subcommand, after_help = leases::LEASE_EXAMPLES)]
     Lease(leases::LeaseCommand),
     /// Distribute tasks over a group of running programs
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn every_command_has_an_example() {
         fn look(command: &clap::Command, path: &str) {
-            for sub in command.get_subcommands() {
+            for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
                 let path = format!("{path} {}", sub.get_name());
                 let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
                 assert!(help.contains("Example") && help.contains(&path), "{path}: {help:?}");

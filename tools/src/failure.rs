@@ -13,6 +13,8 @@ pub(crate) enum Exit {
     Failed,
     /// The flags or the configuration are wrong.
     Usage,
+    /// Another program was run, and ended with this code.
+    Passed(u8),
 }
 
 impl Exit {
@@ -21,6 +23,7 @@ impl Exit {
             Exit::Done => 0,
             Exit::Failed => 1,
             Exit::Usage => 2,
+            Exit::Passed(code) => code,
         }
     }
 

@@ -1,5 +1,8 @@
 //! `tidelog lease` and `tidelog task`: resources and tasks that programs hold for as long as they stay alive.
 
+mod job;
+mod run;
+
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, unless_left};
 use crate::output::{Output, OutputArgs, Printer, escaped};
@@ -9,7 +12,7 @@ use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{LEASE_TIME_MS, check_name};
 use tidelog_net::Error;
-use tidelog_net::client::{Claim, Held, HeldTask, Outcome, TaskEvent};
+use tidelog_net::client::{Claim, ConsistentCore, Held, HeldTask, Outcome, TaskEvent};
 use tidelog_types::Fence;
 
 pub(crate) const LEASE_EXAMPLES: &str = "Examples:
@@ -53,6 +56,12 @@ pub(crate) enum LeaseCommand {
     /// Acquire a lease on a resource
     #[command(after_help = GRANT_EXAMPLES)]
     Grant(GrantArgs),
+    /// Run a command while holding a lease, and stop it before the lease can expire
+    #[command(after_help = run::EXAMPLES)]
+    Run(run::Args),
+    /// The second process of `lease run`
+    #[command(hide = true)]
+    Guard,
     /// Renew leases for their full time
     #[command(after_help = KEEP_EXAMPLES)]
     Keep(KeepArgs),
@@ -99,6 +108,9 @@ pub(crate) struct KeepArgs {
     /// The leases: at most 1,024
     #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
     leases: Vec<u64>,
+    /// Go on renewing, until the command is interrupted or one of the leases ends
+    #[arg(short, long)]
+    follow: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -112,6 +124,8 @@ pub(crate) struct RevokeArgs {
     lease: u64,
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -212,12 +226,13 @@ struct TaskLine {
 pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
     match command {
         LeaseCommand::Grant(args) => grant(&args),
+        LeaseCommand::Run(args) => run::run(&args),
+        LeaseCommand::Guard => Ok(job::guard()),
         LeaseCommand::Keep(args) => keep(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(failed)?;
-            let mut out = Printer::new();
-            out.line(format!("lease {} has ended", args.lease))?;
-            out.flush()?;
+            args.output
+                .print(&Kept { lease: args.lease, kept: false }, format!("lease {} has ended", args.lease))?;
             Ok(Exit::Done)
         }
         LeaseCommand::List(args) => unless_left(list(&args)),
@@ -254,6 +269,10 @@ fn failed(error: Error) -> Failure {
     }
 }
 
+fn taken(resource: &str, held: &Held) -> Failure {
+    Failure::failed(format!("{resource:?} is held by {:?}", held.holder)).advise("wait for it with --wait")
+}
+
 fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     let core = consistent_core(&args.cluster)?;
     // Without the letter, all digits could be decimal, and the core refuses a number as a name.
@@ -277,10 +296,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
             Err(_) if args.wait => {
                 core.wait_until_free(args.resource.as_str()).wait().map_err(failed)?;
             }
-            Err(held) => {
-                return Err(Failure::failed(format!("{:?} is held by {:?}", args.resource, held.holder))
-                    .advise("wait for it with --wait"));
-            }
+            Err(held) => return Err(taken(&args.resource, &held)),
         }
     };
     // The lease's time may have started as soon as the request was sent.
@@ -332,19 +348,47 @@ fn tell(args: &GrantArgs, Fence { resource, token }: Fence, left: Duration) -> s
 }
 
 fn keep(args: &KeepArgs) -> Result<Exit, Failure> {
-    let lost = consistent_core(&args.cluster)?.keep(args.leases.clone()).wait().map_err(failed)?;
-    let mut out = Printer::new();
-    for lease in &args.leases {
-        let kept = !lost.contains(lease);
-        match args.output.output {
-            Output::Json => out.object(&Kept { lease: *lease, kept })?,
-            Output::Text => {
-                out.line(format!("lease {lease} {}", if kept { "was kept" } else { "has ended" }))?
+    let (core, sent) = (consistent_core(&args.cluster)?, clock::now());
+    let tell = |lease: u64, kept: bool| {
+        args.output.print(
+            &Kept { lease, kept },
+            format!("lease {lease} {}", if kept { "was kept" } else { "has ended" }),
+        )
+    };
+    let mut lost = core.keep(args.leases.clone()).wait().map_err(failed)?;
+    args.leases.iter().try_for_each(|lease| tell(*lease, !lost.contains(lease)))?;
+    if args.follow && lost.is_empty() {
+        lost = follow(&core, &args.leases, sent)?;
+        lost.iter().try_for_each(|lease| tell(*lease, false))?;
+    }
+    Ok(if lost.is_empty() { Exit::Done } else { Exit::Failed })
+}
+
+/// Renews leases, whose last renewal was sent at `kept`, until some have ended. Returns those.
+fn follow(core: &ConsistentCore, leases: &[u64], mut kept: clock::Moment) -> Result<Vec<u64>, Failure> {
+    interrupted::on_interruption(|| Exit::Done)?;
+    interrupted::on_reader_gone(|| Exit::Done)?;
+    let all = core.leases().wait().map_err(failed)?;
+    let shortest = all.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.time_ms).min();
+    let ttl = Duration::from_millis(shortest.unwrap_or(*LEASE_TIME_MS.start()).into());
+    loop {
+        let due = kept.after(ttl / 3).max(clock::now().after(super::member::LOOK));
+        while clock::now() < due {
+            std::thread::park_timeout(due.since(clock::now()));
+        }
+        let sent = clock::now();
+        match core.keep(leases).wait_timeout(ttl / 3) {
+            Ok(lost) if lost.is_empty() => kept = sent,
+            Ok(lost) => return Ok(lost),
+            Err(_) if clock::now() < kept.after(ttl) => {}
+            Err(error) => {
+                return Err(Failure::failed(format!(
+                    "no renewal was answered for {ttl:?}, so a lease may have ended: {error}"
+                ))
+                .advise("`tidelog lease list` shows the leases that are left"));
             }
         }
     }
-    out.flush()?;
-    Ok(if lost.is_empty() { Exit::Done } else { Exit::Failed })
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {

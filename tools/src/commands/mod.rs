@@ -44,6 +44,11 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
+    /// The value of `--cluster`, for another command.
+    pub(crate) fn addresses(&self) -> String {
+        self.cluster.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    }
+
     /// The settings of a client of this cluster.
     pub(crate) fn options(&self) -> ClientOptions {
         ClientOptions::at(self.cluster.clone()).cluster(self.cluster_name.clone().unwrap_or_default())

@@ -89,6 +89,10 @@ impl Running {
         json_lines(&line).pop().expect("the command goes on")
     }
 
+    pub(crate) fn signal(&self, signal: nix::sys::signal::Signal) {
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.child.id() as i32), signal).expect("it runs");
+    }
+
     /// Waits until the command ends by itself, and returns its exit code.
     pub(crate) fn wait_end(mut self) -> Option<i32> {
         ended_in_time(&mut self.child)?.code()

@@ -4,7 +4,8 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{Running, Said, tidelog};
+use crate::command::{PROGRAM, Running, Said, tidelog};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -66,6 +67,62 @@ fn leases_are_granted_kept_listed_and_revoked() {
     cluster.command(&["lease", "grant", "17", "--ttl", "5s"]).refused(2, &["is no number"]);
     cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).refused(2, &["from 1 second to 1 hour"]);
     cluster.stop();
+}
+
+#[test]
+fn a_command_under_a_lease_gets_the_fence_and_passes_its_exit_code_on() {
+    let cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
+    let contact = cluster.contact();
+    let run = |command: &[&str]| {
+        tidelog(&[&["lease", "run", "job", "--ttl", "1h", "--cluster", &contact, "--"], command].concat())
+    };
+    run(&["/nonexistent"]).refused(1, &["cannot run /nonexistent"]);
+    let script = "$0 lease keep $TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
+    assert_eq!(run(&["sh", "-c", script, PROGRAM]).code, 7);
+    run(&[PROGRAM, "lease", "run", "job", "--", "true"]).refused(1, &["is held by"]);
+    assert!(cluster.done(&["lease", "list"]).is_empty());
+}
+
+#[test]
+fn a_command_is_gone_before_another_program_gets_its_lease() {
+    let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
+    let (contact, core) = (cluster.contact(), client(&cluster).consistent_core());
+    let start = |resource: &str| {
+        // The child of the command ignores SIGTERM.
+        let script = "trap '' TERM; sleep 600 & echo $!; wait";
+        let mut run = Running::start(&[
+            "lease",
+            "run",
+            resource,
+            "--ttl",
+            "5s",
+            "--cluster",
+            &contact,
+            "--",
+            "sh",
+            "-c",
+            script,
+        ]);
+        let child = format!("/proc/{}/cwd", run.next_line());
+        let is_alive = move || std::fs::read_link(&child).is_ok();
+        assert!(is_alive());
+        (run, is_alive)
+    };
+    let (cut_off, is_alive) = start("cut-off");
+    let lease = cluster.done(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
+    let mut keep =
+        Running::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
+    assert_eq!(keep.next_line()["kept"], true);
+    let signalled = [Signal::SIGKILL, Signal::SIGSTOP].map(|signal| (signal, start(signal.as_str())));
+    signalled.iter().for_each(|(signal, (run, _))| run.signal(*signal));
+    for (signal, (_, is_alive)) in &signalled {
+        core.wait_until_free(signal.as_str()).wait().expect("an answer");
+        assert!(!is_alive(), "after {signal}");
+    }
+    assert!(is_alive() && cluster.done(&["lease", "list"]).len() == 2, "the older leases were renewed");
+    cluster.kill_all();
+    assert_eq!((cut_off.wait_end(), keep.wait_end()), (Some(1), Some(1)));
+    wait_for("the end of the command", || (!is_alive()).then_some(()));
 }
 
 /// `task join | worker`: the worker dies, and others get its tasks although there is nothing to print.
