@@ -18,6 +18,7 @@ mod interrupted;
 mod local_cluster;
 mod logging;
 mod output;
+mod owner;
 mod preflight;
 mod progress;
 mod roll_call;

@@ -30,6 +30,7 @@ struct Created<'a> {
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let config = Config::load(&args.config)?;
+    crate::owner::become_owner_of(crate::disk_space::nearest(&config.node.data_dir))?;
     tidelog::init(&config).map_err(Failure::failed)?;
     let (node, cluster) = (config.node.id.get(), &config.cluster.name);
     let data_dir = &config.node.data_dir.to_string_lossy();

@@ -155,6 +155,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             dir.display()
         )));
     }
+    crate::owner::become_owner_of(dir)?;
     let _lock = tidelog_io::lock_directory(dir).map_err(|error| {
         Failure::failed(match error {
             LockError::Io(error) => error.to_string(),

@@ -88,6 +88,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
         (None, None) => return Err(Failure::usage("--dev needs --dir")),
     };
+    crate::owner::become_owner_of(&config.node.data_dir)?;
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }

@@ -212,3 +212,23 @@ fn a_log_that_cannot_be_read_is_not_judged() {
     verify().refused(2, &[place.data_name(), "Permission denied", "as a user who may read it"]);
     may(&place.data, 0o755);
 }
+
+/// Regression: `sudo tidelog node adopt` left an identity file that the service could not read.
+#[test]
+fn root_leaves_no_files_in_the_directory_of_another_user() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
+    let place = cluster.place(1).clone();
+    let as_root = |script: &str| {
+        let script = format!("set -e; {{ {script}; }} >&2; find $1 ! -uid {NOBODY}");
+        let said = run(
+            Command::new("sh").args(["-c", &script, PROGRAM, place.data_name(), place.config_name()]),
+            Vec::new(),
+        );
+        assert_eq!((said.code, said.stdout.as_str()), (0, ""), "{said:?}");
+    };
+    as_root(&format!("install -d -o {NOBODY} $1; chmod 755 $1/..; $0 init --config $2"));
+    cluster.start_all();
+    cluster.stop();
+    as_root("mv $1 $1.old; cp -a $1.old $1; $0 node adopt $1");
+    as_root("rm $1/LOCK; $0 wal repair $1 --apply");
+}

@@ -67,6 +67,7 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
 }
 
 fn hold(data_dir: &Path) -> Result<tidelog_io::DirectoryLock, Failure> {
+    crate::owner::become_owner_of(data_dir)?;
     tidelog_io::lock_directory(data_dir).map_err(|error| {
         Failure::failed(error)
             .advise("stop the node first. Without --apply the command also works while the node runs")
