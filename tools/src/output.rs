@@ -96,6 +96,32 @@ impl Printer {
     }
 }
 
+/// Shortens a run of items that fail for the same reason to two lines.
+#[derive(Default)]
+pub(crate) struct Failures {
+    /// The last item, if it has failed, and the reason.
+    last: Option<(String, String)>,
+    /// The items of the run that have no line yet.
+    repeats: u64,
+}
+
+impl Failures {
+    /// Takes the name of the next item and the reason of its failure, or `None` for a success and at the end. Returns
+    /// the lines to print.
+    pub(crate) fn next(&mut self, failed: Option<(String, String)>) -> Vec<String> {
+        let before = std::mem::replace(&mut self.last, failed);
+        if before.as_ref().zip(self.last.as_ref()).is_some_and(|(before, now)| before.1 == now.1) {
+            self.repeats += 1;
+            return Vec::new();
+        }
+        let repeats = std::mem::take(&mut self.repeats);
+        let run = before
+            .filter(|_| repeats > 0)
+            .map(|(item, _)| format!("  the same for {repeats} more, up to {item}"));
+        run.into_iter().chain(self.last.iter().map(|(item, why)| format!("{item}: {why}"))).collect()
+    }
+}
+
 /// Ignores a broken pipe, because a reader that has left (`| head`) is no failure.
 pub(crate) fn unless_gone(written: std::io::Result<()>) -> std::io::Result<()> {
     written.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
@@ -120,6 +146,11 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
 pub(crate) fn iso_time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map_or_else(|| format!("@{ms}"), |time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
+}
+
+/// A cluster by its name, and by the id that the status and every record have: `cluster "demo" (0a1b2c3d)`.
+pub(crate) fn cluster(name: &str, id: Option<tidelog_types::ClusterId>) -> String {
+    format!("cluster {name:?}{}", id.map(|id| format!(" ({:08x})", id.tag())).unwrap_or_default())
 }
 
 /// Formats a number with its noun: `1 record`, `2 records`.

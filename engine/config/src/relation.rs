@@ -35,7 +35,7 @@ pub(super) static RELATIONS: &[Relation] = &[
             let ids: Vec<String> = c.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
             (c.own().is_none() && c.listen_address(ShardId(0)).is_none()).then(|| {
                 format!(
-                    "is not among cluster.nodes (ids {}), so the node can only join a running cluster. It needs an address: set node.listen, or give --listen",
+                    "is not among cluster.nodes (ids {}), so the node can only join a running cluster. It needs an address: set node.listen, or start it with `tidelog serve --listen`",
                     ids.join(", ")
                 )
             })

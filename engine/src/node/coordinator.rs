@@ -348,7 +348,7 @@ impl Coordinator {
         } else {
             "cluster bootstrapped"
         };
-        tracing::info!(cluster = format!("{:016x}", bootstrapped.cluster.get()), initial_members = ?bootstrapped.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
+        tracing::info!(cluster = %format!("{:?} ({:08x})", self.record.identity.cluster_name, bootstrapped.cluster.tag()), initial_members = ?bootstrapped.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
         self.record.identity.bootstrapped = Some(bootstrapped.clone());
         self.record.identity.feature_level = level.max(feature_level::FIRST);
         self.record.store(io, shard)?;

@@ -79,7 +79,7 @@ pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
     if options.creates || options.joins {
         return Ok(());
     }
-    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with --join";
+    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with `tidelog serve --join`";
     refuse(options, why.into())
 }
 

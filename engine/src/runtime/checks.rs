@@ -55,7 +55,7 @@ pub(super) fn run(
     let is_reachable = config.advertised().is_some();
     if !is_reachable {
         let why = format!(
-            "node {} is not among [cluster] nodes and has no address: set [node] listen, or give --listen",
+            "node {} is not among [cluster] nodes and has no address: set [node] listen, or start it with `tidelog serve --listen`",
             options.node
         );
         refuse(Error::Config { why })?;

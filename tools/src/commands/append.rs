@@ -7,7 +7,7 @@ use crate::flag;
 use crate::framing::{InputError, Records};
 use crate::interrupted;
 use crate::logging;
-use crate::output::{Output, OutputArgs, Printer, count};
+use crate::output::{Failures, Output, OutputArgs, Printer, count};
 use base64::Engine as _;
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use serde::Serialize;
@@ -499,6 +499,7 @@ struct Report {
     refused: u64,
     shown: clock::Moment,
     terminal: bool,
+    failures: Failures,
     known: Arc<Known>,
 }
 
@@ -515,6 +516,7 @@ impl Report {
             refused: 0,
             shown: clock::now(),
             terminal: std::io::stderr().is_terminal(),
+            failures: Failures::default(),
             known: Arc::new(Known { next: AtomicU64::new(first), ..Known::default() }),
         }
     }
@@ -554,11 +556,12 @@ impl Report {
                         line.offset = line.offset.map(|offset| offset + 1);
                     }
                 }
-                (Output::Text, Some(error)) => {
+                (Output::Text, error) => {
                     let noun = if records == 1 { "record" } else { "batch" };
-                    self.out.line(format!("{noun} {}: {}: {error}", line.sequence, line.outcome))?;
+                    let why = error.as_ref().map(|error| format!("{}: {error}", line.outcome));
+                    let lines = self.failures.next(why.map(|why| (format!("{noun} {}", line.sequence), why)));
+                    lines.iter().try_for_each(|line| self.out.line(line))?;
                 }
-                (Output::Text, None) => {}
             }
             printed = true;
         }
@@ -585,6 +588,7 @@ impl Report {
             let _ = writeln!(std::io::stderr());
         }
         if self.output == Output::Text {
+            self.failures.next(None).iter().try_for_each(|line| self.out.line(line))?;
             let records = count(self.acked + self.unknown + self.refused, "record");
             self.out.line(format!(
                 "{records} to {}: {} acknowledged, {} unknown, {} refused",

@@ -132,5 +132,9 @@ fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Fail
         }
     }
     out.flush()?;
+    args.output.sum_up(match nodes.iter().all(|node| node.feature_level >= level) {
+        true => format!("the cluster uses feature level {level}"),
+        false => format!("dry run: the cluster would use feature level {level}. Nothing was changed"),
+    })?;
     Ok(Exit::Done)
 }

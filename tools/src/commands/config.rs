@@ -144,8 +144,10 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
             config.warnings.push(warning);
         }
         Ok(None) if !config.node.create => {
-            let warning =
-                complain("it is missing or empty: run `tidelog init`, or start the node with --join".into());
+            let warning = complain(
+                "it is missing or empty: run `tidelog init`, or start the node with `tidelog serve --join`"
+                    .into(),
+            );
             config.warnings.push(warning);
         }
         Ok(_) => {}

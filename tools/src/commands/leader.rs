@@ -4,7 +4,7 @@ use super::ClusterArgs;
 use super::log::LogArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::{Failures, Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,7 +99,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut queue = client.raw_queue();
     let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
-    let mut all = true;
+    let (total, mut moved, mut failures) = (partitions.len(), 0, Failures::default());
     // Cleared after the first time-out, so that thousands of partitions do not each wait for a dead target or a leader.
     let mut patient = true;
     let (mut refused, mut again_at) = (Vec::new(), clock::now());
@@ -139,15 +139,28 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             }
             begun.remove(&partition);
             let line = Line::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
-            all &= line.transferred == Some(true);
+            moved += usize::from(line.transferred == Some(true));
             match args.output.output {
                 Output::Json => out.object(&line)?,
-                Output::Text => out.line(line.text())?,
+                Output::Text => {
+                    let failed =
+                        line.error.clone().map(|why| (format!("partition {}", PartitionId(partition)), why));
+                    failures
+                        .next(failed)
+                        .into_iter()
+                        .chain(line.success())
+                        .try_for_each(|line| out.line(line))?;
+                }
             }
             out.flush()?;
         }
     }
-    Ok(if all { Exit::Done } else { Exit::Failed })
+    failures.next(None).iter().try_for_each(|line| out.line(line))?;
+    out.flush()?;
+    if args.all {
+        args.output.sum_up(format!("leaderships transferred: {moved} of {total}"))?;
+    }
+    Ok(if moved == total { Exit::Done } else { Exit::Failed })
 }
 
 /// Whether a retry may succeed. A transfer that timed out has blocked writers, and is not retried.
@@ -181,16 +194,18 @@ fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, F
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| line.partitions()) {
         let meant = named.as_ref().is_none_or(|named| named.contains(&p.partition.get()))
-            && (args.partition.is_some() || args.to.is_none_or(|to| p.voters.contains(&NodeId(to))));
+            && args.to.is_none_or(|to| p.voters.contains(&NodeId(to)));
         if meant {
             let known = leaders.entry(p.partition.get()).or_default();
             *known = (*known).max((p.generation.get(), p.leader.map(NodeId::get)));
         }
     }
     if leaders.is_empty() {
-        return Err(Failure::failed("no node that answers has a replica of such a partition").advise(
-            "see with `tidelog status --partitions` which nodes run, and which partitions they have",
-        ));
+        let voter = args.to.map(|to| format!(" in which node {to} votes")).unwrap_or_default();
+        return Err(Failure::failed(format!(
+            "no node that answers has a replica of such a partition{voter}"
+        ))
+        .advise("see with `tidelog status --partitions` which nodes run, and which partitions they have"));
     }
     Ok(leaders.into_iter().map(|(partition, (_, leader))| (partition, leader)).collect())
 }
@@ -218,7 +233,12 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    let moving = leaders.values().flatten().filter(|leader| args.to != Some(**leader)).count();
+    args.output.sum_up(format!(
+        "dry run: {moving} of {} would be transferred. Nothing was changed",
+        count(leaders.len() as u64, "leadership")
+    ))?;
+    Ok(if leaders.values().all(Option::is_some) { Exit::Done } else { Exit::Failed })
 }
 
 impl Line {
@@ -246,14 +266,12 @@ impl Line {
         }
     }
 
-    /// Returns the human-readable line.
-    fn text(&self) -> String {
-        let (partition, took) = (PartitionId(self.partition), self.took_ms.unwrap_or(0));
-        match (self.leader, self.generation) {
-            (Some(leader), Some(generation)) => {
-                format!("partition {partition}: node {leader} leads, in generation {generation} ({took} ms)")
-            }
-            _ => format!("partition {partition}: {}", self.error.as_deref().unwrap_or("no reason was given")),
-        }
+    /// Returns the text for a transfer that has succeeded.
+    fn success(&self) -> Option<String> {
+        let (leader, generation, took) = (self.leader?, self.generation?, self.took_ms?);
+        Some(format!(
+            "partition {}: node {leader} leads, in generation {generation} ({took} ms)",
+            PartitionId(self.partition)
+        ))
     }
 }

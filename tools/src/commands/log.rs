@@ -471,22 +471,26 @@ fn describe(log: &Log) -> Result<Vec<PartitionLine>, Error> {
 
 /// Seals a log, and reports each partition.
 fn seal(args: &NameArgs) -> Result<Exit, Failure> {
-    let (name, mut exit) = (&args.name, Exit::Done);
-    for (number, sealed) in args.open()?.seal().wait().map_err(args.cannot("seal"))? {
-        match sealed.map(|bounds| bounds.end) {
+    let (name, mut sealed, mut failed) = (&args.name, 0, Vec::new());
+    for (number, answer) in args.open()?.seal().wait().map_err(args.cannot("seal"))? {
+        match answer.map(|bounds| bounds.end) {
             Ok(end) => {
                 let json = serde_json::json!({ "log": name, "partition": number, "end": end });
                 let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
                 args.common.print(&json, text)?;
+                sealed += 1;
             }
-            Err(error) => {
-                let why = format!("cannot seal partition {number} of the log {name}: {error}");
-                Failure::failed(why).advise("give the command again").report();
-                exit = Exit::Failed;
-            }
+            Err(error) => failed.push((number, error)),
         }
     }
-    Ok(exit)
+    if let [(number, error), others @ ..] = &failed[..] {
+        let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
+        let why = format!("cannot seal partition {number} of the log {name}{more}: {error}");
+        return Err(Failure::failed(why).advise("give the command again"));
+    } else if sealed > 1 {
+        args.common.output.sum_up(format!("all {sealed} partitions of the log {name} are sealed"))?;
+    }
+    Ok(Exit::Done)
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {

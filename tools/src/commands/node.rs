@@ -17,7 +17,8 @@ use tidelog::internal::adoption::{Adoption, adopt};
 use tidelog::internal::directory::describe_place;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
 use tidelog_metadata::Command as CoreCommand;
-use tidelog_types::NodeId;
+use tidelog_net::client::admin::Removal;
+use tidelog_types::{ClusterId, NodeId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog node list --cluster 127.0.0.1:7101
@@ -171,7 +172,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     match args.output.output {
         Output::Json => out.object(&line)?,
-        Output::Text => out.line(describe(&line))?,
+        Output::Text => {
+            out.line(describe(&line, adoption.identity.bootstrapped.as_ref().map(|it| it.cluster)))?
+        }
     }
     out.flush()?;
     Ok(Exit::Done)
@@ -182,6 +185,12 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
     let cluster = Cluster::connect(&args.cluster)?;
     if args.plan.dry_run {
         cluster.expect_member(args.node)?;
+        let removal = Watch::new(&cluster, args.timeout).admin(|_| {}).removal(NodeId(args.node));
+        if drained && removal.wait().map_err(failure)? == Removal::Last {
+            let why =
+                format!("node {} cannot be drained: no other node could take over its partitions", args.node);
+            return Err(Failure::failed(why).advise("add a node, or undrain one"));
+        }
         return forecast::show(
             &cluster,
             &args.output,
@@ -232,9 +241,9 @@ fn line_of(directory: String, adoption: &Adoption) -> Line {
     }
 }
 
-fn describe(line: &Line) -> String {
+fn describe(line: &Line, id: Option<ClusterId>) -> String {
     let Line { directory, node, cluster_name, found_at, .. } = line;
-    let whose = format!("{directory} of node {node}, cluster {cluster_name:?}");
+    let whose = format!("{directory} of node {node}, {}", crate::output::cluster(cluster_name, id));
     let written = line.written_at.as_deref().unwrap_or("a place that it does not name");
     let what = match (line.in_place, line.adopted) {
         (true, _) if line.lifted => format!("{whose}: the directory was not moved"),

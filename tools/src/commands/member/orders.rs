@@ -103,6 +103,10 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
                 .advise("say with --address where it waits")
         })?;
     if args.how.dry_run {
+        let held = cluster.client.consistent_core().progress(NodeId(node));
+        if replace && held.wait().map_err(failure)?.holds == 0 {
+            cluster.expect_member(node)?;
+        }
         // The forecast only needs the directory to differ from the old one.
         let zone = nodes
             .iter()

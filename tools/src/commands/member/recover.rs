@@ -7,7 +7,7 @@ use crate::commands::ClusterArgs;
 use crate::commands::log::{LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::{Output, OutputArgs, Printer, count};
 use crate::progress::Wait;
 use crate::roll_call::ask_all;
 use serde::Serialize;
@@ -19,6 +19,8 @@ use tidelog_net::client::admin::{
 };
 use tidelog_types::PartitionId;
 
+/// The most partitions of the usual kind that a plan describes without `--verbose`.
+const USUAL_MAX: u64 = 3;
 /// Time between two steps.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -68,6 +70,9 @@ pub(crate) struct PlanArgs {
     /// The partition; all if absent
     #[arg(long, value_name = "P", value_parser = flag::partition)]
     partition: Option<u64>,
+    /// Describe every partition, also those that work and those that are like the ones before
+    #[arg(short, long)]
+    verbose: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -123,9 +128,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
     let (_, plan, found) = survey(args)?;
     let mut out = Printer::new();
-    for partition in &plan.partitions {
-        say(&mut out, args, (&plan, &found), partition)?;
-    }
+    describe(&mut out, args, (&plan, &found), plan.partitions.iter())?;
     plan.check_complete().map_err(refused)?;
     if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::goes_on_alone) {
         let lost = Some(names(&plan.silent())).filter(|lost| !lost.is_empty());
@@ -133,7 +136,11 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
         let only = args.partition.and(plan.partitions.first());
         let partition =
             only.map_or(String::new(), |one| format!(" --partition {}", PartitionId(one.partition)));
-        out.line(format!("to accept this: tidelog recover apply --plan {}{lost}{partition}", plan.id))?;
+        out.line(format!(
+            "to accept this: tidelog recover apply --plan {}{lost}{partition} --cluster {}",
+            plan.id,
+            args.cluster.addresses()
+        ))?;
         out.flush()?;
     }
     Ok(if plan.partitions.iter().all(PartitionPlan::is_well) { Exit::Done } else { Exit::Failed })
@@ -146,13 +153,9 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
     let mut recovery = plan.accept(&consent).map_err(refused)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
-    for p in plan
-        .partitions
-        .iter()
-        .filter(|p| changed.contains(&p.partition) || p.is_beyond_recovery() || is_orphan(&plan, p))
-    {
-        say(&mut out, &args.of, (&plan, &found), p)?;
-    }
+    let is_concerned =
+        |p: &&PartitionPlan| changed.contains(&p.partition) || p.is_beyond_recovery() || is_orphan(&plan, p);
+    describe(&mut out, &args.of, (&plan, &found), plan.partitions.iter().filter(is_concerned))?;
     let mut wait = Wait::new();
     while !args.dry_run
         && let Some(step) = recovery
@@ -174,10 +177,13 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         let why = format!("this command does not recover partition {}{more}", PartitionId(*first));
         return Err(Failure::failed(why).advise("`tidelog recover plan` says why"));
     }
-    if args.of.output.output == Output::Text && !args.dry_run {
-        out.line(format!("partitions recovered: {}. No other one needs it", changed.len()))?;
-        out.flush()?;
-    }
+    args.of.output.sum_up(match args.dry_run {
+        true => format!(
+            "dry run: {} would be recovered. Nothing was changed",
+            count(changed.len() as u64, "partition")
+        ),
+        false => format!("partitions recovered: {}. No other one needs it", changed.len()),
+    })?;
     Ok(Exit::Done)
 }
 
@@ -212,6 +218,53 @@ fn refused(error: RecoveryError) -> Failure {
 
 fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
     plan.orphans.iter().any(|orphan| orphan.partition == partition.partition)
+}
+
+/// Whether a partition has lost its majority, and has no other problem and no known loss.
+fn is_usual(p: &PartitionPlan) -> bool {
+    p.outcome == Prospect::Recoverable
+        && p.kept_to >= p.committed_to
+        && p.damaged.is_none()
+        && p.also_led_by.is_none()
+        && p.stranded.is_empty()
+        && p.contradicted.is_empty()
+}
+
+/// Prints the partitions that an operator must read about, and the total of the whole plan.
+fn describe<'a>(
+    out: &mut Printer,
+    args: &PlanArgs,
+    (plan, found): (&RecoveryPlan, &Names),
+    partitions: impl Iterator<Item = &'a PartitionPlan>,
+) -> Result<(), Failure> {
+    let shows_all = args.verbose || args.partition.is_some() || args.output.output == Output::Json;
+    let mut usual = 0;
+    for p in partitions {
+        let may_omit = !shows_all && !is_orphan(plan, p);
+        let is_counted = may_omit && is_usual(p) && p.partition != PartitionId::CORE.get();
+        usual += u64::from(is_counted);
+        if !(may_omit && p.is_well() || is_counted && usual > USUAL_MAX) {
+            say(out, args, (plan, found), p)?;
+        }
+    }
+    if usual > USUAL_MAX {
+        let more = count(usual - USUAL_MAX, "more partition");
+        args.output.sum_up(format!(
+            "{more} can go on in the same way, and may lose acknowledged records: --verbose describes each"
+        ))?;
+    }
+    Ok(args.output.sum_up(total(&plan.partitions))?)
+}
+
+fn total(partitions: &[PartitionPlan]) -> String {
+    let number = |is: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| is(p)).count();
+    let (well, recoverable) = (number(PartitionPlan::is_well), number(PartitionPlan::goes_on_alone));
+    let losing = number(|p| p.goes_on_alone() && p.kept_to < p.committed_to);
+    format!(
+        "{}: {well} working, {recoverable} to recover ({losing} with entries that are surely lost), {} with other problems",
+        count(partitions.len() as u64, "partition"),
+        partitions.len() - well - recoverable
+    )
 }
 
 fn say(
@@ -355,6 +408,11 @@ mod tests {
             silent: [1, 6].into()
         });
         let works = filled!(PartitionPlan { outcome: Prospect::Works, also_led_by: Some(1) });
+        assert!(!is_usual(&lost), "a known loss is never left out");
+        assert_eq!(
+            total(&[lost.clone(), works.clone()]),
+            "2 partitions: 0 working, 1 to recover (1 with entries that are surely lost), 1 with other problems"
+        );
         let left_behind = Nodes::from([1, 5]);
         for (plan, part) in [
             (lost.clone(), "surely lost: entries 81 to 95"),

@@ -81,13 +81,11 @@ fn same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure> {
     let (Some(a_of), Some(b_of)) = (&a_is.bootstrapped, &b_is.bootstrapped) else { return Ok(()) };
     if a_of.cluster != b_of.cluster {
         return Err(Failure::usage(format!(
-            "{} is of cluster {:016x} ({:?}), {} of cluster {:016x} ({:?})",
+            "{} is of {}, {} of {}",
             a.display(),
-            a_of.cluster.get(),
-            a_is.cluster_name,
+            crate::output::cluster(&a_is.cluster_name, Some(a_of.cluster)),
             b.display(),
-            b_of.cluster.get(),
-            b_is.cluster_name
+            crate::output::cluster(&b_is.cluster_name, Some(b_of.cluster))
         ))
         .advise("name the data directories of two nodes of one cluster"));
     }
