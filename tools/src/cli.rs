@@ -1,11 +1,11 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, bench, cluster, config, cursor, debug, demo, doctor, init, keys, leader, leases, log, member,
-    node, read, serve, sim, snapshot, status, tail, top, tune, wal,
+    append, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader, leases, log,
+    manual, member, node, read, serve, sim, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// Tidelog, a replicated write-ahead log: run nodes, append and read records, inspect
 /// and repair data, measure.
@@ -17,7 +17,7 @@ use clap::{Parser, Subcommand};
     after_help = "Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
                   more of the log. `tidelog COMMAND --help` explains a command and shows examples.\n\n\
                   Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.\n\n\
-                  Examples:\n  tidelog demo\n  tidelog serve --dev --dir data --listen 127.0.0.1:7101"
+                  Examples:\n  tidelog demo\n  tidelog dev"
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -30,6 +30,9 @@ pub(crate) enum Command {
     /// check that no record was lost
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::Args),
+    /// Run a cluster on this machine until Ctrl-C, to try commands and programs against it
+    #[command(after_help = dev::EXAMPLES)]
+    Dev(dev::Args),
     /// Create the data directory of a node of a new cluster
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
@@ -93,7 +96,7 @@ pub(crate) enum Command {
     /// List the nodes; drain or undrain a node, or let it adopt a data directory that was moved
     #[command(subcommand, after_help = node::EXAMPLES)]
     Node(node::Command),
-    /// Check, show and explain the configuration of a node
+    /// Write, check, show and explain the configuration of a node
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::Command),
     /// Measure throughput and latency
@@ -109,6 +112,12 @@ pub(crate) enum Command {
     /// Test simulated clusters under faults; each run can be repeated by its seed
     #[command(after_help = sim::EXAMPLES)]
     Sim(sim::Args),
+    /// Print the script with which a shell completes commands and flags
+    #[command(after_help = manual::COMPLETIONS_EXAMPLES)]
+    Completions(manual::CompletionsArgs),
+    /// Write the manual pages of all commands
+    #[command(after_help = manual::MAN_EXAMPLES)]
+    Man(manual::ManArgs),
 }
 
 impl Command {
@@ -126,6 +135,9 @@ impl Command {
     pub(crate) fn run(self) -> Result<Exit, Failure> {
         match self {
             Command::Demo(args) => demo::run(args),
+            Command::Dev(args) => dev::run(&args),
+            Command::Completions(args) => manual::completions(&args, Cli::command()),
+            Command::Man(args) => manual::man(&args, Cli::command()),
             Command::Init(args) => init::run(&args),
             Command::Serve(args) => serve::run(args),
             Command::Log(command) => log::run(command),
@@ -159,7 +171,6 @@ impl Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_command_line_is_consistent() {

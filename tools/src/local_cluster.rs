@@ -1,8 +1,9 @@
-//! Node processes of this program on loopback, with real data directories. `demo` and `bench` use them.
+//! Node processes of this program on loopback, with real data directories. `demo`, `dev` and `bench` use them.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -15,6 +16,9 @@ use tidelog_bench::clock;
 /// How long a node may take to say that it is ready, recovery included.
 const READY_MAX: Duration = Duration::from_secs(120);
 
+/// The distance from a node's port to that of its metrics: from 7101 to 7180.
+pub(crate) const ADMIN_PORT_OFFSET: u16 = 79;
+
 /// The settings of a local cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
@@ -23,6 +27,10 @@ pub(crate) struct Shape {
     /// Shards of each node.
     pub(crate) shards: u32,
     pub(crate) partitions: u64,
+    pub(crate) replication: u64,
+    /// The port of node 1, for nodes of one shard that people talk to. The other nodes follow it, and all serve their
+    /// metrics. With `None` the nodes get free ports.
+    pub(crate) port: Option<u16>,
     pub(crate) profiles: Vec<String>,
     /// More lines of configuration, appended to the generated ones.
     pub(crate) extra: String,
@@ -114,8 +122,13 @@ impl LocalCluster {
         nodes: Nodes,
     ) -> Result<LocalCluster, ClusterError> {
         std::fs::create_dir_all(dir).map_err(io_error(dir.display().to_string()))?;
-        let addresses =
-            free_addresses(shape.nodes, shape.shards).map_err(io_error("cannot find free loopback ports"))?;
+        let addresses = match shape.port {
+            Some(first) => {
+                (first..).take(shape.nodes as usize).map(|port| ([127, 0, 0, 1], port).into()).collect()
+            }
+            None => free_addresses(shape.nodes, shape.shards)
+                .map_err(io_error("cannot find free loopback ports"))?,
+        };
         let mut cluster = LocalCluster {
             dir: dir.to_owned(),
             program: program.to_owned(),
@@ -141,6 +154,18 @@ impl LocalCluster {
         stopped.iter().zip(&waiting).try_for_each(|(node, ready)| self.wait_ready(*node, ready))
     }
 
+    /// Returns a node whose process has ended by itself. Each is returned once.
+    pub(crate) fn take_ended(&mut self) -> Option<(u64, ClusterError)> {
+        let mut registered = self.nodes.lock();
+        let ended = |(node, slot): (u64, &mut Option<Child>)| {
+            let status = slot.as_mut()?.try_wait().ok()??;
+            registered.processes.remove(&slot.take()?.id());
+            Some((node, status.to_string()))
+        };
+        let (node, status) = (1..).zip(&mut self.running).find_map(ended)?;
+        Some((node, ClusterError::Ended { node, status, log: self.log_path(node) }))
+    }
+
     /// Returns the process ids of the running nodes.
     pub(crate) fn process_ids(&self) -> Vec<u32> {
         self.running.iter().flatten().map(Child::id).collect()
@@ -152,6 +177,12 @@ impl LocalCluster {
 
     pub(crate) fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
+    }
+
+    /// The address of a node's metrics, if the shape has a port.
+    pub(crate) fn admin_address(&self, node: u64) -> SocketAddr {
+        let own = self.addresses[node as usize - 1];
+        SocketAddr::new(own.ip(), own.port() + ADMIN_PORT_OFFSET)
     }
 
     /// Shards of each node.
@@ -262,14 +293,18 @@ impl LocalCluster {
             .zip(&self.addresses)
             .map(|(id, address)| format!("  {{ id = {id}, address = \"{address}\" }},\n"))
             .collect();
+        let admin = shape
+            .port
+            .map(|_| format!("\n[admin]\nlisten = \"{}\"\n", self.admin_address(node)))
+            .unwrap_or_default();
         format!(
-            "profile = {:?}\n\n[node]\nid = {node}\ndata_dir = {:?}\nshards = {}\n\n[cluster]\nname = {:?}\nnodes = [\n{nodes}]\npartitions = {}\nreplication = {}\n{}",
+            "profile = {:?}\n\n[node]\nid = {node}\ndata_dir = {:?}\nshards = {}\n\n[cluster]\nname = {:?}\nnodes = [\n{nodes}]\npartitions = {}\nreplication = {}\n{}{admin}",
             shape.profiles,
             self.data_dir(node),
             shape.shards,
             shape.name,
             shape.partitions,
-            shape.nodes,
+            shape.replication,
             shape.extra
         )
     }
@@ -298,6 +333,10 @@ impl LocalCluster {
                 self.addresses.iter().take(2).map(ToString::to_string).collect();
             command.arg("--join").arg(initial_members.join(","));
         }
+        if self.shape.port.is_some() {
+            // Ctrl-C must not reach the node, which would take the signal of `stop` for a second one, and abort.
+            command.process_group(0);
+        }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = self
             .nodes
@@ -306,11 +345,8 @@ impl LocalCluster {
         let (line, lines) = mpsc::channel();
         if let Some(stdout) = child.stdout.take() {
             std::thread::spawn(move || {
-                for text in BufReader::new(stdout).lines().map_while(Result::ok) {
-                    if line.send(text).is_err() {
-                        break;
-                    }
-                }
+                // Reading goes on when nobody listens any more, or the node would warn of its broken stdout.
+                BufReader::new(stdout).lines().map_while(Result::ok).for_each(|text| _ = line.send(text));
             });
         }
         *self.slot(node) = Some(child);

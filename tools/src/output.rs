@@ -148,11 +148,6 @@ pub(crate) fn iso_time(ms: u64) -> String {
     time.map_or_else(|| format!("@{ms}"), |time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
 }
 
-/// A cluster by its name, and by the id that the status and every record have: `cluster "demo" (0a1b2c3d)`.
-pub(crate) fn cluster(name: &str, id: Option<tidelog_types::ClusterId>) -> String {
-    format!("cluster {name:?}{}", id.map(|id| format!(" ({:08x})", id.tag())).unwrap_or_default())
-}
-
 /// Formats a number with its noun: `1 record`, `2 records`.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

@@ -203,6 +203,14 @@ pub(crate) struct ClusterName {
 }
 
 impl ClusterName {
+    /// Names the cluster of a data directory as the status does.
+    pub(crate) fn new(name: &str, id: Option<tidelog_types::ClusterId>) -> ClusterName {
+        ClusterName {
+            cluster_name: name.into(),
+            cluster: id.map(|id| format!("{:08x}", id.tag())).unwrap_or_default(),
+        }
+    }
+
     pub(crate) fn of(lines: &[Line]) -> ClusterName {
         let status = lines.iter().map(|line| &line.status).find(|status| !status.cluster.is_empty());
         status
@@ -214,7 +222,8 @@ impl ClusterName {
 impl std::fmt::Display for ClusterName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &*self.cluster {
-            "" => f.write_str("the cluster"),
+            "" if self.cluster_name.is_empty() => f.write_str("the cluster"),
+            "" => write!(f, "cluster {:?}", self.cluster_name),
             id => write!(f, "cluster {:?} ({id})", self.cluster_name),
         }
     }

@@ -1,4 +1,6 @@
-//! `tidelog config`: checks, shows and explains a configuration.
+//! `tidelog config`: writes, checks, shows and explains a configuration.
+
+mod init;
 
 use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
@@ -19,6 +21,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
+    /// Write a configuration file with comments
+    #[command(after_help = init::EXAMPLES)]
+    Init(init::Args),
     /// Check a configuration and its data directory, and list all errors and warnings. Exit code 2 on errors
     #[command(after_help = "Example:\n  tidelog config check node.toml")]
     Check(FileArgs),
@@ -56,6 +61,7 @@ pub(crate) struct ExplainArgs {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
+        Command::Init(args) => init::run(&args),
         Command::Check(args) => check(&args),
         Command::Show(args) => show(&args),
         Command::Explain(args) => explain(&args),

@@ -138,6 +138,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         nodes: args.nodes,
         shards: args.shards,
         partitions: 1,
+        replication: args.nodes,
+        port: None,
         profiles,
         extra: String::new(),
     };

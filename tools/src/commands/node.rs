@@ -9,6 +9,7 @@ use super::member::orders::{Watch, failure};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
+use crate::roll_call::ClusterName;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -243,7 +244,7 @@ fn line_of(directory: String, adoption: &Adoption) -> Line {
 
 fn describe(line: &Line, id: Option<ClusterId>) -> String {
     let Line { directory, node, cluster_name, found_at, .. } = line;
-    let whose = format!("{directory} of node {node}, {}", crate::output::cluster(cluster_name, id));
+    let whose = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, id));
     let written = line.written_at.as_deref().unwrap_or("a place that it does not name");
     let what = match (line.in_place, line.adopted) {
         (true, _) if line.lifted => format!("{whose}: the directory was not moved"),

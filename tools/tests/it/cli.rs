@@ -109,6 +109,24 @@ fn what_is_shown_is_a_configuration() {
 }
 
 #[test]
+fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
+    let file = File::new(SOUND);
+    let init = ["config", "init", file.name(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
+    let text = || std::fs::read_to_string(&file.path).expect("the file");
+    assert_eq!((said(&tidelog(&init)).0, text().as_str()), (1, SOUND));
+    assert_eq!(said(&tidelog(&[&init[..], &["--force"]].concat())).0, 0);
+    let uncommented = text().replace("\n# ", "\n ## ").replace("\n#", "\n");
+    for text in [text(), uncommented] {
+        let config = tidelog::config::Config::parse(&text, "written").expect("it is sound");
+        assert_eq!(
+            (config.node.id.get(), config.cluster.replication, config.wal.budget),
+            (2, 3, 10_000_000_000 / 4096 * 4096)
+        );
+        assert!(!config.node.create);
+    }
+}
+
+#[test]
 fn keys_are_explained() {
     let file = File::new(SOUND);
     let (code, stdout, _) = said(&tidelog(&["config", "explain", file.name(), "wal.sync"]));

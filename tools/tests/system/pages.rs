@@ -91,3 +91,49 @@ fn the_commands_of_concepts_work() {
 fn the_procedures_of_operations_work() {
     run(three_nodes().take(1).chain(examples(OPERATIONS)));
 }
+
+#[test]
+fn a_dev_cluster_outlives_a_node_and_comes_back_with_its_records() {
+    run(examples(
+        r#"```console
+$ up() { exec 3< <(TMPDIR=$PWD exec tidelog dev -o json "$@"); DEV=$!; read -ru 3 READY; }
+$ up --dir kept; export TIDELOG_CLUSTER=$(jq -r .addresses <<<$READY)
+$ (exec 4<>/dev/tcp/$(jq -r .nodes[2].admin <<<$READY | tr : /); printf 'GET /metrics HTTP/1.0\r\n\r\n' >&4; cat <&4)
+HTTP/1.1 200…tidelog_…
+$ kill -9 $(jq .nodes[0].pid <<<$READY); echo hello | tidelog append --timeout 30s
+$ tidelog dev 2>&1 || echo $?
+error: cannot listen on 127.0.0.1:7102…
+1
+$ kill $DEV; wait $DEV; tidelog dev -n 5 --dir kept 2>&1 || tidelog dev --dir . 2>&1 || echo $?
+error: … has a cluster of 3 nodes…did not write it…
+2
+$ up --dir kept; tidelog read
+hello
+$ kill $DEV; wait $DEV; up -n 1; kill $DEV; wait $DEV; ls
+kept
+```"#,
+    ));
+}
+
+#[test]
+fn output_for_people_is_short_and_safe_and_dry_runs_fail_like_real_ones() {
+    run(examples(
+        r#"```console
+$ exec 3< <(exec tidelog dev -n 1 --dir data); read -ru 3; export TIDELOG_CLUSTER=127.0.0.1:7101
+$ printf '\e[2J\xff' | tidelog append --timeout 30s; printf '\e[2J' | tidelog core put key -
+$ script -qec 'tidelog read; tidelog core get key' /dev/null | tr -d '\r'; tidelog read | wc -c
+\x1b[2J\xff
+\x1b[2J
+6
+$ tidelog read --from $(tidelog read -n 1 --timestamps | cut -d' ' -f1) --timestamps
+2…T…Z 0 \x1b[2J\xff
+$ tidelog log seal default >&2; seq 5661 | tidelog append | tail -n +2
+  the same for 5660 more, up to record 5661
+5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 refused
+$ tidelog recover plan
+2 partitions: 2 working, …
+$ for order in 'member remove 1' 'node drain 1' 'member replace 2 --address a:1' 'leader transfer --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
+1 1 1 1
+```"#,
+    ));
+}

@@ -145,7 +145,16 @@ impl Launcher for ThisProgram {
             );
         }
         let (name, shards, profiles) = ("bench".into(), config.node.shards, Vec::new());
-        let shape = Shape { name, nodes: nodes.into(), shards, partitions: 1, profiles, extra };
+        let shape = Shape {
+            name,
+            nodes: nodes.into(),
+            shards,
+            partitions: 1,
+            replication: nodes.into(),
+            port: None,
+            profiles,
+            extra,
+        };
         let running = Nodes::default();
         let shared = running.clone();
         let undo = interrupted::undo(move || shared.kill_all());

@@ -18,6 +18,7 @@ use super::look::{is_damage, look};
 use super::{DiffArgs, identity, logs, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
+use crate::roll_call::ClusterName;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -83,9 +84,9 @@ fn same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure> {
         return Err(Failure::usage(format!(
             "{} is of {}, {} of {}",
             a.display(),
-            crate::output::cluster(&a_is.cluster_name, Some(a_of.cluster)),
+            ClusterName::new(&a_is.cluster_name, Some(a_of.cluster)),
             b.display(),
-            crate::output::cluster(&b_is.cluster_name, Some(b_of.cluster))
+            ClusterName::new(&b_is.cluster_name, Some(b_of.cluster))
         ))
         .advise("name the data directories of two nodes of one cluster"));
     }

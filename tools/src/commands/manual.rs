@@ -1,0 +1,70 @@
+//! `tidelog completions` and `tidelog man`: the help of the commands, for shells and for `man`.
+
+use crate::failure::{Exit, Failure};
+use crate::output::{OutputArgs, count, unless_gone};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+pub(crate) const COMPLETIONS_EXAMPLES: &str = "Examples:
+  tidelog completions bash >tidelog.bash && source ./tidelog.bash
+  tidelog completions zsh >_tidelog
+
+The Debian package installs the completions for bash, zsh and fish.";
+pub(crate) const MAN_EXAMPLES: &str = "Example:
+  tidelog man pages/man1
+
+`man -M pages tidelog-append` then shows a page. The Debian package installs all of them.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CompletionsArgs {
+    /// The shell
+    #[arg(value_name = "SHELL")]
+    shell: clap_complete::Shell,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ManArgs {
+    /// The directory for the pages. It is created if it is missing
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(crate) fn completions(args: &CompletionsArgs, mut program: clap::Command) -> Result<Exit, Failure> {
+    // The generator panics if it cannot write.
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut program, "tidelog", &mut script);
+    unless_gone(std::io::stdout().write_all(&script))?;
+    Ok(Exit::Done)
+}
+
+pub(crate) fn man(args: &ManArgs, program: clap::Command) -> Result<Exit, Failure> {
+    let (mut program, dir) = (program.disable_help_subcommand(true), args.dir.display());
+    program.build();
+    let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&program, &args.dir));
+    let pages = pages.map_err(|error| Failure::failed(format!("cannot write to {dir}: {error}")))?;
+    args.output
+        .print(&serde_json::json!({ "pages": pages }), format!("wrote {} to {dir}", count(pages, "page")))?;
+    Ok(Exit::Done)
+}
+
+/// Writes the pages of a command and of its subcommands. Returns their number.
+fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<u64> {
+    let man = clap_mangen::Man::new(command.clone()).source(concat!("tidelog ", env!("CARGO_PKG_VERSION")));
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    let line = |line: &str| match line {
+        ".SH EXTRA" => ".SH EXAMPLES\n".to_owned(),
+        "Example:" | "Examples:" => String::new(),
+        // An example that is filled or hyphenated could not be pasted.
+        _ if line.starts_with("  ") => format!(".nf\n{line}\n.fi\n"),
+        _ => format!("{line}\n"),
+    };
+    std::fs::write(
+        dir.join(man.get_filename()),
+        String::from_utf8_lossy(&page).lines().map(line).collect::<String>(),
+    )?;
+    let mut listed = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    listed.try_fold(1, |pages, sub| Ok(pages + write_pages(sub, dir)?))
+}
