@@ -5,7 +5,7 @@ use crate::commands::{
     manual, member, node, read, serve, sim, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Tidelog, a replicated write-ahead log: run nodes, append and read records, inspect
 /// and repair data, measure.
@@ -14,14 +14,33 @@ use clap::{CommandFactory, Parser, Subcommand};
     name = "tidelog",
     version,
     arg_required_else_help = true,
-    after_help = "Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
+    after_help = "Examples:\n  tidelog demo\n  tidelog dev\n\n\
+                  Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
                   more of the log. `tidelog COMMAND --help` explains a command and shows examples.\n\n\
-                  Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.\n\n\
-                  Examples:\n  tidelog demo\n  tidelog dev"
+                  Exit codes: 0 success, 1 failure, 2 wrong usage or configuration."
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Cli {
+    /// Parses the arguments of this process. Exits after printing a help or an error.
+    pub(crate) fn of_process() -> Cli {
+        let matches = with_whole_examples(Cli::command()).get_matches();
+        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+}
+
+/// Moves the examples of each help into its template, where lines are not wrapped. A wrapped one fails when pasted.
+fn with_whole_examples(command: clap::Command) -> clap::Command {
+    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let (examples, notes) = help.split_once("\n\n").unwrap_or((&help, ""));
+    let head = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
+    command
+        .help_template(format!("{head}\n\n{examples}{{after-help}}"))
+        .after_help(notes.to_owned())
+        .mut_subcommands(with_whole_examples)
 }
 
 #[derive(Subcommand, Debug)]
@@ -190,17 +209,72 @@ mod tests {
         }
     }
 
-    /// Every command and subcommand has an example in its help.
+    /// Every command and subcommand has an example in its help. `.ci/long 1 examples` also runs them.
     #[test]
-    fn every_command_has_an_example() {
+    fn every_command_has_an_example_and_every_example_parses() {
         fn look(command: &clap::Command, path: &str) {
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(help.contains("Example") && help.contains(path), "{path}: {help:?}");
+            let narrow = with_whole_examples(command.clone()).term_width(40).render_help().to_string();
+            for line in help.lines().filter(|line| line.starts_with("  ")) {
+                assert!(narrow.contains(line), "it is wrapped, or not in the first paragraph: {line}");
+                let words = shlex::split(&line.replace("$(", " ")).unwrap_or_else(|| panic!("{line}"));
+                for words in words.split(|word| word.starts_with(['|', '&', '<', '>'])) {
+                    let Some(first) = words.iter().position(|word| word == "tidelog") else { continue };
+                    let words =
+                        words[first..].iter().map(|word| if word.starts_with('$') { "1" } else { word });
+                    Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{line}\n{error}"));
+                }
+            }
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-                let path = format!("{path} {}", sub.get_name());
-                let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
-                assert!(help.contains("Example") && help.contains(&path), "{path}: {help:?}");
-                look(sub, &path);
+                look(sub, &format!("{path} {}", sub.get_name()));
             }
         }
         look(&Cli::command(), "tidelog");
+    }
+
+    /// Regression: a message advised a flag that its command lacked.
+    #[test]
+    fn messages_and_pages_name_only_commands_and_flags_that_exist() {
+        let mut program = Cli::command();
+        program.build();
+        let unknown = |quote: &str| {
+            let mut command = &program;
+            for word in
+                quote.split_whitespace().take_while(|word| !["--", "|", "…", "COMMAND"].contains(word))
+            {
+                if let Some(flag) = word.strip_prefix("--").and_then(|flag| flag.split(['=', '{']).next()) {
+                    if command.get_arguments().all(|arg| arg.get_long() != Some(flag)) {
+                        return true;
+                    }
+                } else if command.has_subcommands()
+                    && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
+                {
+                    let Some(sub) = command.find_subcommand(word) else { return true };
+                    command = sub;
+                }
+            }
+            false
+        };
+        assert!(
+            unknown("member add --partition 0") && unknown("member promote") && !unknown("serve --join A")
+        );
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let mut paths = Vec::from(
+            ["README.md", "docs", "engine", "net", "bench/src", "tools/src"].map(|path| root.join(path)),
+        );
+        let mut wrong = Vec::new();
+        while let Some(path) = paths.pop() {
+            if path.is_dir() && !path.ends_with("target") {
+                paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension().is_some_and(|kind| kind == "rs" || kind == "md") {
+                let text = std::fs::read_to_string(&path).unwrap();
+                let quotes = text.split("`tidelog ").skip(1).filter_map(|rest| rest.split('`').next());
+                wrong.extend(
+                    quotes.filter(|quote| unknown(quote)).map(|quote| format!("{}: {quote}", path.display())),
+                );
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
     }
 }

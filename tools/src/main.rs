@@ -23,11 +23,10 @@ mod preflight;
 mod progress;
 mod roll_call;
 
-use clap::Parser;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let cli = cli::Cli::parse();
+    let cli = cli::Cli::of_process();
     let _logging = logging::Logging::begin(cli.command.log_level());
     let result = cli.command.run();
     // Hold the lock until the process exits, so that an interruption cannot end it in the middle of the report.

@@ -11,9 +11,9 @@ use crate::failure::{Exit, Failure};
 use tidelog_bench::BenchError;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench suite --dir /mnt/disk/bench
-  tidelog bench append --dir /mnt/disk/bench --payload 1KiB --rate 20000 --save before.json
-  tidelog bench sweep --dir /mnt/disk/bench --nodes 3 --profile nvme
+  tidelog bench suite --dir .
+  tidelog bench append --dir . --payload 1KiB --rate 20000 --save before.json
+  tidelog bench sweep --dir . --nodes 3 --profile nvme
 
 With --dir, a run starts nodes of its own. With --cluster, it creates a log of its own on a running cluster. It removes \
 both at its end, and at Ctrl-C.";

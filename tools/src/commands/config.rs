@@ -16,8 +16,9 @@ use tidelog::internal::identity::Identity;
 use tidelog_io::{BackEnd, IoOptions, open_back_end};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog config check node.toml
-  tidelog config explain node.toml wal.segment_size";
+  tidelog config init first.toml
+  tidelog config check first.toml
+  tidelog config explain first.toml wal.segment_size";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {

@@ -10,17 +10,17 @@ use tidelog::Cursor;
 use tidelog_types::{At, CursorName, LogName};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog cursor set billing --log orders --offset 1000 --cluster 127.0.0.1:7101
-  tidelog cursor list --log orders --cluster 127.0.0.1:7101
+  tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
+  tidelog cursor list --log default --cluster 127.0.0.1:7101
 
 A cursor is a durable name for an offset. No trim and no retention removes a record at or behind a cursor.";
 const SET_EXAMPLES: &str = "Examples:
-  tidelog cursor set billing --log orders --offset 1000 --cluster 127.0.0.1:7101
-  tidelog cursor set backup --log orders --offset 0 --expires 6h --cluster 127.0.0.1:7101";
+  tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
+  tidelog cursor set backup --log default --offset 0 --expires 6h --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Example:
-  tidelog cursor list --log orders --cluster 127.0.0.1:7101 --output json";
+  tidelog cursor list --log default --cluster 127.0.0.1:7101 --output json";
 const DELETE_EXAMPLES: &str = "Example:
-  tidelog cursor delete billing --log orders --cluster 127.0.0.1:7101";
+  tidelog cursor delete billing --log default --cluster 127.0.0.1:7101";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {

@@ -30,7 +30,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo
   tidelog demo --seconds 60 --rate 20000 --payload 1KiB --report report
   tidelog demo --tour
-  tidelog demo --input /var/log/syslog
+  tidelog demo --input /etc/os-release
 
 Exit code 1 if an acknowledged record is missing, changed, doubled or out of order on any node, or if less than 90 % \
 of the records offered outside the fail-over were acknowledged.";

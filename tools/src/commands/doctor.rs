@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog doctor --dir /mnt/disk
+  tidelog doctor --dir .
   tidelog doctor --config node.toml
 
 The command runs the checks with which `tidelog serve` begins, and exits with 1 if the node would not start now. Warnings do

@@ -19,7 +19,7 @@ pub(crate) const EXAMPLES: &str = "Example:
 const TRANSFER_EXAMPLES: &str = "Examples:
   tidelog leader transfer --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog leader transfer --all --to 2 --cluster 127.0.0.1:7101 --output json
-  tidelog leader transfer --log orders --partition 0 --cluster 127.0.0.1:7101
+  tidelog leader transfer --log default --partition 0 --cluster 127.0.0.1:7101
 
 Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
 it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an

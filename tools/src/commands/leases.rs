@@ -23,23 +23,26 @@ A lease ends when it was not kept for its time. Its token is higher than that of
 RESOURCE:TOKEN what relies on the lease: the partition refuses it once a later holder has appended.";
 const GRANT_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101
-  tidelog lease grant printer --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
+  tidelog lease grant scanner --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
 
 Exits with 1 if another program holds the resource. With --output json, `outcome` is \"granted\", \"held\", \"unknown\" or \
 \"refused\". Nobody keeps the lease: run `tidelog lease keep` in time.";
-const KEEP_EXAMPLES: &str = "Example:
-  tidelog lease keep 4711 --cluster 127.0.0.1:7101
+const KEEP_EXAMPLES: &str = "Examples:
+  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  tidelog lease keep $LEASE --cluster 127.0.0.1:7101
+  tidelog lease keep $LEASE --follow --cluster 127.0.0.1:7101
 
-Exits with 1 if one of the leases has ended.";
-const REVOKE_EXAMPLES: &str = "Example:
-  tidelog lease revoke 4711 --cluster 127.0.0.1:7101
+Exits with 1 if one of the leases has ended. With --follow, it also does so if no renewal was answered for the time of a lease. \
+An interruption revokes nothing.";
+const REVOKE_EXAMPLES: &str = "Examples:
+  LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
 
 The keys that were set with --lease are deleted.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog lease list --cluster 127.0.0.1:7101 --output json";
-pub(crate) const TASK_EXAMPLES: &str = "Examples:
+pub(crate) const TASK_EXAMPLES: &str = "Example:
   tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
-  tidelog task list index --cluster 127.0.0.1:7101
 
 The tasks of a group are spread over the programs that have joined it. With one task, its holder is the group's leader.";
 const JOIN_EXAMPLES: &str = "Example:
@@ -48,8 +51,9 @@ const JOIN_EXAMPLES: &str = "Example:
 Prints each task that this program gets, with the fence for its appends (`tidelog append --fence`), and each one that it loses. \
 A task that another program is to have is given back at once. The command goes on until it is interrupted, and then leaves the \
 group. Exits with 1 if its lease has ended.";
-const TASKS_EXAMPLES: &str = "Example:
-  tidelog task list index --cluster 127.0.0.1:7101 --output json";
+const TASKS_EXAMPLES: &str = "Examples:
+  tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 &
+  sleep 1 && tidelog task list index --cluster 127.0.0.1:7101 --output json";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum LeaseCommand {

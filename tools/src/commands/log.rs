@@ -16,37 +16,41 @@ use tidelog_types::{At, LogName, LogSettings, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
-  tidelog log describe orders --cluster 127.0.0.1:7101
-  tidelog log trim orders --partition 2 --before 1000 --cluster 127.0.0.1:7101";
+  tidelog log describe orders --cluster 127.0.0.1:7101";
 const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
-  tidelog log create clicks --partitions 8 --retention-age 168h --cluster 127.0.0.1:7101
+  tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
 
 Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition, \
 and include the entries that set cursors and open sessions.";
 const ALTER_EXAMPLES: &str = "Examples:
-  tidelog log alter clicks --retention-age 24h --quota 100GiB --cluster 127.0.0.1:7101
-  tidelog log alter clicks --retention-age none --require-fence=false --cluster 127.0.0.1:7101
+  tidelog log create visits --cluster 127.0.0.1:7101
+  tidelog log alter visits --retention-age 1d --quota 100GB --cluster 127.0.0.1:7101
+  tidelog log alter visits --retention-age none --quota none --cluster 127.0.0.1:7101
 
 The command ends when every partition has committed the settings. Replicas are added or removed in the background. More partitions move \
 some keys to the new ones; the earlier records of these keys stay where they are.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog log list --cluster 127.0.0.1:7101 --output json";
 const DESCRIBE_EXAMPLES: &str = "Example:
-  tidelog log describe orders --cluster 127.0.0.1:7101 --output json
+  tidelog log describe default --cluster 127.0.0.1:7101 --output json
 
 A partition has the records from `start` up to, but without, `end`. Exits with 1 if a partition does not answer.";
-const TRIM_EXAMPLES: &str = "Example:
+const TRIM_EXAMPLES: &str = "Examples:
+  tidelog log create region-7 --cluster 127.0.0.1:7101
+  seq 2000 | tidelog append --log region-7 --cluster 127.0.0.1:7101
   tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
 
 The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused.";
-const SEAL_EXAMPLES: &str = "Example:
+const SEAL_EXAMPLES: &str = "Examples:
+  tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
 Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
 partition does not answer: the others are sealed, and the command can be repeated. `log alter` adds no partition to a log whose \
 partitions all answer that they are sealed.";
-const DELETE_EXAMPLES: &str = "Example:
+const DELETE_EXAMPLES: &str = "Examples:
+  tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log delete region-7 --cluster 127.0.0.1:7101
 
 All records of the log are removed, for ever. If a partition has no leader, the command names it, and the deletion goes on when it has one.";

@@ -24,26 +24,28 @@ use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest, Error, Target};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
 
-pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog member list --cluster 127.0.0.1:7101
-  tidelog member add 4 --address 127.0.0.1:7401 --cluster 127.0.0.1:7101
-  tidelog member remove 1 --cluster 127.0.0.1:7101
-  tidelog member replace 3 --cluster 127.0.0.1:7101";
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog member list --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Example:
   tidelog member list --cluster 127.0.0.1:7101 --output json";
-const ADD_EXAMPLES: &str = "Example:
-  tidelog member add 4 --address 127.0.0.1:7401 --cluster 127.0.0.1:7101
+const ADD_EXAMPLES: &str = "Examples:
+  tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
+  tidelog serve --config n4.toml --join 127.0.0.1:7101 &
+  tidelog member add 4 --address 127.0.0.1:7104 --cluster 127.0.0.1:7101
 
 The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
 share of the partitions by itself: `tidelog partition list` shows that.";
-const REMOVE_EXAMPLES: &str = "Example:
-  tidelog member remove 1 --cluster 127.0.0.1:7102
+const REMOVE_EXAMPLES: &str = "Examples:
+  tidelog member remove 4 --dry-run --cluster 127.0.0.1:7101
+  tidelog member remove 4 --cluster 127.0.0.1:7101
+
+This needs a fourth node, as in `tidelog dev -n 4`.
 
 The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. The cluster goes on with this \
 if the command is interrupted; `tidelog node undrain` lets the node stay.";
 const REPLACE_EXAMPLES: &str = "Examples:
-  tidelog member replace 3 --cluster 127.0.0.1:7101
-  tidelog member replace 3 --address 127.0.0.1:7301 --cluster 127.0.0.1:7101
+  tidelog member replace 3 --dry-run --cluster 127.0.0.1:7101
+  tidelog member replace 3 --address 127.0.0.1:7103 --cluster 127.0.0.1:7101
 
 For a node whose data directory is lost. Start it first, on an empty directory, with `tidelog serve --join`. \
 In each partition that has the node as a member, the lost directory loses its vote, the new one takes its \

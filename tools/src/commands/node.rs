@@ -24,7 +24,7 @@ use tidelog_types::{ClusterId, NodeId};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog node list --cluster 127.0.0.1:7101
   tidelog node drain 2 --cluster 127.0.0.1:7101
-  tidelog node adopt data/n1";
+  tidelog node undrain 2 --cluster 127.0.0.1:7101";
 const ADOPT_EXAMPLES: &str = "Examples:
   tidelog node adopt data/n1 --dry-run
   tidelog node adopt data/n1

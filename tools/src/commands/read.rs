@@ -15,8 +15,9 @@ use tidelog_net::{Client, ClientRequest, Target};
 use tidelog_types::{NodeId, Offset, PartitionId};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:
-  tidelog read --cluster 127.0.0.1:7101 --log orders --from 100 --to 200 --output json
-  tidelog read --cluster 127.0.0.1:7101 --log orders --last 10
+  tidelog read --cluster 127.0.0.1:7101 --log default --from 0 --to 200 --output json
+  tidelog read --cluster 127.0.0.1:7101 --last 10 --timestamps
+  tidelog read --cluster 127.0.0.1:7101 --from 2026-03-01T12:00:00Z
   tidelog read --cluster 127.0.0.1:7101,127.0.0.1:7102 --node 2 --framing length > copy
   tidelog read --cluster 127.0.0.1:7101 --node 2 --max-staleness 200ms --output json
 

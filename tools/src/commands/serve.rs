@@ -15,9 +15,10 @@ use tidelog::config::Config;
 use tidelog::{Address, Engine};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog serve --config node.toml
-  tidelog serve --dev --dir data --listen 127.0.0.1:7101
-  tidelog serve --config node4.toml --join 127.0.0.1:7101,127.0.0.1:7201
+  tidelog serve --dev --dir single --listen 127.0.0.1:7101
+  tidelog init --config node.toml && tidelog serve --config node.toml
+  tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
+  tidelog serve --config n4.toml --join 127.0.0.1:7101,127.0.0.1:7102
 
 The data directory must exist: `tidelog init` creates it. With --dev, --join or [node] create = true, the node creates it.
 

@@ -14,13 +14,13 @@ use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue, Target}
 use tidelog_types::{Address, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
-  tidelog snapshot take --partition 0 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TAKE_EXAMPLES: &str = "Examples:
-  tidelog snapshot take --partition 0 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  tidelog snapshot take --cluster 127.0.0.1:7101 --output json
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101 --output json
 
 Each node given with --cluster takes its own snapshot, and reports the last entry that it covers. Only programs that embed \
-the engine have state machines: the partitions of `tidelog serve` have none, so there is nothing to take. Exit code 1 if a \
+the engine have state machines: under `tidelog serve`, only the consistent core has one. Exit code 1 if a \
 node has taken no snapshot.";
 
 #[derive(clap::Subcommand, Debug)]

@@ -16,7 +16,7 @@ use tidelog_types::{NodeId, Offset};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tail --cluster 127.0.0.1:7101,127.0.0.1:7102 --output json
-  tidelog tail --cluster 127.0.0.1:7101 --log orders --from 1h
+  tidelog tail --cluster 127.0.0.1:7101 --log default --from 1h --timestamps
   tidelog tail --cluster 127.0.0.1:7101 --from first --node 2 --framing length > copy
 
 The command goes on until it is interrupted or the log is sealed: through fail-over and restarts, without a gap and without printing a record \

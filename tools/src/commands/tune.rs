@@ -10,8 +10,8 @@ use tidelog_bench::results::write_whole;
 use tidelog_bench::tune::{Goal, PROFILE_HEAD, TuneOptions, tune};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog tune --dir /mnt/disk/bench --goal throughput --out tuned.toml
-  tidelog tune --dir /mnt/disk/bench --goal latency --rate 20000 --profile nvme --out tuned.toml
+  tidelog tune --dir . --goal throughput --out tuned.toml
+  tidelog tune --dir . --goal latency --rate 20000 --profile nvme --out tuned.toml
 
 The command runs one node in this process and tries values of the write path's keys. None of them changes durability. \
 The profile sets values only if new rounds confirm a gain, and show no figure of the goal worse. Use it with \

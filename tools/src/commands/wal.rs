@@ -30,7 +30,7 @@ pub(crate) enum Command {
     /// Print each batch and record, in the order of the WAL
     #[command(after_help = "Examples:
   tidelog wal dump data/n1
-  tidelog wal dump data/n1 --partition 3 --from 100 --to 120 --payload hex
+  tidelog wal dump data/n1 --partition 0 --from 100 --to 120 --payload hex
   tidelog wal dump data/n1 --kind promise --kind cut --output json
 
 The node may run. Records are shown as they were written, including entries that a later `cut` record removed. With a \
@@ -51,7 +51,7 @@ no longer needed.\n\nThe node may run. The batch that it is writing then looks l
     #[command(after_help = "Examples:
   tidelog wal repair data/n1
   tidelog wal repair data/n1 --apply
-  tidelog wal repair data/n1 --apply --backup /mnt/elsewhere
+  tidelog wal repair data/n1 --apply --backup /var/tmp
 
 Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
 The command restores damaged segment headers from their second copies, and removes files that are not part of the WAL. A \
@@ -62,7 +62,7 @@ Exit code 1 if damage is left.")]
     /// Compare the logs of two nodes, and report where a partition differs and whether that is an error
     #[command(after_help = "Examples:
   tidelog wal diff data/n1 data/n2
-  tidelog wal diff data/n1 data/n2 --partition 3 --output json
+  tidelog wal diff data/n1 data/n2 --partition 0 --output json
 
 Exit code 0 if the logs agree, or differ only in entries that are not committed: the next leader removes those. Exit code 1 \
 if committed entries differ, if two entries have the same index and generation but another content, or if a log is damaged. \

@@ -38,7 +38,7 @@ impl Seeds {
             Seeds::Unknown => *self = Seeds::Comparing { cluster: theirs, first: met(), until: None },
             Seeds::Comparing { cluster, first, .. } if *cluster != theirs => {
                 let why = format!(
-                    "the addresses belong to different clusters: {first}, and {}. Nothing was sent. Correct the addresses, or name the cluster (--cluster-name)",
+                    "the addresses belong to different clusters: {first}, and {}. Nothing was sent. Correct the addresses, or name the cluster, as in `tidelog status --cluster-name NAME`",
                     met()
                 );
                 *self = Seeds::Disagree { why };

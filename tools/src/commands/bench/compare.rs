@@ -14,9 +14,9 @@ use tidelog_bench::compare::{Comparison, PAIRS_MAX, PAIRS_MIN, take_turns};
 use tidelog_bench::{Report, Results};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench compare default tuned.toml -- append --dir /mnt/disk/bench --closed 256
-  tidelog bench compare default wal.in_flight=2 --pairs 80 -- append --dir /mnt/disk/bench
-  tidelog bench compare program:old/tidelog default -- append --dir /mnt/disk/bench --closed 16
+  tidelog bench compare default tuned.toml -- append --dir . --closed 256
+  tidelog bench compare default wal.in_flight=2 --pairs 80 -- append --dir .
+  tidelog bench compare program:old/tidelog default -- append --dir . --closed 16
   tidelog bench compare monday.json friday.json
 
 With a workload after `--`, A and B take turns in rounds of 0.3 s; the workload's --seconds and --warmup change that. \
@@ -75,7 +75,8 @@ fn in_turns(args: &Args) -> Result<Comparison, Failure> {
         return Err(Failure::usage(format!("{:?} is no workload that can take turns", args.workload[0]))
             .advise(format!("after `--`, write one of {}, and its flags", WORKLOADS.join(", "))));
     }
-    let is_own = |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output"));
+    let is_own =
+        |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output" | "-o"));
     if let Some(flag) = args.workload.iter().find(is_own) {
         return Err(Failure::usage(format!("{flag} is no flag for a workload that takes turns"))
             .advise("leave it out; --pairs and --output go before `--`"));

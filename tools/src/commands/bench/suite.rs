@@ -14,8 +14,8 @@ use tidelog_bench::results::write_whole;
 use tidelog_bench::{Progress, Report, Results, clock};
 
 pub(super) const EXAMPLES: &str = "Examples:
-  tidelog bench suite --dir /mnt/disk/bench
-  tidelog bench suite --dir /mnt/disk/bench --profile nvme --minutes 3 --save nvme.json
+  tidelog bench suite --dir .
+  tidelog bench suite --dir . --profile nvme --minutes 3 --save nvme.json
 
 Each step is a command of `tidelog bench`, which is printed so that you can repeat it. Exit code 1 if a step failed; the \
 files then have the other steps.";

@@ -19,9 +19,9 @@ pub(crate) enum Workload {
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench append --dir /mnt/disk/bench --payload 1KiB --rate 20000
-  tidelog bench append --dir /mnt/disk/bench --closed 256 --set wal.sync=fdatasync --save b.json
-  tidelog bench append --dir /mnt/disk/bench --nodes 3 --writer --pipelined 4096
+  tidelog bench append --dir . --payload 1KiB --rate 20000
+  tidelog bench append --dir . --closed 256 --set wal.sync=fdatasync --save b.json
+  tidelog bench append --dir . --nodes 3 --writer --pipelined 4096
   tidelog bench append --cluster 127.0.0.1:7101,127.0.0.1:7102 --pipelined 1024 --output json
 
 The load is an open loop: each record is sent at a fixed time, whether or not earlier ones are answered, and its latency \
@@ -34,8 +34,8 @@ Exit code 1 if the rate was not reached: more than 1 % of the records were not a
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench read --dir /mnt/disk/bench --nodes 3 --closed 16
-  tidelog bench read --dir /mnt/disk/bench --scan 1GiB
+  tidelog bench read --dir . --nodes 3 --closed 16
+  tidelog bench read --dir . --scan 1GiB
   tidelog bench read --cluster 127.0.0.1:7101 --node 2 --level stale --max-staleness 1s --closed 256 --output json
 
 Each reader waits for the answer to its read before it sends the next. A latency is that of one read."
@@ -45,7 +45,7 @@ Each reader waits for the answer to its read before it sends the next. A latency
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench tail --dir /mnt/disk/bench --nodes 3 --tails 1000 --rate 100
+  tidelog bench tail --dir . --nodes 3 --tails 1000 --rate 100
 
 All tails share the connections of one client. The latency of a record counts from its intended start until the last \
 tail has it."
@@ -55,7 +55,7 @@ tail has it."
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench mixed --dir /mnt/disk/bench --rate 10000 --readers 2
+  tidelog bench mixed --dir . --rate 10000 --readers 2
 
 Rate and latencies are those of the appends. Compare them with `tidelog bench append` at the same rate."
     )]
@@ -64,8 +64,8 @@ Rate and latencies are those of the appends. Compare them with `tidelog bench ap
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench failover --dir /mnt/disk/bench
-  tidelog bench failover --dir /mnt/disk/bench --freeze --set replication.election_timeout=300ms
+  tidelog bench failover --dir .
+  tidelog bench failover --dir . --freeze --set replication.election_timeout=300ms
 
 The run starts three nodes. Each round kills the leader with SIGKILL, and restarts it afterwards. gap_ms is the longest \
 time without an acknowledgement."
@@ -75,7 +75,7 @@ time without an acknowledgement."
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench recovery --dir /mnt/disk/bench --size 4GiB
+  tidelog bench recovery --dir . --size 4GiB
 
 Each round appends, kills all nodes with SIGKILL, and starts them again. open_ms is the time until they are ready, and \
 first_ack_ms the time until an append is acknowledged."
@@ -85,7 +85,7 @@ first_ack_ms the time until an append is acknowledged."
     #[command(
         args_override_self = true,
         after_help = "Examples:
-  tidelog bench sweep --dir /mnt/disk/bench --save sweep.json
+  tidelog bench sweep --dir . --save sweep.json
   tidelog bench report sweep.json --out sweep.html
 
 The rate doubles from run to run; --seconds and --rounds are those of each. The knee is the highest rate at which 95 % of \

@@ -25,24 +25,24 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(10);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition explain 0 --cluster 127.0.0.1:7101
-  tidelog partition move 0 --from 1 --to 4 --cluster 127.0.0.1:7101
-  tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --cluster 127.0.0.1:7101";
+  tidelog partition explain 0 --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition list --log orders --moving --cluster 127.0.0.1:7101 --output json
+  tidelog partition list --log default --moving --cluster 127.0.0.1:7101 --output json
 
 The consistent core knows where each partition is, and moves partitions when nodes join, leave or are drained.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain 0 --cluster 127.0.0.1:7101
-  tidelog partition explain --log orders --key customer-7 --cluster 127.0.0.1:7101
+  tidelog partition explain --log default --key customer-7 --cluster 127.0.0.1:7101
 
 Says why the partition is on its nodes and not on others: loads, zones, drained nodes, and the order in which the partition
 prefers the nodes.";
 const MOVE_EXAMPLES: &str = "Example:
-  tidelog partition move 0 --from 1 --to 4 --cluster 127.0.0.1:7101
+  tidelog partition move 0 --from 1 --to 3 --wait --cluster 127.0.0.1:7101
 
-Node 4 gets the log first, and then votes in the place of node 1. `tidelog partition list --moving` shows when that is done. The \
+This needs a fourth node, as in `tidelog dev -n 4`.
+
+Node 3 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
 cluster may move the partition again to level the loads, unless `tidelog partition balance off` forbids that.";
 const CANCEL_EXAMPLES: &str = "Example:
   tidelog partition cancel 0 --cluster 127.0.0.1:7101
@@ -63,8 +63,9 @@ that, `tidelog status` says so, and this command confirms it. The node refuses i
 removed.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
-  tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --cluster 127.0.0.1:7101
-  tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --dry-run --cluster 127.0.0.1:7101
+  ID=$(tidelog member list --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
+  tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
+  tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
 For emergencies: it works without the consistent core, and does not look at zones. `tidelog partition move` is the usual way.
 `tidelog member list` shows the id of the configuration that --expect names. New voters are learners until they have nearly

@@ -24,9 +24,8 @@ const USUAL_MAX: u64 = 3;
 /// Time between two steps.
 const LOOK: Duration = Duration::from_millis(100);
 
-pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const PLAN_EXAMPLES: &str = "Example:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
