@@ -1,0 +1,182 @@
+# promtool test rules tools/monitoring/alerts.test.yml
+# Each series has one value a minute. A fault begins at minute 2, and `ALERTS` shows that no other alert comes with it.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series: [{series: 'up{job="tidelog", instance="db2:7180"}', values: 1 1 0x15 1x40}]
+    promql_expr_test: &alone
+      - {eval_time: 1m, expr: ALERTS}
+      - {eval_time: 15m, expr: count(ALERTS), exp_samples: [{value: 1}]}
+      - {eval_time: 50m, expr: ALERTS}
+    alert_rule_test:
+      - {alertname: TidelogNodeDown, eval_time: 3m}
+      - alertname: TidelogNodeDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: tidelog, instance: "db2:7180", severity: critical}
+            exp_annotations: {summary: "The node at db2:7180 does not answer", runbook: docs/runbooks/node-down.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_live{node="2"}', values: 1 1 0x15 1x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogNodeHangs, eval_time: 1m}
+      - alertname: TidelogNodeHangs
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: critical}
+            exp_annotations: {summary: "A shard of node 2 hangs", runbook: docs/runbooks/node-hangs.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_partitions_leaderless{node="2"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogLeaderless, eval_time: 2m}
+      - alertname: TidelogLeaderless
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: critical}
+            exp_annotations: {summary: "Node 2 has partitions without a leader", runbook: docs/runbooks/leaderless.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="partition_stuck"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogPartitionStuck, eval_time: 2m}
+      - alertname: TidelogPartitionStuck
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: critical}
+            exp_annotations: {summary: "A partition on node 2 commits or applies nothing", runbook: docs/runbooks/partition-stuck.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="disk_full"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogDiskFull, eval_time: 1m}
+      - alertname: TidelogDiskFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: critical}
+            exp_annotations: {summary: "The disk of node 2 is full", runbook: docs/runbooks/disk-full.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_disk_free_bytes{node="2"}', values: 1000 1000-20x16 680x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogDiskFilling, eval_time: 11m}
+      - alertname: TidelogDiskFilling
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The disk of node 2 will be full within four hours", runbook: docs/runbooks/disk-filling.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_partitions_under_replicated{node="2"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogUnderReplicated, eval_time: 6m}
+      - alertname: TidelogUnderReplicated
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 leads partitions with too few replicas in sync", runbook: docs/runbooks/under-replicated.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="disk_slow"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogDiskSlow, eval_time: 3m}
+      - alertname: TidelogDiskSlow
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The disk of node 2 is slow", runbook: docs/runbooks/disk-slow.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="node_slow"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogNodeSlow, eval_time: 3m}
+      - alertname: TidelogNodeSlow
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The process of node 2 often stands still", runbook: docs/runbooks/node-slow.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="peer_unreachable"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogBadLink, eval_time: 3m}
+      - alertname: TidelogBadLink
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 hears a running peer late or not at all", runbook: docs/runbooks/bad-link.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="clock_skew"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogClockSkew, eval_time: 6m}
+      - alertname: TidelogClockSkew
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The clock of node 2 is wrong", runbook: docs/runbooks/clock-skew.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="damage"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogDamage, eval_time: 1m}
+      - alertname: TidelogDamage
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 has found damage in its WAL", runbook: docs/runbooks/damage.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="move_stuck"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogMoveStuck, eval_time: 6m}
+      - alertname: TidelogMoveStuck
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "Node 2 reports a move that makes no progress", runbook: docs/runbooks/move-stuck.md}
+
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="cursor_behind"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogCursorBehind, eval_time: 6m}
+      - alertname: TidelogCursorBehind
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "A cursor holds much of a partition on node 2", runbook: docs/runbooks/cursor-behind.md}
+
+  - name: a link is blamed only in the cluster whose nodes are well
+    interval: 1m
+    input_series:
+      - {series: 'tidelog_symptom{job="tidelog-a", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_symptom{job="tidelog-b", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_symptom{job="tidelog-c", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_symptom{job="tidelog-d", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'up{job="tidelog-a"}', values: 0x9}
+      - {series: 'tidelog_live{job="tidelog-b", node="2"}', values: 0x9}
+      - {series: 'tidelog_symptom{job="tidelog-c", node="2", kind="node_slow"}', values: 1x9}
+    promql_expr_test:
+      - eval_time: 9m
+        expr: count by (job) (ALERTS{alertname="TidelogBadLink"})
+        exp_samples: [{labels: '{job="tidelog-d"}', value: 1}]
+
+  - name: another program's job and a disk that fills slowly raise nothing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="other"}', values: 0x30}
+      - {series: 'tidelog_disk_free_bytes{node="2"}', values: 1000-2x30}
+    promql_expr_test: [{eval_time: 30m, expr: ALERTS}]

@@ -1,0 +1,116 @@
+# Alert rules for Prometheus. Each cluster needs a job of its own, whose name begins with "tidelog".
+# The nodes judge the symptoms; docs/monitoring.md has the conditions.
+groups:
+  - name: tidelog
+    rules:
+      - alert: TidelogNodeDown
+        expr: up{job=~"tidelog.*"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The node at {{ $labels.instance }} does not answer
+          runbook: docs/runbooks/node-down.md
+
+      - alert: TidelogNodeHangs
+        expr: min by (job, cluster, node) (tidelog_live) == 0
+        labels: {severity: critical}
+        annotations:
+          summary: A shard of node {{ $labels.node }} hangs
+          runbook: docs/runbooks/node-hangs.md
+
+      - alert: TidelogLeaderless
+        expr: sum by (job, cluster, node) (tidelog_partitions_leaderless) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.node }} has partitions without a leader
+          runbook: docs/runbooks/leaderless.md
+
+      - alert: TidelogPartitionStuck
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="partition_stuck"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A partition on node {{ $labels.node }} commits or applies nothing
+          runbook: docs/runbooks/partition-stuck.md
+
+      - alert: TidelogDiskFull
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="disk_full"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of node {{ $labels.node }} is full
+          runbook: docs/runbooks/disk-full.md
+
+      - alert: TidelogDiskFilling
+        expr: min by (job, cluster, node) (predict_linear(tidelog_disk_free_bytes[20m], 4 * 3600)) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.node }} will be full within four hours
+          runbook: docs/runbooks/disk-filling.md
+
+      - alert: TidelogUnderReplicated
+        expr: sum by (job, cluster, node) (tidelog_partitions_under_replicated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} leads partitions with too few replicas in sync
+          runbook: docs/runbooks/under-replicated.md
+
+      - alert: TidelogDiskSlow
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="disk_slow"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of node {{ $labels.node }} is slow
+          runbook: docs/runbooks/disk-slow.md
+
+      - alert: TidelogNodeSlow
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="node_slow"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The process of node {{ $labels.node }} often stands still
+          runbook: docs/runbooks/node-slow.md
+
+      # A peer that is down, hangs or is slow has its own alert.
+      - alert: TidelogBadLink
+        expr: |
+          max by (job, cluster, node) (tidelog_symptom{kind=~"peer_unreachable|peer_slow"}) == 1
+          unless on (job) (up == 0 or tidelog_live == 0 or tidelog_symptom{kind="node_slow"} == 1)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} hears a running peer late or not at all
+          runbook: docs/runbooks/bad-link.md
+
+      - alert: TidelogClockSkew
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="clock_skew"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of node {{ $labels.node }} is wrong
+          runbook: docs/runbooks/clock-skew.md
+
+      - alert: TidelogDamage
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="damage"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} has found damage in its WAL
+          runbook: docs/runbooks/damage.md
+
+      - alert: TidelogMoveStuck
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="move_stuck"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} reports a move that makes no progress
+          runbook: docs/runbooks/move-stuck.md
+
+      - alert: TidelogCursorBehind
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="cursor_behind"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A cursor holds much of a partition on node {{ $labels.node }}
+          runbook: docs/runbooks/cursor-behind.md
