@@ -403,14 +403,17 @@ pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
     Ok(crate::Place { inode: stat.stx_ino, born_ns })
 }
 
-/// Turns direct I/O on. Returns `false` if the file system does not support it.
+/// Turns direct I/O on, and access times off. Returns `false` if the file system has no direct I/O.
 ///
 /// This is not a flag of `open`, because some file systems create the file and then refuse the flag.
 pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
     // SAFETY: no memory is passed.
     let flags = check(unsafe { libc::fcntl(fd, libc::F_GETFL) })?;
     // SAFETY: no memory is passed.
-    match check(unsafe { libc::fcntl(fd, libc::F_SETFL, flags | libc::O_DIRECT) }) {
+    let set = |flags: libc::c_int| check(unsafe { libc::fcntl(fd, libc::F_SETFL, flags) }).map(|_| flags);
+    // Only the file's owner may set this flag.
+    let flags = set(flags | libc::O_NOATIME).unwrap_or(flags);
+    match set(flags | libc::O_DIRECT) {
         Ok(_) => Ok(true),
         Err(libc::EINVAL) => Ok(false),
         Err(errno) => Err(errno),

@@ -46,7 +46,7 @@ fn descriptor_flags(path: &Path) -> i32 {
 }
 
 #[test]
-fn files_are_open_for_direct_io_and_closed_on_exec() {
+fn files_are_open_for_direct_io_without_access_times_and_closed_on_exec() {
     let scratch = Scratch::new();
     let dir = scratch.path().canonicalize().expect("a path");
     for (number, mut io) in back_ends(SyncMode::Auto).into_iter().enumerate() {
@@ -54,6 +54,7 @@ fn files_are_open_for_direct_io_and_closed_on_exec() {
         let file = open(io.as_mut(), &path, OpenMode::Create);
         let flags = descriptor_flags(&path);
         assert_ne!(flags & libc::O_DIRECT, 0, "back-end {number}");
+        assert_ne!(flags & libc::O_NOATIME, 0, "back-end {number}");
         assert_ne!(flags & libc::O_CLOEXEC, 0, "back-end {number}");
         let done = Foreground::new(io.as_mut()).run(Op::CloseFile { file });
         assert!(matches!(done, Ok(Output::Done)));
