@@ -1,4 +1,7 @@
-//! The reports of the shards as OpenMetrics. `docs/monitoring.md` describes the series.
+//! The reports of the shards in the text format of Prometheus. `docs/monitoring.md` describes the series.
+//!
+//! The encoder writes OpenMetrics, which declares a counter without its `_total`. `promtool` then finds no help text. So counters
+//! have their full names here, and their values are encoded like those of gauges.
 
 use super::http::Response;
 use prometheus_client::collector::Collector;
@@ -17,26 +20,26 @@ type Row<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 #[rustfmt::skip]
 const OF_SHARDS: [Row<ShardReport>; 23] = [
     ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
-    ("wal_records", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
-    ("wal_payload_bytes", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
-    ("wal_written_bytes", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
-    ("wal_read_bytes", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
+    ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
+    ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
+    ("wal_written_bytes_total", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
+    ("wal_read_bytes_total", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
     ("wal_size_bytes", Gauge, "Bytes of the WAL's segments, with the prepared ones.", |r| r.metrics.disk_bytes as f64),
-    ("wal_failures", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
+    ("wal_failures_total", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
     ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
-    ("disk_stalls", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
-    ("peer_sent_bytes", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
-    ("peer_received_bytes", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
-    ("elections_won", Counter, "Elections won, also after a transfer.", |r| r.metrics.elections_won as f64),
-    ("leadership_changes", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
-    ("pauses", Counter, "Turns that began half an election time-out late.", |r| r.metrics.pauses as f64),
+    ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
+    ("peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
+    ("peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
+    ("elections_won_total", Counter, "Elections won, also after a transfer.", |r| r.metrics.elections_won as f64),
+    ("leadership_changes_total", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
+    ("pauses_total", Counter, "Turns that began half an election time-out late.", |r| r.metrics.pauses as f64),
     ("replicas", Gauge, "Replicas, with that of the consistent core.", |r| r.replicas.all as f64),
     ("partitions_led", Gauge, "Replicas that lead.", |r| r.replicas.leaders as f64),
     ("partitions_leaderless", Gauge, "Replicas without a leader for ten election time-outs.", |r| r.replicas.leaderless as f64),
     ("partitions_under_replicated", Gauge, "Leaders with too few voters in sync.", |r| r.replicas.under_replicated as f64),
-    ("damage_found", Counter, "Findings of damage in the WAL.", |r| r.damage_found as f64),
+    ("damage_found_total", Counter, "Findings of damage in the WAL.", |r| r.damage_found as f64),
     ("damaged_entries", Gauge, "Damaged entries that wait for repair.", |r| r.replicas.damaged_entries as f64),
-    ("repaired_entries", Counter, "Entries that scrubbing has had repaired or rewritten.", |r| r.metrics.repaired as f64),
+    ("repaired_entries_total", Counter, "Entries that scrubbing has had repaired or rewritten.", |r| r.metrics.repaired as f64),
     ("cursor_held_bytes", Gauge, "The most bytes that one cursor holds at a leader.", |r| r.replicas.cursor_bytes as f64),
     ("clock_skew_seconds", Gauge, "Lead of the host's clock over most of the peers.", |r| r.clock_skew_ms as f64 / 1e3),
 ];
@@ -70,7 +73,7 @@ pub(super) fn page(config: &Config, metrics: impl Collector) -> Response {
     let (mut registry, mut body) = (Registry::with_prefix_and_labels("tidelog", labels), String::new());
     registry.register_collector(Box::new(metrics));
     text::encode(&mut body, &registry).expect("a string takes any text");
-    Response { code: 200, content_type: "application/openmetrics-text; version=1.0.0; charset=utf-8", body }
+    Response { code: 200, content_type: "text/plain; version=0.0.4; charset=utf-8", body }
 }
 
 fn family(
@@ -79,9 +82,8 @@ fn family(
     series: impl IntoIterator<Item = (Labels, f64)>,
 ) -> Result {
     let mut family = out.encode_descriptor(name, help, None, kind)?;
-    series.into_iter().try_for_each(|(labels, value)| match kind {
-        _ if labels.is_empty() => family.encode_gauge(&value),
-        Counter => family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, f64>(&value, None),
+    series.into_iter().try_for_each(|(labels, value)| match labels[..] {
+        [] => family.encode_gauge(&value),
         _ => family.encode_family(&labels)?.encode_gauge(&value),
     })
 }
@@ -128,9 +130,9 @@ impl Collector for Node {
             )?;
         }
         let requests = self.by("kind", |r| r.traffic.requests.iter().map(|(kind, n)| (kind, *n as f64)));
-        family(out, ("requests", Counter, "Requests of clients."), requests)?;
+        family(out, ("requests_total", Counter, "Requests of clients."), requests)?;
         let errors = self.by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
-        family(out, ("request_errors", Counter, "Errors that clients were told."), errors)?;
+        family(out, ("request_errors_total", Counter, "Errors that clients were told."), errors)?;
         let used = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
         family(out, ("queue_used", Gauge, "Content of a queue, in the unit that ends its name."), used)?;
         let limits = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));

@@ -26,6 +26,7 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
     };
     cluster.append_all(&"a record\n".repeat(50), &[]);
     let few = scrape_with("tidelog_append_seconds_count", " 50");
+    assert!(few.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"), "{few}");
     for name in few.lines().filter_map(|line| line.strip_prefix("# TYPE tidelog_")?.split(' ').next()) {
         assert!(
             include_str!("../../../docs/monitoring.md").contains(&format!("`{name}")),
