@@ -156,10 +156,11 @@ class Node:
     def start(self):
         self.configure()
         command, group = tidelog.serve(self.config, self.seeds), self.rig.network and GROUP + self.id
+        environment = os.environ | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)
             self.started_at = log.tell()
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, group=group)
+            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, group=group, env=environment)
 
     def output(self, offset=0):
         with open(self.log, errors='replace') as log:
@@ -287,7 +288,7 @@ class Rig:
         await node.disk.create()
         return node
 
-    async def start(self, partitions=1, shards=(1, 1, 1), settings={}, disk=Folder, cuts=False, zone=lambda id: None):
+    async def start(self, partitions=1, shards=(1, 1, 1), settings={}, disk=Folder, cuts=False, zone=lambda id: None, environment=lambda node: {}):
         """Starts a new cluster, with one initial member for each number in `shards`. `cuts` needs root."""
         while self.nodes:
             _, node = self.nodes.popitem()
@@ -295,7 +296,7 @@ class Rig:
                 await node.end()
             await node.disk.destroy()
             os.remove(node.log)
-        self.partitions, self.disk, self.zone = range(partitions), disk, zone
+        self.partitions, self.disk, self.zone, self.environment = range(partitions), disk, zone, environment
         self.settings = {'cluster.partitions': partitions, 'cluster.replication': min(3, len(shards)), **settings}
         if cuts:
             self.network = Network()

@@ -30,6 +30,7 @@ ORDERS = {
     'move': 'partition move {partition} --from {source} --to {node}',
     'cancel': 'partition cancel {partition}',
     'transfer': 'leader transfer --partition {partition} --to {node}',
+    'set cursor': 'cursor set {name} --offset {offset}',
 }
 
 
@@ -123,6 +124,10 @@ class Commands:
 
     async def status(self):
         return await self.json('status')
+
+    async def health(self):
+        (health,) = await self.json('cluster', 'health', wait='0s')
+        return health
 
     async def places(self, moving=False):
         return await self.json('partition', 'list', *['--moving'] * moving)

@@ -36,7 +36,7 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {node: 2, severity: critical}
-            exp_annotations: {summary: "Node 2 has partitions without a leader", runbook: docs/runbooks/leaderless.md}
+            exp_annotations: {summary: "Node 2 has replicas that hear no leader", runbook: docs/runbooks/leaderless.md}
 
   - interval: 1m
     input_series: [{series: 'tidelog_symptom{node="2", kind="partition_stuck"}', values: 0 0 1x15 0x40}]

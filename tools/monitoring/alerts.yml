@@ -23,7 +23,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Node {{ $labels.node }} has partitions without a leader
+          summary: Node {{ $labels.node }} has replicas that hear no leader
           runbook: docs/runbooks/leaderless.md
 
       - alert: TidelogPartitionStuck
