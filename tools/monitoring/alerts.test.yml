@@ -61,12 +61,12 @@ tests:
             exp_annotations: {summary: "The disk of node 2 is full", runbook: docs/runbooks/disk-full.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_disk_free_bytes{node="2"}', values: 1000 1000-20x16 680x40}]
+    input_series: [{series: 'tidelog_disk_free_bytes{node="2"}', values: 1000 1000-20x25 500x40}]
     promql_expr_test: *alone
     alert_rule_test:
-      - {alertname: TidelogDiskFilling, eval_time: 11m}
+      - {alertname: TidelogDiskFilling, eval_time: 21m}
       - alertname: TidelogDiskFilling
-        eval_time: 12m
+        eval_time: 22m
         exp_alerts:
           - exp_labels: {node: 2, severity: warning}
             exp_annotations: {summary: "The disk of node 2 will be full within four hours", runbook: docs/runbooks/disk-filling.md}
@@ -174,9 +174,10 @@ tests:
         expr: count by (job) (ALERTS{alertname="TidelogBadLink"})
         exp_samples: [{labels: '{job="tidelog-d"}', value: 1}]
 
-  - name: another program's job and a disk that fills slowly raise nothing
+  - name: another program's job, a disk that fills slowly and one large file raise nothing
     interval: 1m
     input_series:
       - {series: 'up{job="other"}', values: 0x30}
       - {series: 'tidelog_disk_free_bytes{node="2"}', values: 1000-2x30}
-    promql_expr_test: [{eval_time: 30m, expr: ALERTS}]
+      - {series: 'tidelog_disk_free_bytes{node="3"}', values: 1000x4 500x25}
+    promql_expr_test: [{eval_time: 30m, expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])'}]

@@ -41,9 +41,10 @@ groups:
           summary: The disk of node {{ $labels.node }} is full
           runbook: docs/runbooks/disk-full.md
 
+      # `for` is as long as the window, so that a single step is no trend.
       - alert: TidelogDiskFilling
         expr: min by (job, cluster, node) (predict_linear(tidelog_disk_free_bytes[20m], 4 * 3600)) < 0
-        for: 10m
+        for: 20m
         labels: {severity: warning}
         annotations:
           summary: The disk of node {{ $labels.node }} will be full within four hours
