@@ -180,6 +180,7 @@ class Drill:
         say(f'fires after {now() - begun:.0f} s: {alerts}')
         await self.probe(signs.unready)
         await self.follow(name, operator, {'NODE': self.node.id, 'ADMIN': admin(self.node), **signs.variables})
+        say(f'the runbook is done after {now() - begun:.0f} s')
         await self.calm()
         say(f'healthy after {now() - begun:.0f} s')
 
