@@ -142,7 +142,7 @@ class Drill:
         require(code == 0, 'a command has failed', kind, err)
 
     async def calm(self):
-        await watch('the end of all moves', lambda: self.rig.commands.places(moving=True), lambda moves: not moves)
+        await watch('the end of all moves', lambda: self.rig.commands.places(moving=True), lambda moves: not moves, 180)
         await watch('the end of all alerts', self.prometheus.firing, lambda alerts: not alerts)
         await watch('a healthy cluster', self.rig.commands.health, lambda health: health['healthy'])
         await self.probe({})
