@@ -73,6 +73,8 @@ pub enum SnapshotMessage {
         at: u64,
         /// The snapshot is of no use if it covers less than this entry.
         above: Index,
+        /// The last entry that the sender knows to be committed.
+        committed: Position,
     },
     /// A piece of the file. Its bytes travel beside this.
     Piece {

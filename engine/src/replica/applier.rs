@@ -92,16 +92,24 @@ impl Applier {
         self.machine().is_some_and(|machine| machine.is_away(self.floor))
     }
 
+    /// See [`Machine::is_stopped`].
+    pub(super) fn is_stopped(&self) -> bool {
+        self.machine().is_some_and(Machine::is_stopped)
+    }
+
     /// See [`Machine::is_restoring`].
     pub(super) fn is_restoring(&self) -> bool {
         self.machine().is_some_and(|machine| machine.is_restoring(self.floor))
     }
 
-    /// Whether the state machine [lacks](Machine::lacks) a snapshot, or may turn out to when it is open.
+    /// Whether the state machine [lacks](Machine::lacks) a snapshot, or may turn out to when it is open, or would
+    /// after a restart.
     pub(super) fn lacks(&self, replica: &Replica) -> bool {
         self.machine().is_some_and(|machine| {
             let mark = replica.log().snapshot().index;
-            machine.lacks(mark, self.floor) || machine.is_opening() && mark < self.floor
+            machine.lacks(mark, self.floor)
+                || machine.is_opening() && mark < self.floor
+                || machine.has_unmarked()
         })
     }
 

@@ -23,7 +23,7 @@ use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{Lineage, Replica};
-use tidelog_types::{At, Index, Monotonic, Offset, PartitionId, RecordHeader, RecordKind, record};
+use tidelog_types::{At, Index, Monotonic, Offset, PartitionId, Position, RecordHeader, RecordKind, record};
 use tidelog_wal::Run;
 
 /// The limits of a batch on an apply thread.
@@ -65,6 +65,8 @@ pub(crate) struct Machine {
     is_ahead: bool,
     /// The mark of a snapshot of this node that cannot restore the state, and the reason.
     useless: (Index, String),
+    /// A peer's snapshot below that mark. No restart finds it, so it counts only when the state that it gave is flushed.
+    unmarked: Option<Position>,
     health: Health,
     call: Option<Call>,
     /// The result of the last flush, until it is heeded.
@@ -96,8 +98,10 @@ enum Health {
 /// The call in flight.
 enum Call {
     Open(Task<Result<Stored>>),
-    /// It installs the snapshot with this mark.
+    /// It installs the snapshot that covers this entry.
     Install(Index, Task<Installed>),
+    /// It flushes the state of an unmarked snapshot.
+    Flush(Task<Result<()>>),
     Apply {
         last: Index,
         bytes: usize,
@@ -127,6 +131,7 @@ impl Machine {
             unchecked: None,
             is_ahead: false,
             useless: Default::default(),
+            unmarked: None,
             health: Health::Sound,
             flush: None,
             planned: Vec::new(),
@@ -202,6 +207,11 @@ impl Machine {
         if let Health::Failed(error) = &mut self.health { error.take() } else { None }
     }
 
+    /// Whether the state machine gets no further call, although the node goes on.
+    pub(super) fn is_stopped(&self) -> bool {
+        matches!(self.health, Health::Stopped(_))
+    }
+
     fn is_halted(&self) -> bool {
         matches!(self.health, Health::Stopped(_) | Health::Failed(_))
     }
@@ -221,6 +231,11 @@ impl Machine {
 
     pub(super) fn is_opening(&self) -> bool {
         self.is_on_disk.is_none() && !self.is_halted()
+    }
+
+    /// Whether a peer's snapshot below the node's mark is being installed or flushed.
+    pub(super) fn has_unmarked(&self) -> bool {
+        self.unmarked.is_some() && !self.is_halted()
     }
 
     /// Whether the state is being opened or installed, or waits for a snapshot.
@@ -307,6 +322,7 @@ impl Machine {
             &Call::Install(mark, ref task) => {
                 ("install", task.take().map(|it| self.installed(mark, it))?.err())
             }
+            Call::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked = None).err()),
             &Call::Apply { last, bytes, ref task, .. } => match task.take()? {
                 Ok((end, results)) => {
                     (self.call, self.put_off, self.applied, self.end) = (None, None, last, end);
@@ -335,6 +351,7 @@ impl Machine {
             MachineError::Rebuild(why) => {
                 tracing::warn!(%partition, call, %why, "the state machine asks for the snapshot of a peer");
                 self.useless = (replica.log().snapshot().index, format!("`{call}` reports damage: {why}"));
+                self.unmarked = None;
                 self.is_on_disk.get_or_insert(true);
                 (self.health, self.unchecked, self.is_ahead) = (Health::Broken(why), None, false);
             }
@@ -416,6 +433,13 @@ impl Machine {
             self.check(state, replica);
         }
         let (mark, is_sound) = (replica.log().snapshot(), matches!(self.health, Health::Sound));
+        // A base may have overtaken the snapshot.
+        self.unmarked.take_if(|covered| covered.index < floor);
+        match self.unmarked.filter(|_| !self.is_halted()) {
+            Some(covered) if self.needs_snapshot(floor) => return self.begin_install(covered, None, false),
+            Some(_) => return self.call = Some(Call::Flush(self.slot.call("flush", Guarded::flush))),
+            None => {}
+        }
         let lags = self.applied < floor.max(mark.index) || !is_sound;
         if !lags || self.unchecked.is_some() || self.is_halted() || replica.is_marking() {
             return;
@@ -425,18 +449,19 @@ impl Machine {
         let is_current = |index: &Index| holds.is_some() && replica.log().end_after(*index) == holds;
         self.applied = [floor, mark.index].into_iter().filter(is_current).fold(self.applied, Index::max);
         if (self.applied < mark.index || !is_sound) && self.can_use(mark.index, floor) {
-            let order = Order {
-                dir: self.dir.clone(),
-                header: Header { partition: self.partition, covered: mark, cluster: self.cluster },
-                holds,
-                spares_state: is_sound && self.applied >= floor,
-            };
-            let task =
-                self.slot.call_on_thread("install", move |guarded, caller| install(&order, guarded, caller));
-            self.call = Some(Call::Install(mark.index, task));
+            self.begin_install(mark, holds, is_sound && self.applied >= floor);
         } else if self.needs_snapshot(floor) && replica.is_alone() {
             self.give_up(mark.index, floor);
         }
+    }
+
+    /// See [`Order`].
+    fn begin_install(&mut self, covered: Position, holds: Option<Offset>, spares_state: bool) {
+        let header = Header { partition: self.partition, covered, cluster: self.cluster };
+        let order = Order { dir: self.dir.clone(), header, holds, spares_state };
+        let task =
+            self.slot.call_on_thread("install", move |guarded, caller| install(&order, guarded, caller));
+        self.call = Some(Call::Install(covered.index, task));
     }
 
     /// Ends the node, because neither the log nor a snapshot can restore the state, and there is no peer.
@@ -480,16 +505,21 @@ impl Machine {
                 if has_begun {
                     self.health = Health::Broken(why.clone());
                 }
-                (self.useless, self.bytes) = ((mark, why), SNAPSHOT_DUE);
+                self.useless = (mark.max(self.useless.0), why);
+                (self.unmarked, self.bytes) = (None, SNAPSHOT_DUE);
             }
             Installed::Refused(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Records that a peer's snapshot has replaced the file of this node's, which covers the same entries.
-    pub(super) fn trust_snapshot(&mut self) {
-        self.useless = Default::default();
+    /// Records a peer's snapshot that does not pass the node's `mark`. One at the mark has replaced the node's file.
+    pub(super) fn fetched(&mut self, covered: Position, mark: Position) {
+        if covered == mark {
+            self.useless = Default::default();
+        } else {
+            self.unmarked = Some(covered);
+        }
     }
 
     /// Records that the entries up to `floor` will not be applied. A stall at one of them ends.

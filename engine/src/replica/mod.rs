@@ -686,8 +686,8 @@ impl PartitionReplica {
 
     /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can restore it.
     ///
-    /// The replica could not rebuild the state meanwhile, so no commit may depend on it. It takes only entries that are
-    /// committed already, and does not stand for election.
+    /// The replica could not rebuild the state meanwhile, so no new append may depend on it (`keep_committed` in `peers`).
+    /// It does not stand for election.
     pub(crate) fn lacks_state(&self) -> bool {
         self.replica.environment().lacks_state
     }
@@ -791,14 +791,17 @@ impl PartitionReplica {
         if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() && !self.lacks_state() {
             return None;
         }
-        if self.applier.machine().is_some_and(Machine::is_opening) {
+        if self.applier.machine().is_some_and(|machine| machine.is_opening() || machine.has_unmarked()) {
             return None;
         }
         if self.replica.needs_snapshot() {
             return Some(self.replica.marks().high_water.next());
         }
         if self.lacks_state() {
-            return Some(self.applier.reached().max(self.replica.log().snapshot().index).max(Index(1)));
+            // A state in memory outlasts a restart only by a marked snapshot, and the mark never goes back.
+            let is_on_disk = self.applier.machine().is_some_and(Machine::is_on_disk);
+            let mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
+            return Some(self.applier.reached().max(mark).max(Index(1)));
         }
         if let Some(stall) = self.stall() {
             return Some(stall.index());
@@ -821,7 +824,7 @@ impl PartitionReplica {
     /// restarted after a base. The state machine is restored when that is durable. Returns `false` if the snapshot is
     /// obsolete.
     pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
-        let covered = meta.position();
+        let (covered, mark) = (meta.position(), self.replica.log().snapshot());
         if self.lacks_snapshot().is_none() || self.awaits_entries(covered.index) {
             return false;
         }
@@ -830,8 +833,8 @@ impl PartitionReplica {
                 || !self.replica.takes_snapshot(covered)
             {
                 return false;
-            } else if covered == self.replica.log().snapshot() {
-                self.applier.machine_mut().into_iter().for_each(Machine::trust_snapshot);
+            } else if covered <= mark {
+                self.applier.machine_mut().into_iter().for_each(|machine| machine.fetched(covered, mark));
                 self.apply(cx);
                 return true;
             }

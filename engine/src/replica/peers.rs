@@ -60,6 +60,10 @@ impl PartitionReplica {
         }
         if let PeerBody::Snapshot(said) = message.message {
             let from = Member { node: from, added: message.ends.from };
+            if let SnapshotMessage::Fetch { committed, .. } = said {
+                self.replica.learn_commit(from, committed, &mut cx.scratch.effects);
+                self.settle(cx, Source::None);
+            }
             let bytes = message.records.pop().unwrap_or_default();
             cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
             return true;
@@ -77,7 +81,8 @@ impl PartitionReplica {
         let mut records = message.records.pop().unwrap_or_default();
         let (mut sound, base) = self.metas_of(cx, from, &records, &mut metas, &mut changes);
         if self.lacks_state() {
-            keep_committed(&mut message.message, &mut records, &mut metas);
+            let was_lost = self.replica.log().snapshot().index >= self.replica.log().base().index;
+            keep_committed(&mut message.message, &mut records, &mut metas, was_lost);
         } else if base.is_some() && self.applier.machine().is_some() {
             // A base must not overtake a restore or a snapshot mark. The leader repeats it.
             sound &= !self.is_restoring() && !self.replica.is_marking();
@@ -727,12 +732,17 @@ impl PartitionReplica {
 }
 
 /// Cuts an append after its last committed entry. The leader sends the others again.
+///
+/// A replica whose state `was_lost` also takes the entries up to the leader's first one. Until that one is committed, the
+/// leader may know of too few commits to give a snapshot.
 #[cold]
-fn keep_committed(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<EntryMeta>) {
+fn keep_committed(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<EntryMeta>, was_lost: bool) {
     if let PeerBody::Raft(Message::Free(Free::Append(append))) = message
         && append.count == metas.len() as u64
     {
-        metas.truncate(metas.iter().take_while(|meta| meta.position.index <= append.high_water).count());
+        let opens = |meta: &EntryMeta| was_lost && meta.prev_generation < append.generation;
+        let is_taken = |meta: &&EntryMeta| meta.position.index <= append.high_water || opens(meta);
+        metas.truncate(metas.iter().take_while(is_taken).count());
         records.truncate(metas.iter().map(|meta| meta.record_bytes as usize).sum());
         append.count = metas.len() as u64;
     }

@@ -51,6 +51,11 @@ pub(super) enum Condition {
     Durable,
 }
 
+impl Condition {
+    /// The conditions that only a state machine can meet.
+    pub(super) const OF_MACHINE: [Condition; 3] = [Condition::Applied, Condition::Answer, Condition::Query];
+}
+
 /// The key of a waiting read: its condition, the index or offset that the condition concerns, and the number of its
 /// round or of its arrival.
 pub(super) type Place = (Condition, u64, u64);

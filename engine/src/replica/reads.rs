@@ -241,10 +241,12 @@ impl PartitionReplica {
         None
     }
 
-    /// Parks a read until the entry or record with this number meets the condition. A read that may not wait is
-    /// answered now.
+    /// Parks a read until the entry or record with this number meets the condition. A read that may not wait, or
+    /// would wait in vain, is answered now.
     fn park(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
-        if !wanted.may_wait(cx.clock.now) {
+        if !wanted.may_wait(cx.clock.now)
+            || self.applier.is_stopped() && Condition::OF_MACHINE.contains(&condition)
+        {
             self.answer_late(cx, condition, number, wanted);
         } else if self.reads.make_room(cx.clock.now) {
             cx.outbox.parked(self.id);
@@ -264,6 +266,13 @@ impl PartitionReplica {
                 cx.respond_reader(wanted, Err(RequestError::LogDeleted));
             }
             return;
+        }
+        if self.applier.is_stopped() {
+            for condition in Condition::OF_MACHINE {
+                while let Some(wanted) = self.reads.pop(condition, u64::MAX) {
+                    self.answer_late(cx, condition, 0, wanted);
+                }
+            }
         }
         let marks = self.marks();
         while let Some(wanted) = self.reads.pop(Condition::Token, marks.high_water.0) {
@@ -313,14 +322,13 @@ impl PartitionReplica {
                 "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
                 self.id, marks.high_water
             )),
-            Condition::Answer if self.applier.is_away() => late("the state machine is being restored".into()),
+            _ if Condition::OF_MACHINE.contains(&condition) && self.applier.is_away() => {
+                let why = self.applier.trouble(&self.replica);
+                late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
+            }
             Condition::Answer => {
                 let answer = self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default());
                 answer.unwrap_or(Ok(Reply::Answer { answer: Bytes::new() }))
-            }
-            Condition::Applied | Condition::Query if self.applier.is_away() => {
-                let why = self.applier.trouble(&self.replica);
-                late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
             }
             Condition::Query => late("the state machine has not answered in time".into()),
             Condition::Applied => late(format!(

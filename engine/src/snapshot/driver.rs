@@ -195,7 +195,7 @@ impl Snapshots {
     fn hear(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
         for Heard { partition: id, from, message, bytes } in cx.outbox.take_snapshot_messages() {
             let Some(partition) = partitions.get_mut(id) else { continue };
-            let SnapshotMessage::Fetch { covered, at, above } = message else {
+            let SnapshotMessage::Fetch { covered, at, above, .. } = message else {
                 self.taking.hear(cx, id, from, message, bytes);
                 continue;
             };

@@ -354,7 +354,10 @@ impl Job {
         if let (Some(to), Some(above)) = (faithful.or(sources.get(turn)), replica.lacks_snapshot()) {
             let of = self.source.filter(|(node, _)| *node == to.node);
             let (covered, at) = of.map_or((Position::ZERO, 0), |(_, covered)| (covered, self.walk.at()));
-            let fetch = SnapshotMessage::Fetch { covered, at, above };
+            let (log, high_water) = (replica.replica().log(), replica.marks().high_water);
+            let committed =
+                log.generation_at(high_water).map_or(Position::ZERO, |of| Position::new(high_water, of));
+            let fetch = SnapshotMessage::Fetch { covered, at, above, committed };
             replica.tell_of_snapshot(cx, *to, fetch, Vec::new());
         }
     }

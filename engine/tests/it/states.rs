@@ -362,6 +362,25 @@ fn a_state_machine_that_stops_its_partition_leaves_the_others_running() {
     assert_eq!(node.restart(options, &store).settled().append(1), "2");
 }
 
+/// They waited for 30 s.
+#[test]
+fn queries_and_barriers_do_not_wait_for_a_state_machine_that_has_stopped() {
+    let store = Store::default();
+    let mut node = Turned::open_with(World::new(9), options(), store.factory());
+    store.shared().fails = Some(("apply", MachineError::RetryAfter(SECOND)));
+    let (log, began) = (node.log(), node.now());
+    let _append = log.append("committed");
+    node.run_for(SECOND / 2);
+    store.shared().fails = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
+    let errors = [
+        node.run(log.query("waits already", Level::Linearizable)).unwrap_err(),
+        node.run(log.query("comes later", Level::Local)).unwrap_err(),
+        node.run(log.read_barrier(Level::Linearizable)).unwrap_err(),
+    ];
+    assert!(errors.iter().all(|error| error.to_string().contains("disk is gone")), "{errors:?}");
+    assert!(node.now().since(began) < 2 * SECOND);
+}
+
 #[test]
 fn a_flush_that_has_failed_releases_no_entry() {
     let store = Store::default();

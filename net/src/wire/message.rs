@@ -133,8 +133,9 @@ pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
 
 fn snapshot_fields(message: &SnapshotMessage) -> Fields {
     match message {
-        SnapshotMessage::Fetch { covered, at, above } => {
-            (FETCH_SNAPSHOT, false, covered.generation, [covered.index.0, *at, above.0, 0, 0])
+        SnapshotMessage::Fetch { covered, at, above, committed } => {
+            let numbers = [covered.index.0, *at, above.0, committed.index.0, committed.generation.0];
+            (FETCH_SNAPSHOT, false, covered.generation, numbers)
         }
         SnapshotMessage::Piece { covered, at, file_bytes } => {
             (SNAPSHOT_PIECE, false, covered.generation, [covered.index.0, *at, *file_bytes, 0, 0])
@@ -241,7 +242,8 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         GIVEN_BASE => (PeerBody::Repair(Repair::Base), generation.0 | a | b | c | d | e),
         FETCH_SNAPSHOT => {
             let covered = Position::new(Index(a), generation);
-            (PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at: b, above: Index(c) }), d | e)
+            let committed = Position::new(Index(d), Generation(e));
+            (PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at: b, above: Index(c), committed }), 0)
         }
         SNAPSHOT_PIECE => {
             let covered = Position::new(Index(a), generation);

@@ -131,7 +131,8 @@ fn message() -> impl Strategy<Value = PeerBody> {
                 15 => return PeerBody::Repair(Repair::FetchBase { removed: Index(a) }),
                 16 => return PeerBody::Repair(Repair::Base),
                 17 => {
-                    let fetch = SnapshotMessage::Fetch { covered: last, at: a, above: Index(b) };
+                    let committed = Position::new(Index(a ^ b), generation);
+                    let fetch = SnapshotMessage::Fetch { covered: last, at: a, above: Index(b), committed };
                     return PeerBody::Snapshot(fetch);
                 }
                 18 => {

@@ -168,6 +168,22 @@ impl Replica {
         self.incidents.needs_snapshot.is_some()
     }
 
+    /// Handles the word of `from` that `entry` is committed. One leader has made all entries of that generation, so those up
+    /// to `entry` are committed here too, with all before them (invariant 3).
+    ///
+    /// A restart may lower the high-water mark, and a snapshot covers no entry above it. Peers without a state may need that
+    /// snapshot before a leader can be elected. A leader commits only by counting (R15).
+    pub fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
+        // A candidate may be about to truncate entries that it has lost.
+        let is_whole = !self.log.is_damaged() && !self.log.sessions().has_unknown();
+        let shared = self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
+        if let Some(shared) =
+            shared.filter(|_| is_whole && !self.is_leader() && self.helpers().contains(&from))
+        {
+            self.commit(shared.index, effects);
+        }
+    }
+
     /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. Returns
     /// true if the snapshot is accepted; it is valid once that step is durable. Otherwise it is of no use here.
     pub fn install(

@@ -254,6 +254,20 @@ mod tests {
     }
 
     #[test]
+    fn a_peer_proves_the_commit_only_of_entries_that_its_log_shares() {
+        let learned = |node, index, generation| {
+            let mut replica = Replica::new(config(1), two_entries(), Clock::default());
+            let from = crate::Member { node: NodeId(node), added: Position::ZERO };
+            let entry = Position::new(Index(index), Generation(generation));
+            replica.learn_commit(from, entry, &mut Effects::default());
+            replica.log.high_water().0
+        };
+        assert_eq!([learned(3, 1, 1), learned(3, 2, 1), learned(3, 9, 1)], [1, 2, 2]);
+        assert_eq!([learned(3, 2, 2), learned(3, 9, 2)], [0, 0], "a later leader may have replaced them");
+        assert_eq!(learned(7, 2, 1), 0, "node 7 is no member");
+    }
+
+    #[test]
     fn a_base_is_a_log_of_its_own() {
         let mut r = two_entries();
         r.high_water(Index(2));

@@ -474,7 +474,9 @@ impl Words<'_> {
             FETCH_BASE => return PeerBody::Repair(Repair::FetchBase { removed: self.index() }),
             FETCH_SNAPSHOT => {
                 let (covered, at, above) = (self.covered(), self.place(), self.index());
-                return PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at, above });
+                // No replica can tell a false commit of an entry that it has, so this one is of no generation.
+                let committed = Position::new(above, Generation::ZERO);
+                return PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at, above, committed });
             }
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Lacking),
             // These messages lack their payloads.

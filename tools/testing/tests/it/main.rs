@@ -1,9 +1,11 @@
 //! The simulator finds mistakes in a small state on disk, and passes it without them. `TestCluster` carries ordinary tests.
 
+mod troubles;
+
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 use tidelog::{EngineError, Level, NodeId, PartitionId, RecoveryReason};
 use tidelog_client::Admin;
 use tidelog_client::admin::Removal;
@@ -28,6 +30,12 @@ struct Sum {
 }
 
 impl Sum {
+    /// Says "later" while a file beside the state has the name of this call as its extension.
+    fn hesitate(&self, call: &str) -> Result<()> {
+        let later = MachineError::RetryAfter(Duration::from_millis(100));
+        if self.path.with_extension(call).exists() { Err(later) } else { Ok(()) }
+    }
+
     fn file(&self) -> io::Result<std::fs::File> {
         std::fs::File::options().create(true).truncate(false).write(true).open(&self.path)
     }
@@ -41,6 +49,7 @@ impl Sum {
 
 impl StateMachine for Sum {
     fn open(&mut self) -> Result<Stored> {
+        self.hesitate("open")?;
         let bytes = std::fs::read(&self.path).unwrap_or_default();
         let Some((sum, at)) = bytes.split_first_chunk().filter(|(_, at)| !at.is_empty()) else {
             return Ok(Stored::Empty);
@@ -50,16 +59,19 @@ impl StateMachine for Sum {
     }
 
     fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
+        self.hesitate("apply")?;
         self.sum += batch.iter().flat_map(Entry::records).flatten().map(|byte| u64::from(*byte)).sum::<u64>();
         self.sum += u64::from(self.mistake == Mistake::DependsOnItsNode && self.path.ends_with("node-2/sum"));
         Ok(self.store(batch[batch.len() - 1].applied())?)
     }
 
     fn flush(&mut self) -> Result<()> {
+        self.hesitate("flush")?;
         Ok(if self.mistake == Mistake::FlushLies { Ok(()) } else { self.file()?.sync_data() }?)
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
+        self.hesitate("snapshot").map_err(|_| io::ErrorKind::WouldBlock)?;
         let sum = if self.mistake == Mistake::SnapshotLacksTheSum { 0 } else { self.sum };
         Ok(Box::new(io::Cursor::new(sum.to_le_bytes())))
     }
@@ -120,8 +132,12 @@ fn each_mistake_is_named() {
 
 /// Nodes whose states are in the directories of `root`, and which keep no entries for each other.
 fn sums(root: &Path, nodes: u64, seed: u64) -> TestCluster {
-    let root = root.to_owned();
-    TestCluster::with(seed, nodes, &[("retention.follower_bytes", "0B")], move |node| {
+    sums_with(root, nodes, seed, &[])
+}
+
+fn sums_with(root: &Path, nodes: u64, seed: u64, settings: &[(&str, &str)]) -> TestCluster {
+    let (root, settings) = (root.to_owned(), [settings, &[("retention.follower_bytes", "0B")]].concat());
+    TestCluster::with(seed, nodes, &settings, move |node| {
         let path = root.join(node.to_string());
         tidelog::machines(move |_| Some(Sum { mistake: Mistake::None, path: path.clone(), sum: 0 }))
     })
