@@ -67,8 +67,24 @@ impl Run {
         } else {
             self.world.hang_disk(node, long);
         }
+        self.keeps_acknowledging(long, node, crawls)?;
+        self.stalls_outlived += 1;
+        self.workload.rest_appenders();
+        self.world.thaw_disk(node);
+        self.world.slow_disk(node, 1);
+        // Let the node catch up before anything else is checked.
+        self.until(self.world.now() + 2 * nanos(self.gap_max()) + SECOND, |_| false)?;
+        Ok(())
+    }
+
+    /// The longest time between two acknowledgements of a partition.
+    fn gap_max(&self) -> Duration {
+        self.profile.stall_timeout() + self.profile.election_timeout_max() * ELECTION_TIMEOUTS
+    }
+
+    fn keeps_acknowledging(&mut self, long: Duration, node: u64, crawls: bool) -> Verdict {
         let until = self.world.now() + nanos(long);
-        let gap = self.profile.stall_timeout() + self.profile.election_timeout_max() * ELECTION_TIMEOUTS;
+        let gap = self.gap_max();
         while self.world.now() < until {
             let before = self.workload.acked_to_appenders().to_vec();
             let began = self.world.now();
@@ -86,12 +102,6 @@ impl Run {
                 )
             })?;
         }
-        self.stalls_outlived += 1;
-        self.workload.rest_appenders();
-        self.world.thaw_disk(node);
-        self.world.slow_disk(node, 1);
-        // Let the node catch up before anything else is checked.
-        self.until(self.world.now() + 2 * nanos(gap) + SECOND, |_| false)?;
         Ok(())
     }
 }
@@ -103,6 +113,25 @@ fn nanos(time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Its appends wait for its own disk, which is not slow enough to count as stalled.
+    #[test]
+    fn a_leader_with_a_state_machine_acknowledges_on_a_crawling_disk() {
+        let failure = |seed| {
+            let mut run = Run::calmed(seed, |profile| {
+                profile.machines = true;
+                profile.draw_states(&mut tidelog_sim::Random::new(seed));
+            });
+            let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::crawl(&mut run.random));
+            run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
+            run.world.slow_disk(node, factor);
+            let violation = run.keeps_acknowledging(2 * run.gap_max(), node, true).err()?;
+            let (states, nodes) = (run.profile.states, run.cluster.describe());
+            Some(format!("seed {seed}, {factor} times slower, {states:?}: {}; {nodes:?}", violation.message))
+        };
+        let failures: Vec<String> = (1..=crate::run::rounds()).filter_map(failure).collect();
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
+    }
 
     /// Disks that hang now and then, each time for less than half the stall time-out, cost nobody the leadership.
     /// `TIDELOG_TEST_ROUNDS=10` makes ten minutes of it.
