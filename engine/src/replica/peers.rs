@@ -783,7 +783,7 @@ mod tests {
         };
         let (mut message, mut records) = (append(4), run(5, 8).pieces.remove(0));
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();
-        keep_committed(&mut message, &mut records, &mut metas);
+        keep_committed(&mut message, &mut records, &mut metas, false);
         assert_eq!((message, records, metas.len()), (append(2), run(5, 6).pieces.remove(0), 2));
     }
 }
