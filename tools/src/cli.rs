@@ -1,8 +1,8 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader, leases, log,
-    manual, member, node, read, serve, sim, snapshot, status, tail, top, tune, wal,
+    append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader, leases,
+    log, manual, member, node, read, serve, sim, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -106,6 +106,12 @@ pub(crate) enum Command {
     /// Transfer the leadership of partitions to another node
     #[command(subcommand, after_help = leader::EXAMPLES)]
     Leader(leader::Command),
+    /// Create, list and verify backups, in a directory or in S3
+    #[command(subcommand, after_help = backup::EXAMPLES)]
+    Backup(backup::Command),
+    /// Restore a backup into a new cluster, or one of its logs into any cluster
+    #[command(after_help = backup::RESTORE_EXAMPLES)]
+    Restore(backup::RestoreArgs),
     /// Take snapshots of state machines
     #[command(subcommand, after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::Command),
@@ -176,6 +182,8 @@ impl Command {
             Command::Recover(command) => member::recover::run(command),
             Command::Leader(command) => leader::run(command),
             Command::Node(command) => node::run(command),
+            Command::Backup(command) => backup::run(command),
+            Command::Restore(args) => backup::restore(args),
             Command::Wal(command) => wal::run(command),
             Command::Config(command) => config::run(command),
             Command::Bench(command) => bench::run(command),

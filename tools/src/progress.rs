@@ -61,6 +61,35 @@ impl Progress for Bar {
     }
 }
 
+/// Shows bytes that are copied. The bar counts MiB. Without a terminal, each tenth of a stage gets a line.
+pub(crate) struct Copying(Bar);
+
+impl Copying {
+    pub(crate) fn new() -> Copying {
+        Copying(Bar::new())
+    }
+}
+
+impl tidelog_backup::Progress for Copying {
+    fn stage(&self, title: &str, bytes: u64) {
+        self.0.stage(title, bytes >> 20);
+        self.0.steps.set((0, bytes));
+    }
+
+    fn moved(&self, bytes: u64) {
+        let (before, planned) = self.0.steps.get();
+        let (done, planned) = (before + bytes, planned.max(before + bytes).max(1));
+        self.0.steps.set((done, planned));
+        if let Some(bar) = &self.0.bar {
+            bar.set_length(planned >> 20);
+            bar.set_position(done >> 20);
+            bar.set_message("MiB");
+        } else if done >> 20 > before >> 20 && before * 10 / planned < (done * 10 / planned).min(9) {
+            logging::say(&format!("  {}/{} MiB", done >> 20, planned >> 20));
+        }
+    }
+}
+
 impl Drop for Bar {
     fn drop(&mut self) {
         self.bar.iter().for_each(ProgressBar::finish_and_clear);

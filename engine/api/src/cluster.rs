@@ -9,7 +9,7 @@ use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogState, LogView, 
 use tidelog_protocol::{
     InvalidReason, Level, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy,
 };
-use tidelog_types::{LogId, LogName, Monotonic, PartitionId};
+use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId};
 
 /// The first and the longest pause before a request to the consistent core is repeated.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
@@ -76,7 +76,9 @@ impl Cluster {
             let info = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
                 Err(exists @ Error::Log(LogRefusal::Exists { .. })) => {
                     let is_equal = |info: &LogInfo| {
-                        (info.partitions.len(), info.settings) == (spec.partitions, spec.settings)
+                        // A program that creates its log at each start must find it after a restore, too.
+                        let settings = LogSettings { suspended: spec.settings.suspended, ..info.settings };
+                        (info.partitions.len(), settings) == (spec.partitions, spec.settings)
                             && spec.replicas.is_none_or(|replicas| replicas == info.replicas)
                     };
                     call.find(&name).await.ok().filter(is_equal).ok_or(exists)?
@@ -199,6 +201,13 @@ impl Cluster {
     /// bulk.
     pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
         RequestQueue::new(Arc::clone(&self.backend), in_flight_max, appended)
+    }
+
+    /// Carries out a command of the catalog as it is, and waits for the log's partitions. Returns `None` if the log is gone.
+    #[doc(hidden)]
+    pub async fn command_log(&self, command: Command) -> Result<Option<LogInfo>, Error> {
+        let call = self.call();
+        call.settle(call.command(command).await?).await
     }
 
     fn call(&self) -> Call {

@@ -77,7 +77,7 @@ pub mod public {
     pub use tidelog_types::{
         Address, AppendOptions, At, CursorName, Era, Fence, Generation, Index, InvalidName, LogId, LogName,
         LogSettings, NodeId, Offset, Offsets, PartitionId, Position, ReplicatedMs, ResourceId, Sequence,
-        SessionId, SessionKey, SessionRef,
+        SessionId, SessionKey, SessionRef, Suspended,
     };
 }
 

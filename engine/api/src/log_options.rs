@@ -4,7 +4,7 @@ use crate::Error;
 use core::num::NonZeroU64;
 use core::time::Duration;
 use tidelog_metadata::{LogRefusal, LogSpec};
-use tidelog_types::LogSettings;
+use tidelog_types::{LogSettings, Suspended};
 
 /// The options of a new log: see [`Cluster::create_log`](crate::Cluster::create_log). Sizes are those of one
 /// partition.
@@ -77,6 +77,7 @@ pub struct LogChange {
     quota_bytes: Option<Option<u64>>,
     record_bytes_max: Option<u32>,
     require_fence: Option<bool>,
+    resumes_retention: bool,
 }
 
 impl LogChange {
@@ -121,6 +122,11 @@ impl LogChange {
         LogChange { require_fence: Some(required), ..self }
     }
 
+    /// Resumes the retention that a restore has suspended.
+    pub fn resume_retention(self) -> LogChange {
+        LogChange { resumes_retention: true, ..self }
+    }
+
     /// Returns `spec` with this change.
     pub(crate) fn applied_to(&self, spec: LogSpec) -> Result<LogSpec, Error> {
         // Zero could mean "no limit" or "remove everything". Guessing wrongly would lose records.
@@ -136,6 +142,16 @@ impl LogChange {
             quota_bytes: limit(self.quota_bytes, old.quota_bytes, "the quota")?,
             record_bytes_max: self.record_bytes_max.unwrap_or(old.record_bytes_max),
             require_fence: self.require_fence.unwrap_or(old.require_fence),
+            suspended: match old.suspended {
+                Suspended::Everything if self.resumes_retention => {
+                    return Err(LogRefusal::Invalid(
+                        "the log is still being restored: let `tidelog restore` end first".into(),
+                    )
+                    .into());
+                }
+                _ if self.resumes_retention => Suspended::Nothing,
+                suspended => suspended,
+            },
         };
         Ok(LogSpec {
             partitions: self.partitions.unwrap_or(spec.partitions),

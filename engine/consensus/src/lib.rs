@@ -139,7 +139,7 @@ pub use state::base::Base;
 pub use state::checkpoint::LoadError;
 pub use state::damage::DamagedRange;
 pub use state::log::Log;
-pub use state::partition::{Cursor, Lineage, PartitionState};
+pub use state::partition::{Cursor, ImportedState, Lineage, PartitionState};
 pub use state::restored::{RestoreFault, Restored};
 pub use state::sessions::{FENCES_MAX, Fault, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
 pub use state::snapshot_meta::SnapshotMeta;

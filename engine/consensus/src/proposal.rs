@@ -214,6 +214,14 @@ pub enum Refused {
     /// The limit of cursors is reached.
     #[error("the partition has {CURSORS_MAX} cursors, as many as it may have")]
     CursorsFull,
+    /// The log is being restored.
+    #[error(
+        "the log is being restored: wait for the end of `tidelog restore`, or run it again if it was interrupted"
+    )]
+    Restoring,
+    /// An entry of a backup does not fit the log, for this reason.
+    #[error("the import is refused: {0}")]
+    Import(&'static str),
 }
 
 impl Refused {

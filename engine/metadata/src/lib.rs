@@ -125,6 +125,20 @@ impl Core {
             + ITEM_BYTES * (self.map.partitions() as u64 + self.leases.count + self.leases.numbers)
     }
 
+    /// The version of the key space.
+    pub fn keys_version(&self) -> u64 {
+        self.keys.version
+    }
+
+    /// The keys that do not end with a lease, and their values, in the order of the keys.
+    pub fn lasting_keys(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.keys
+            .values
+            .from(&[][..])
+            .filter(|(_, value)| value.lease == 0)
+            .map(|(key, value)| (key, &value.bytes[..]))
+    }
+
     /// The tokens that were granted.
     pub fn granted(&self) -> &Granted {
         &self.leases.granted

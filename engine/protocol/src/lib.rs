@@ -38,7 +38,7 @@ pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
 pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
-pub use request::{Conditions, Level, Request, Start, Until, WaitPolicy, read_bounds};
+pub use request::{Conditions, Export, Level, Request, Start, Until, WaitPolicy, read_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,

@@ -42,6 +42,9 @@ pub enum Operation {
     },
     /// Changes nothing. The answer is a linearizable [`Description`].
     Describe,
+    /// Lets the consistent core, or a partition that is being restored, go on in this era or a later one. That takes an
+    /// election. The answer is [`Bounds`].
+    BeginEra(Era),
 }
 
 /// The committed extent of a partition.

@@ -109,6 +109,20 @@ pub struct Conditions {
     pub fence: Option<Fence>,
 }
 
+/// A part of a partition that a backup cannot read as records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Export {
+    /// The highest token of each resource that programs number themselves.
+    Tokens,
+    /// A piece of a snapshot of the state machine. Its entry has the end of the state's records as its offset.
+    State {
+        /// The client's random name for the snapshot, which is taken for the first piece.
+        name: u64,
+        /// The number of the piece: 0, that of the last request, or the next.
+        piece: u64,
+    },
+}
+
 /// A request of a client.
 ///
 /// The enum is exhaustive on purpose: a node must decide about every request that the protocol has.
@@ -178,6 +192,23 @@ pub enum Request {
         level: Level,
         /// How long the node may keep the read waiting for that.
         wait_policy: WaitPolicy,
+    },
+    /// Ask the leader for a part of a partition. The answer is that of a read, with [`tidelog_types::Import`] entries.
+    Export {
+        /// The partition.
+        partition: PartitionId,
+        /// The part must reflect at least the records below this offset.
+        end: Offset,
+        /// The part.
+        part: Export,
+    },
+    /// Append entries of a backup to a partition that is being restored. Those that it has already are passed over. The
+    /// answer is [`crate::Bounds`]. After a refusal, the partition may have the first of them.
+    Import {
+        /// The partition.
+        partition: PartitionId,
+        /// The entries in the WAL's encoding: one, or several of at most 1 MiB in all.
+        entries: Bytes,
     },
     /// Take a snapshot of a partition's state machine on the node that is asked.
     Snapshot {
@@ -304,6 +335,16 @@ impl Request {
         Request::Append { partition, session, conditions, batch, payload_crc }
     }
 
+    /// The bytes of the records or of the command that the request writes.
+    #[inline]
+    pub fn written_bytes(&self) -> usize {
+        match self {
+            Request::Append { batch, .. } => batch.payload().len(),
+            Request::Command { command: bytes } | Request::Import { entries: bytes, .. } => bytes.len(),
+            _ => 0,
+        }
+    }
+
     /// The partition that the request is sent to; none for a request that concerns the
     /// node.
     pub fn partition(&self) -> Option<PartitionId> {
@@ -312,6 +353,8 @@ impl Request {
             | Request::OpenSession { partition, .. }
             | Request::Operate { partition, .. }
             | Request::Snapshot { partition }
+            | Request::Export { partition, .. }
+            | Request::Import { partition, .. }
             | Request::Reconfigure { partition, .. }
             | Request::Transfer { partition, .. }
             | Request::Forget { partition }

@@ -18,7 +18,7 @@ use tidelog_types::{
 
 const MAGIC: &[u8; 8] = b"TIDELOGI";
 /// The version of the whole data directory: it rises when any format in the directory changes.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 const EXCLUDED_LACKS: u32 = 1;
 const EXCLUDED_REPLACED: u32 = 2;
 const EXCLUDED_OLDER: u32 = 3;

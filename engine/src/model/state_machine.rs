@@ -112,8 +112,8 @@ pub trait StateMachine: Any + Send {
 
     /// Replaces the state by a snapshot of this node or of another one. The snapshot holds the entries up to `at`.
     ///
-    /// A state on disk changes atomically: after a crash it opens as the old state or as the new one. It stores `at`, unless
-    /// the snapshot has the position that its own `apply` had stored.
+    /// A state on disk changes atomically: after a crash it opens as the old state or as the new one. It stores `at` in place
+    /// of any position inside the snapshot, which after a restore is that of another cluster.
     ///
     /// # Errors
     /// If the state was not replaced. If a read of `snapshot` has failed, the node ignores the error and fetches the

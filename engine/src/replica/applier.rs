@@ -275,6 +275,12 @@ impl Applier {
         host: &mut impl Host,
     ) -> usize {
         let (mut bytes, begun) = (0, host.moment());
+        if let Some(machine) = self.machine_mut()
+            && let Some(awaited) = machine.awaited(replica)
+        {
+            machine.begin_import(run, awaited);
+            return 0;
+        }
         if let Some(held) = self.machine.as_mut().filter(|held| held.machine.here().is_none()) {
             held.batch_began = now;
             held.machine.begin_batch(run, now);

@@ -76,7 +76,7 @@ impl Context<'_> {
         self.respond(wanted.origin, response);
     }
 
-    pub(super) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {
+    pub(crate) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {
         RequestError::NotLeader {
             hint,
             address: hint.and_then(|n| self.addresses.of(n, partition)).map(|at| at.to_string()),

@@ -43,10 +43,7 @@ impl EarlyRequests {
 
     /// Keeps a request. Returns its sender if too many wait.
     pub(super) fn push(&mut self, now: Monotonic, origin: Origin, request: Request) -> Result<(), Origin> {
-        let bytes = |early: &EarlyRequest| match &early.request {
-            Request::Append { batch, .. } => batch.payload().len(),
-            _ => 0,
-        };
+        let bytes = |early: &EarlyRequest| early.request.written_bytes();
         if self.len() >= REQUESTS_MAX || self.0.iter().map(bytes).sum::<usize>() >= BYTES_MAX {
             return Err(origin);
         }

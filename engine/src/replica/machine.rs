@@ -10,6 +10,7 @@
 
 use super::apply_share::Pace;
 use super::core_machine::CoreMachine;
+use super::imported_state;
 use super::slot::{Guarded, Slot};
 use super::snapshot_files::{self, Installed, Order};
 use super::stall::Stall;
@@ -22,7 +23,7 @@ use crate::services::{Lane, STALLS_AFTER, Task};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_consensus::{Lineage, Replica};
+use tidelog_consensus::{ImportedState, Lineage, Replica};
 use tidelog_types::{At, Index, Monotonic, Offset, PartitionId, Position, RecordHeader, RecordKind, record};
 use tidelog_wal::Run;
 
@@ -102,6 +103,8 @@ enum Call {
     Install(Index, Task<Installed>),
     /// It flushes the state of an unmarked snapshot.
     Flush(Task<Result<()>>),
+    /// It takes entries that lead to an imported state.
+    Import(Task<Result<(Index, Offset)>>),
     Apply {
         last: Index,
         bytes: usize,
@@ -240,7 +243,9 @@ impl Machine {
 
     /// Whether the state is being opened or installed, or waits for a snapshot.
     pub(super) fn is_restoring(&self, floor: Index) -> bool {
-        self.is_opening() || matches!(self.call, Some(Call::Install(..))) || self.needs_snapshot(floor)
+        self.is_opening()
+            || matches!(self.call, Some(Call::Install(..) | Call::Import(_)))
+            || self.needs_snapshot(floor)
     }
 
     /// Whether the state may not be read, and takes no entries.
@@ -323,6 +328,11 @@ impl Machine {
                 ("install", task.take().map(|it| self.installed(mark, it))?.err())
             }
             Call::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked = None).err()),
+            Call::Import(task) => {
+                let taken = task.take()?;
+                self.slot.come_back();
+                ("install", taken.map(|reached| self.imported(reached)).err())
+            }
             &Call::Apply { last, bytes, ref task, .. } => match task.take()? {
                 Ok((end, results)) => {
                     (self.call, self.put_off, self.applied, self.end) = (None, None, last, end);
@@ -525,6 +535,29 @@ impl Machine {
     /// Records that the entries up to `floor` will not be applied. A stall at one of them ends.
     pub(super) fn pass_over(&mut self, floor: Index) {
         self.stall.take_if(|_| self.applied < floor);
+    }
+
+    /// The state that a restore has put into the log, if it is not installed yet. The state machine is empty until then.
+    pub(super) fn awaited(&self, replica: &Replica) -> Option<ImportedState> {
+        replica.state().imported().filter(|imported| self.end < imported.end)
+    }
+
+    /// Gives the entries of a run to an apply thread, which collects the `awaited` state from them.
+    #[cold]
+    pub(super) fn begin_import(&mut self, run: Run, awaited: ImportedState) {
+        let dir = self.dir.clone();
+        self.call = Some(Call::Import(self.slot.call_on_thread("install", move |guarded, caller| {
+            let ending = caller.ending();
+            let taken = caller.with_io(|fg| imported_state::take(fg, (&dir, awaited), &run, guarded, ending));
+            taken.map_err(MachineError::StopNode)?
+        })));
+    }
+
+    fn imported(&mut self, (last, end): (Index, Offset)) {
+        (self.applied, self.end) = (last, end);
+        if end > Offset::ZERO {
+            self.bytes = SNAPSHOT_DUE;
+        }
     }
 
     // --- applying -------------------------------------------------------------------------------------------

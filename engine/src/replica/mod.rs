@@ -26,6 +26,7 @@
 //! | `waiters`, `transfer` | requests that wait for an entry; requests that wait for a leadership transfer |
 //! | `fencing` | the check of an append's fencing token |
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
+//! | `imported_state` | the snapshot that a restore has written into the log |
 //! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
 //! | `snapshots`, `snapshot_files` | the values that a replica exchanges with the shard's snapshots; the reading of their files |
 //! | `waits` | the waits without a time limit, for the status |
@@ -43,6 +44,7 @@ pub(crate) mod core_machine;
 mod early;
 mod extent;
 mod fencing;
+mod imported_state;
 mod log_writer;
 mod machine;
 mod outbox;
@@ -101,7 +103,7 @@ use tidelog_io::Processor;
 use tidelog_metadata::Core;
 use tidelog_types::memory::{Prefetch, Rare, Visit};
 use tidelog_types::{
-    Clock, Generation, Index, Monotonic, NodeId, Offsets, PartitionId, Position, SessionId, Ticket,
+    Clock, Generation, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
 use tidelog_wal::{ReadError, Run, Wal};
 use transfer::Transfer;
@@ -264,6 +266,11 @@ impl PartitionReplica {
     /// The applied index of the state machine, if there is one.
     pub(crate) fn applied(&self) -> Option<Index> {
         self.applier.machine().map(|_| self.marks().applied)
+    }
+
+    /// See [`Applier::applied_end`].
+    pub(crate) fn applied_end(&self) -> Option<Offset> {
+        self.applier.applied_end()
     }
 
     pub(crate) fn marks(&self) -> Marks {
@@ -747,6 +754,8 @@ impl PartitionReplica {
 
     /// Returns the input of a snapshot, or `None` if there can be none now.
     fn capture(&mut self, purpose: Purpose) -> Option<Begun> {
+        // A mark would release entries whose effect the state machine does not have yet.
+        self.applier.machine().filter(|machine| machine.awaited(&self.replica).is_none())?;
         let covered = self.applier.machine()?.covers(purpose);
         let applicable = self.replica.applicable_behind(covered);
         // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.

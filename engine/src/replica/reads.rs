@@ -10,7 +10,7 @@
 use super::extent::{self, Verdict};
 use super::log_writer::Source;
 use super::read_queue::{Condition, READS_WAITING_MAX, Round};
-use super::writes::TRANSFERRING;
+use super::writes::{TRANSFERRING, restoring};
 use super::{Context, PartitionReplica};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
@@ -74,6 +74,8 @@ impl PartitionReplica {
     fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
         let marks = self.marks();
         match wanted.awaits {
+            // A reader would take a part of the log for all of it.
+            _ if self.replica.state().is_restoring() => cx.respond_reader(wanted, Err(restoring())),
             Until::Applied | Until::Answered if marks.applied < index => {
                 self.park(cx, Condition::Applied, index.0, wanted);
             }

@@ -14,14 +14,14 @@ use crate::request::{
 use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
 use tidelog_metadata::Command;
-use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX};
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_types::{Generation, Index, NodeId, Position};
 
 impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
     pub(crate) fn writes(&self, request: &Request) -> bool {
         let writes = match request {
-            Request::Append { .. } | Request::OpenSession { .. } => true,
+            Request::Append { .. } | Request::OpenSession { .. } | Request::Import { .. } => true,
             Request::Operate { operation, .. } => *operation != Operation::Describe,
             _ => false,
         };
@@ -38,7 +38,13 @@ impl PartitionReplica {
         request: &Request,
     ) -> Result<(), Origin> {
         if (self.lacks_settings() || !self.early.is_empty())
-            && matches!(request, Request::Append { .. } | Request::Operate { .. })
+            && matches!(
+                request,
+                Request::Append { .. }
+                    | Request::Operate { .. }
+                    | Request::OpenSession { .. }
+                    | Request::Import { .. }
+            )
         {
             if let Err(origin) = self.early.push(cx.clock.now, origin, request.clone()) {
                 cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
@@ -48,14 +54,9 @@ impl PartitionReplica {
         self.carry_out(cx, origin, request)
     }
 
-    /// Whether this is the leader of a created partition whose log has no settings yet. The partitions of the bootstrap
-    /// have lower ids, and need none.
+    /// Whether this is the leader of a created partition whose log has no settings yet.
     fn lacks_settings(&self) -> bool {
-        let state = || self.replica.log().newest_state();
-        (PARTITIONS_MAX..PartitionId::CORE.0).contains(&self.id.0)
-            && state().settings_version().is_none()
-            && !state().is_deleted()
-            && self.replica.is_leader()
+        self.replica.lacks_settings() && self.replica.is_leader()
     }
 
     /// Resumes the requests that came before the settings, in their order. Refuses those whose time is up.
@@ -82,7 +83,12 @@ impl PartitionReplica {
                 let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
                 cx.respond(origin, Err(RequestError::TooLarge { bytes, limit }));
             }
-            Request::Append { .. } | Request::OpenSession { .. } | Request::Operate { .. } if !leads => {
+            Request::Append { .. }
+            | Request::OpenSession { .. }
+            | Request::Operate { .. }
+            | Request::Import { .. }
+                if !leads =>
+            {
                 self.turn_to_leader(cx, origin);
             }
             Request::Append { session, conditions, ref batch, payload_crc, .. } => {
@@ -106,6 +112,12 @@ impl PartitionReplica {
                     return Err(origin);
                 }
                 self.operate(cx, origin, operation);
+            }
+            Request::Import { ref entries, .. } => {
+                if self.writer.is_blocked() || entries.len().min(PAYLOAD_BYTES_MAX) > cx.wal.room() {
+                    return Err(origin);
+                }
+                self.import(cx, origin, entries);
             }
             Request::Read { from, to, bytes_max, level, wait_policy, .. } => {
                 let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
@@ -142,6 +154,7 @@ impl PartitionReplica {
             }
             Request::Status { .. }
             | Request::Snapshot { .. }
+            | Request::Export { .. }
             | Request::AcceptTime
             | Request::Drain { .. }
             | Request::Raise

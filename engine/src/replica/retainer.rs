@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, GAIN, Replica};
 use tidelog_types::memory::Rare;
-use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position};
+use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position, Suspended};
 
 /// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
 /// since the last check, so that segments are not freed in bursts.
@@ -354,7 +354,10 @@ impl Retainer {
         let marks = view.replica.marks();
         let kept = view.replica.log().bytes_from(marks.low_water);
         let overdue = match view.replica.state().settings().retention_bytes {
-            Some(bytes) if view.machine().is_none() => {
+            Some(bytes)
+                if view.machine().is_none()
+                    && view.replica.state().settings().suspended == Suspended::Nothing =>
+            {
                 let held = view.first_for_cursors().map_or(0, |first| view.replica.log().bytes_from(first));
                 kept.saturating_sub(bytes.get().max(held))
             }

@@ -12,7 +12,7 @@ use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
     Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, RequestError,
-    Response, SessionScope, TakenOver,
+    Response, SessionScope, TakenOver, UnavailableReason,
 };
 use crate::services::Ration;
 use bytes::Bytes;
@@ -20,8 +20,11 @@ use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
 use tidelog_metadata::Goal;
 use tidelog_types::limits::CURSORS_MAX;
-use tidelog_types::record::record_bytes;
-use tidelog_types::{Clock, Fence, Index, Offset, Offsets, PartitionId, Position, SessionKey, SessionRef};
+use tidelog_types::record::{record_bytes, records};
+use tidelog_types::{
+    Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, RecordKind, SessionKey,
+    SessionRef,
+};
 use tidelog_wal::Seek;
 
 /// The retry delay for a writer whose fencing token the consistent core may just have granted.
@@ -34,6 +37,12 @@ const TRIM_PAYS_FROM: u64 = 64 << 10;
 /// planned transfer.
 pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
+
+/// The answer to readers and writers of a log that is being restored.
+#[cold]
+pub(super) fn restoring() -> RequestError {
+    RequestError::unavailable(UnavailableReason::Other, Refused::Restoring.to_string())
+}
 
 impl PartitionReplica {
     // --- appends --------------------------------------------------------------------------------------------
@@ -163,6 +172,12 @@ impl PartitionReplica {
         }
         let (proposal, asked) = match operation {
             Operation::Describe => return self.confirm(cx, Round::Operation(origin, Awaited::Description)),
+            Operation::BeginEra(era) => {
+                return match self.replica.begin_era(cx.clock, era, &mut cx.scratch.effects) {
+                    Ok(()) => self.confirm(cx, Round::Operation(origin, Awaited::Bounds)),
+                    Err(refused) => self.refuse(cx, origin, refused, None),
+                };
+            }
             Operation::Trim { before, fence } => (
                 Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), fence },
                 Some(before),
@@ -201,6 +216,38 @@ impl PartitionReplica {
         self.confirm(cx, Round::Operation(origin, awaited));
     }
 
+    /// Proposes entries of a backup, and answers when the log is committed up to its new end.
+    #[inline(never)]
+    pub(super) fn import(&mut self, cx: &mut Context<'_>, origin: Origin, entries: &Bytes) {
+        for entry in records(entries) {
+            let Ok((_, header, payload)) = entry else {
+                return cx.respond(origin, Err(RequestError::Checksum));
+            };
+            let saved = header.meta();
+            let is_valid = match saved.control {
+                _ if saved.kind == RecordKind::Data => saved.batch.check(payload).is_ok(),
+                Control::Import(Import::Piece { .. }) => payload.len() <= Import::PIECE_BYTES,
+                _ => payload.is_empty(),
+            };
+            let admitted = if !is_valid {
+                Err(Refused::Import("an entry does not have the payload of its kind"))
+            } else if self.writer.is_blocked() || payload.len().max(1) > cx.wal.room() {
+                Err(Refused::Busy)
+            } else {
+                self.replica.import(cx.clock, &saved, payload.len(), &mut cx.scratch.effects)
+            };
+            match admitted {
+                Ok(Some(ref meta)) => {
+                    let payload = &entries.slice_ref(payload);
+                    self.settle(cx, Source::Proposal { meta, payload, in_place: false });
+                }
+                Ok(None) => {}
+                Err(refused) => return self.refuse(cx, origin, refused, None),
+            }
+        }
+        self.confirm(cx, Round::Operation(origin, Awaited::Bounds));
+    }
+
     /// Returns the refusal of a change for reasons that the protocol does not know.
     fn refusal_of_operation(&self, cx: &Context<'_>, operation: &Operation) -> Option<RequestError> {
         if self.id == PartitionId::CORE {
@@ -236,7 +283,10 @@ impl PartitionReplica {
                     < TRIM_PAYS_FROM
             }
             Operation::TakeOver { .. } | Operation::SetCursor { .. } => true,
-            Operation::Seal { .. } | Operation::DeleteCursor { .. } | Operation::Describe => false,
+            Operation::Seal { .. }
+            | Operation::DeleteCursor { .. }
+            | Operation::Describe
+            | Operation::BeginEra(_) => false,
         }
     }
 
@@ -379,6 +429,8 @@ impl PartitionReplica {
             Refused::BeyondEnd { end } => RequestError::BeyondEnd { asked: asked.unwrap_or(end), end },
             Refused::BelowStart { start } => RequestError::Truncated { first: start },
             Refused::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
+            Refused::Restoring => restoring(),
+            Refused::Import(_) => RequestError::invalid(InvalidReason::NotPermitted, refused.to_string()),
             Refused::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
         }
     }

@@ -5,7 +5,7 @@ use super::open_wal::split;
 use super::{Shard, answer};
 use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, check_members};
 use crate::mailbox::origin::Origin;
-use crate::request::{InvalidReason, Reply, Request, RequestError, Response, Routes};
+use crate::request::{InvalidReason, Operation, Reply, Request, RequestError, Response, Routes};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
@@ -59,6 +59,11 @@ impl Shard {
         let (replicas, snapshots, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
         match request {
             Request::Snapshot { .. } => snapshots.ask(&mut cx, partition, origin),
+            Request::Export { end, part, .. } => {
+                let replica =
+                    replicas.partitions.get_mut(partition).expect("a request without a replica is refused");
+                snapshots.exports.ask(&mut cx, replica, origin, (end, part));
+            }
             _ => replicas.give(&mut cx, origin, partition, request),
         }
     }
@@ -67,7 +72,9 @@ impl Shard {
     /// this, because the core's shard cannot tell a client's forwarded request from a node's.
     fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
         let why = match request {
+            Request::Operate { operation: Operation::BeginEra(_), .. } => return None,
             Request::Append { partition: PartitionId::CORE, .. }
+            | Request::Import { partition: PartitionId::CORE, .. }
             | Request::OpenSession { partition: PartitionId::CORE, .. }
             | Request::Operate { partition: PartitionId::CORE, .. } => {
                 "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"

@@ -51,9 +51,8 @@ pub(super) struct Early {
 
 fn bytes_of(request: &Request) -> usize {
     match request {
-        Request::Append { batch, .. } => batch.payload().len(),
         Request::Query { query, .. } => query.len(),
-        _ => 0,
+        _ => request.written_bytes(),
     }
 }
 

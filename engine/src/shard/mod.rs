@@ -126,10 +126,11 @@ pub enum Turn {
     Stopped,
 }
 
-/// The newest timestamp in the logs of a shard's replicas.
+/// The newest timestamp in the logs of a shard's replicas. A log that is being restored is still in the past.
 fn newest_timestamp(open: Option<&OpenWal>) -> ReplicatedMs {
     let replicas = open.into_iter().flat_map(|open| open.replicas.partitions.iter());
-    replicas.map(|(_, p)| p.replica().log().newest_timestamp()).max().unwrap_or_default()
+    let logs = replicas.map(|(_, p)| p.replica().log()).filter(|log| !log.newest_state().is_restoring());
+    logs.map(|log| log.newest_timestamp()).max().unwrap_or_default()
 }
 
 /// One shard with its WAL, its replicas and its transport.

@@ -78,6 +78,7 @@ impl Shard {
             Request::Append { partition, .. }
             | Request::OpenSession { partition, .. }
             | Request::Operate { partition, .. }
+            | Request::Import { partition, .. }
                 if partition != PartitionId::CORE =>
             {
                 partition
@@ -205,7 +206,10 @@ impl Shard {
         if open.replicas.full
             && matches!(
                 request,
-                Request::Append { .. } | Request::OpenSession { .. } | Request::Snapshot { .. }
+                Request::Append { .. }
+                    | Request::OpenSession { .. }
+                    | Request::Snapshot { .. }
+                    | Request::Import { .. }
             )
         {
             return Some(self.refused_for_space(request, local.replica().leader()));

@@ -177,8 +177,13 @@ impl Siblings {
             self.gathering.insert(of, gathering);
             return None;
         }
-        let appends =
-            matches!(request, Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. });
+        let appends = matches!(
+            request,
+            Request::Append { .. }
+                | Request::OpenSession { .. }
+                | Request::Command { .. }
+                | Request::Import { .. }
+        );
         let is_patient = matches!(&request, Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero());
         if let (Origin::Client(client), Some(address), Some(partition)) =
             (&origin, address(to), request.partition())

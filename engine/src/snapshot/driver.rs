@@ -4,6 +4,7 @@
 //! not slow down the appends of all partitions. A snapshot whose state machine is slow to give a piece is parked, and lets
 //! the others pass. A failed snapshot is tried again after a while, and its requester is told the reason.
 
+use super::export::Exports;
 use super::format::Header;
 use super::give::{SnapshotSender, WantedPiece};
 use super::job::{Job, Wants};
@@ -62,6 +63,7 @@ pub(crate) struct Snapshots {
     /// The time of the job's next step. `None` while it waits for an apply thread.
     resume: Option<Monotonic>,
     streams: Streams,
+    pub(crate) exports: Exports,
     giving: SnapshotSender,
     taking: SnapshotReceiver,
     removing: SnapshotRemover,
@@ -85,6 +87,7 @@ impl Snapshots {
             tags: IoTags::default(),
             resume: None,
             streams: Streams::default(),
+            exports: Exports::default(),
         }
     }
 
@@ -163,6 +166,7 @@ impl Snapshots {
             || !self.parked.is_empty()
             || self.giving.has_work()
             || self.streams.has_work()
+            || self.exports.has_work()
             || self.taking.has_work()
             || self.removing.has_work()
     }
@@ -186,6 +190,7 @@ impl Snapshots {
             own,
             self.giving.deadline(),
             self.streams.deadline(),
+            self.exports.deadline(),
             self.taking.deadline(),
             removing,
         ])
@@ -225,6 +230,7 @@ impl Snapshots {
         self.hear(cx, partitions);
         self.giving.run(cx, partitions, &mut self.tags);
         self.streams.run(cx, partitions);
+        self.exports.run(cx);
         self.taking.run(cx, partitions, &mut self.tags, touched);
         let is_busy = |id| {
             self.job.iter().chain(&self.parked).any(|job| job.partition == id) || self.taking.is_taking(id)
@@ -363,6 +369,7 @@ impl Snapshots {
         askers.extend(
             self.job.iter_mut().chain(&mut self.parked).flat_map(|job| std::mem::take(&mut job.askers)),
         );
+        askers.extend(self.exports.abandon());
         askers
     }
 

@@ -8,6 +8,7 @@
 //! | `pace` | the share of the disk that snapshots take |
 //! | `remove` | removing the snapshots of deleted partitions |
 //! | `give`, `stream` | sending a snapshot file to a peer; sending a state on disk, without a file |
+//! | `export` | giving a snapshot to a backup |
 //! | `take` | receiving a peer's snapshot |
 //!
 //! The file of a state on disk has only the protocol's part. It records that the state was flushed.
@@ -20,6 +21,7 @@
 //! missing or damaged is never served. The state machine then needs the log, or the snapshot of a peer.
 
 mod driver;
+mod export;
 mod give;
 mod job;
 mod pace;

@@ -129,7 +129,7 @@ impl Encoder {
 }
 
 /// Reads until `out` is full or `from` has ended. Returns the number of bytes.
-fn fill(from: &mut dyn Read, out: &mut [u8], ending: &AtomicBool) -> io::Result<usize> {
+pub(super) fn fill(from: &mut dyn Read, out: &mut [u8], ending: &AtomicBool) -> io::Result<usize> {
     let mut len = 0;
     while len < out.len() {
         match from.read(&mut out[len..]) {

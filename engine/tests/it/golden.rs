@@ -42,7 +42,7 @@ fn identity() {
         let short: Vec<_> = [12, 48, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
         assert_eq!(
             short,
-            [5, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
+            [6, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
             "version, replication, shards, hash, limit, name, members, log"
         );
         assert_eq!(&page[128..132], b"demo");

@@ -14,6 +14,7 @@ mod coverage;
 mod filled;
 mod hash;
 mod ids;
+mod import;
 pub mod limits;
 mod little_endian;
 mod log;
@@ -33,8 +34,9 @@ pub use hash::{FixedMap, FixedSet};
 pub use ids::{
     ClusterId, Incarnation, NodeId, PartitionId, Sequence, SessionId, SessionKey, ShardId, Ticket,
 };
+pub use import::Import;
 pub use little_endian::{u32_at, u64_at};
-pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings};
+pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, Suspended};
 pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};

@@ -170,6 +170,20 @@ pub struct LogSettings {
     pub record_bytes_max: u32,
     /// Whether appends without a fence are refused.
     pub require_fence: bool,
+    /// The work of the log that a restore has suspended.
+    pub suspended: Suspended,
+}
+
+/// The work of a log that a restore has suspended. An alteration can only lessen it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Suspended {
+    /// The log works as its other settings say.
+    Nothing,
+    /// Retention removes nothing. The restored records are old, and could expire before anybody has read them.
+    Retention,
+    /// The log is being restored. It takes only the entries of a backup, and serves no read.
+    Everything,
 }
 
 impl LogSettings {
@@ -180,23 +194,48 @@ impl LogSettings {
         quota_bytes: None,
         record_bytes_max: PAYLOAD_BYTES_MAX as u32,
         require_fence: false,
+        suspended: Suspended::Nothing,
     };
+
+    /// Whether the log is being restored.
+    #[inline]
+    pub fn is_restoring(&self) -> bool {
+        self.suspended == Suspended::Everything
+    }
+
+    /// Whether the age or the size of the log is limited, even if that is suspended.
+    pub fn has_retention(&self) -> bool {
+        self.retention_age_ms.or(self.retention_bytes).is_some()
+    }
 
     /// The settings as formats have them.
     pub fn to_numbers(&self) -> [u64; 5] {
         let limits = [self.retention_age_ms, self.retention_bytes, self.quota_bytes];
         let [age, bytes, quota] = limits.map(|limit| limit.map_or(0, NonZeroU64::get));
-        [age, bytes, quota, self.record_bytes_max.into(), self.require_fence.into()]
+        [
+            age,
+            bytes,
+            quota,
+            self.record_bytes_max.into(),
+            u64::from(self.require_fence) | (self.suspended as u64) << 1,
+        ]
     }
 
     /// Reads the result of [`Self::to_numbers`]. Returns `None` if a number is out of its bounds.
-    pub fn from_numbers([age, bytes, quota, record, fence]: [u64; 5]) -> Option<LogSettings> {
-        (fence <= 1).then_some(LogSettings {
+    pub fn from_numbers([age, bytes, quota, record, flags]: [u64; 5]) -> Option<LogSettings> {
+        let suspended = match flags >> 1 {
+            0 => Suspended::Nothing,
+            1 => Suspended::Retention,
+            2 => Suspended::Everything,
+            _ => return None,
+        };
+        Some(LogSettings {
             retention_age_ms: NonZeroU64::new(age),
             retention_bytes: NonZeroU64::new(bytes),
             quota_bytes: NonZeroU64::new(quota),
             record_bytes_max: record.try_into().ok()?,
-            require_fence: fence == 1,
+            require_fence: flags & 1 == 1,
+            suspended,
         })
     }
 }

@@ -13,8 +13,8 @@
 
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    BatchHead, CursorName, Fence, Generation, Index, LogSettings, NodeId, Offset, Offsets, PartitionId,
-    Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    BatchHead, CursorName, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
+    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
 };
 
 /// Length of the header, and of the extension.
@@ -54,6 +54,8 @@ pub enum RecordKind {
     Settings = 9,
     /// Entry that sets or deletes a cursor: [`Control::Cursor`].
     Cursor = 10,
+    /// Entry that only a restore writes: [`Control::Import`].
+    Import = 11,
     /// The hard state: generation and vote, durable before anything asserts them. `index` holds the voted node (0:
     /// none).
     HardState = 64,
@@ -118,6 +120,7 @@ impl RecordKind {
             8 => K::Delete,
             9 => K::Settings,
             10 => K::Cursor,
+            11 => K::Import,
             64 => K::HardState,
             65 => K::Truncate,
             66 => K::HighWater,
@@ -150,7 +153,7 @@ impl RecordKind {
     /// answer a read, the log could not shrink, and no partition could move off a full node. They have no payload, or a
     /// small one.
     pub const fn has_reserved_space(self) -> bool {
-        self.is_entry() && !matches!(self, RecordKind::Data | RecordKind::SessionOpen)
+        self.is_entry() && !matches!(self, RecordKind::Data | RecordKind::SessionOpen | RecordKind::Import)
     }
     /// Whether it is a log entry: has an index of the partition's log and is replicated.
     pub const fn is_entry(self) -> bool {
@@ -261,6 +264,8 @@ pub enum Control {
         /// The ms of replicated time after this entry at which the cursor expires, or 0 if it never does.
         expiry_ms: u64,
     },
+    /// Brings back a part of a backup that is no record.
+    Import(Import),
 }
 
 impl Control {
@@ -275,6 +280,7 @@ impl Control {
             Control::Delete => RecordKind::Delete,
             Control::Settings { .. } => RecordKind::Settings,
             Control::Cursor { .. } => RecordKind::Cursor,
+            Control::Import(_) => RecordKind::Import,
         })
     }
 
@@ -299,6 +305,7 @@ impl Control {
             Control::TakeOver { key, expiry_ms, token } => opening(key, expiry_ms, token),
             Control::LogStart { index, offset } => [index.0, offset.0, 0, 0, 0, 0, 0],
             Control::Seal | Control::Delete => [0; 7],
+            Control::Import(import) => import.extension().0,
             Control::Settings { version, settings } => {
                 let [a, b, c, d, e] = settings.to_numbers();
                 [version, a, b, c, d, e, 0]
@@ -320,6 +327,7 @@ impl Control {
             RecordKind::LogStart => Control::LogStart { index: Index(a), offset: Offset(b) },
             RecordKind::Seal => Control::Seal,
             RecordKind::Delete => Control::Delete,
+            RecordKind::Import => Control::Import(Import::decode(extension)?),
             RecordKind::Settings => {
                 Control::Settings { version: a, settings: LogSettings::from_numbers([b, c, d, e, f])? }
             }
@@ -385,11 +393,11 @@ pub struct EntryMeta {
     pub kind: RecordKind,
     /// (session, sequence) of a `Data` entry that belongs to a session.
     pub session: Option<SessionRef>,
-    /// Fence of a `Data` entry.
+    /// Fence of a `Data` entry, or an imported token.
     pub fence: Option<Fence>,
     /// The offset of its first record. An entry without records has the offset of the next record.
     pub offset: Offset,
-    /// The format and the number of its records; [`BatchHead::NONE`] unless it is `Data`.
+    /// The format and the number of its records; [`BatchHead::NONE`] unless it is `Data` or an imported gap.
     pub batch: BatchHead,
     /// The content of an entry that changes the state of the partition. An entry from a peer or a disk may have
     /// [`Control::None`] although its kind needs a content.
@@ -458,6 +466,22 @@ impl RecordHeader {
             index: Index(vote.map_or(0, NodeId::get)),
             ..RecordHeader::new(RecordKind::HardState, partition)
         }
+    }
+
+    /// Returns the header of an entry with this content that belongs to no log yet.
+    pub fn of_control(control: Control, offset: Offset) -> RecordHeader {
+        let kind = control.kind().unwrap_or(RecordKind::Noop);
+        RecordHeader { offset, extension: control.extension(), ..RecordHeader::new(kind, PartitionId(0)) }
+    }
+
+    /// Encodes a whole record with this header, and with the length and the checksum of `payload`.
+    pub fn with_payload(self, payload: &[u8]) -> Vec<u8> {
+        let payload_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+        let header = RecordHeader { payload_len, payload_crc: crate::checksum(payload), ..self };
+        let mut record = vec![0; header.record_bytes()];
+        header.encode(&mut record);
+        put(&mut record, header.head_bytes(), payload);
+        record
     }
 
     /// The value of `prev_generation` that needs no room. Only the first entry of a generation has another one.
@@ -618,7 +642,7 @@ impl RecordHeader {
     /// The fence under which this entry was appended.
     pub fn fence(&self) -> Option<Fence> {
         match (self.kind, &self.extension) {
-            (RecordKind::Data, &Some(Extension([_, _, low, high, token, ..]))) => {
+            (RecordKind::Data | RecordKind::Import, &Some(Extension([_, _, low, high, token, ..]))) => {
                 Some(Fence { resource: ResourceId::from_halves([low, high])?, token })
             }
             _ => None,

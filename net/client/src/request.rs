@@ -287,15 +287,6 @@ impl ClientRequest {
 
     /// Returns the size of the payload in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        payload_bytes(&self.request)
-    }
-}
-
-/// The bytes with which a request counts against the client's limit.
-pub(crate) fn payload_bytes(request: &Request) -> usize {
-    match request {
-        Request::Append { batch, .. } => batch.payload().len(),
-        Request::Command { command } => command.len(),
-        _ => 0,
+        self.request.written_bytes()
     }
 }

@@ -7,6 +7,7 @@
 //! decides which client goes on first.
 
 use crate::wire::{FrameHeader, FrameKind, STATUS_PARTITIONS_MAX, waits_long};
+use tidelog_types::Import;
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 
 /// Bytes that a status counts for while it is in flight: a KiB for each partition.
@@ -49,6 +50,7 @@ pub(crate) fn cost(header: &FrameHeader) -> (Share, usize) {
             let wanted = usize::try_from(header.fields[4] & 0xffff_ffff).unwrap_or(usize::MAX);
             (Share::Reads, ANSWER_BYTES + wanted.clamp(1, APPEND_BYTES_MAX))
         }
+        FrameKind::Export => (Share::Reads, ANSWER_BYTES + Import::PIECE_BYTES),
         FrameKind::Status => (Share::Reads, ANSWER_BYTES + STATUS_CHARGE),
         FrameKind::Query | FrameKind::Routes | FrameKind::Operate => {
             (Share::Others, ANSWER_BYTES + header.payload_len as usize + RESULT_BYTES_MAX)

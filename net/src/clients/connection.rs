@@ -16,7 +16,7 @@ use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
 use tidelog_io::Pieces;
 use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, UnavailableReason, Until};
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
-use tidelog_types::{Monotonic, PartitionId, SessionKey};
+use tidelog_types::{Import, Monotonic, PartitionId, SessionKey};
 
 /// The most sessions that a connection remembers, unless the limit of one partition is higher.
 const OPENED_MAX: usize = 4096;
@@ -162,8 +162,10 @@ impl ClientConnection {
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES
             + match request {
-                Request::Append { batch, .. } => batch.payload().len(),
-                Request::Command { command } => command.len(),
+                Request::Append { .. } | Request::Command { .. } | Request::Import { .. } => {
+                    request.written_bytes()
+                }
+                Request::Export { .. } => Import::PIECE_BYTES,
                 Request::Operate { operation: Operation::Describe, .. } => RESULT_BYTES_MAX,
                 Request::OpenSession { .. }
                 | Request::Operate { .. }
@@ -192,7 +194,8 @@ impl ClientConnection {
     /// Accepts a request and returns its number on this node.
     pub(crate) fn ask(&mut self, call: &ClientCall, now: Monotonic) -> u64 {
         let charge = ClientConnection::charge(&call.request);
-        let reads = matches!(call.request, Request::Read { .. } | Request::Status { .. });
+        let reads =
+            matches!(call.request, Request::Read { .. } | Request::Status { .. } | Request::Export { .. });
         self.asked_bytes += charge;
         self.read_bytes += if reads { charge } else { 0 };
         self.asked_at = now;

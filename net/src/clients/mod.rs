@@ -497,6 +497,8 @@ fn is_request(kind: FrameKind) -> bool {
             | FrameKind::Command
             | FrameKind::Read
             | FrameKind::Operate
+            | FrameKind::Export
+            | FrameKind::Import
             | FrameKind::Status
             | FrameKind::Snapshot
             | FrameKind::Reconfigure

@@ -80,6 +80,8 @@ impl Server {
                                 }
                             }
                             Request::Snapshot { .. }
+                            | Request::Export { .. }
+                            | Request::Import { .. }
                             | Request::Transfer { .. }
                             | Request::Forget { .. }
                             | Request::AcceptTime

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog::{Cluster, Error, Log, LogChange, LogInfo, LogOptions, Partition};
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{At, LogName, LogSettings, PartitionId};
+use tidelog_types::{At, LogName, LogSettings, PartitionId, Suspended};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -67,7 +67,7 @@ pub(crate) enum Command {
     Create(SettingsArgs),
     /// Change the settings, the partitions or the replicas of a log
     #[command(after_help = ALTER_EXAMPLES)]
-    Alter(SettingsArgs),
+    Alter(AlterArgs),
     /// List the logs and their settings
     #[command(after_help = LIST_EXAMPLES)]
     List(CommonArgs),
@@ -154,6 +154,15 @@ pub(crate) struct SettingsArgs {
     /// Refuse appends without a fence
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_fence: Option<bool>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct AlterArgs {
+    #[command(flatten)]
+    settings: SettingsArgs,
+    /// Resume the retention that a restore has suspended. Records that are too old by now are removed at once
+    #[arg(long)]
+    resume_retention: bool,
 }
 
 fn record_bytes(text: &str) -> Result<u32, String> {
@@ -423,6 +432,8 @@ pub(super) fn settings_words(settings: &LogSettings) -> String {
         } else {
             format!("retention {}", kept.join(" or "))
         }),
+        (settings.suspended == Suspended::Retention).then(|| "retention suspended".into()),
+        settings.is_restoring().then(|| "being restored".into()),
         settings.quota_bytes.map(|quota| format!("quota {}", size(quota))),
         ((largest as usize) < PAYLOAD_BYTES_MAX).then(|| format!("records up to {}", about(largest.into()))),
         settings.require_fence.then(|| "fence required".into()),
@@ -510,12 +521,13 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             let line = LogLine::of(log.info());
             common.print(&line, || format!("created {}", line.words()))?;
         }
-        Command::Alter(args) => {
+        Command::Alter(AlterArgs { settings: args, resume_retention }) => {
+            let change = if resume_retention { args.change().resume_retention() } else { args.change() };
             let NameArgs { name, common } = &args.log;
-            if args.change() == LogChange::new() {
+            if change == LogChange::new() {
                 return Err(Failure::usage("nothing to change: name a setting, such as --retention-age 24h"));
             }
-            let log = common.connect()?.alter_log(name.as_str(), args.change()).wait();
+            let log = common.connect()?.alter_log(name.as_str(), change).wait();
             let log = log.map_err(args.log.cannot("alter"))?;
             let line = LogLine::of(log.info());
             common.print(&line, || format!("altered {}", line.words()))?;

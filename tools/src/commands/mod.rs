@@ -1,6 +1,7 @@
 //! The commands. Each file has the flags and the code of one command.
 
 pub(crate) mod append;
+pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod cluster;
 pub(crate) mod config;

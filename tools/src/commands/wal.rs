@@ -243,6 +243,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Configuration => "configuration",
         RecordKind::TakeOver => "take_over",
         RecordKind::Seal => "seal",
+        RecordKind::Import => "import",
         RecordKind::Delete => "delete",
         RecordKind::Settings => "settings",
         RecordKind::Cursor => "cursor",

@@ -43,6 +43,27 @@ fn refusal(cluster: &Cluster, lines: &str, flags: &str) -> String {
 }
 
 #[test]
+fn a_backup_in_a_directory_is_restored_into_another_node() {
+    let start = |partitions| Cluster::start(&Shape { nodes: 1, partitions, ..Shape::default() });
+    let (old, new, dir) = (start(2), start(1), tempfile::tempdir().unwrap());
+    let place = dir.path().join("new/backups").display().to_string();
+    done(&old, "log alter default --retention-age 1h");
+    old.append_all("a\nb\nc\n", &words("--partition 1"));
+    assert_eq!(field(&done(&old, &format!("backup create --to {place}")), "records"), [3]);
+    let offline = |verb| tidelog(&["backup", verb, "--from", &place, "--output", "json"]);
+    assert_eq!((field(&offline("list").json(), "backup"), offline("verify").code), (vec![1], 0));
+
+    assert_eq!(done(&new, &format!("restore --from {place}"))[0]["logs"][0]["retention_suspended"], true);
+    assert_eq!(read(&new, "--partition 1"), "a b c");
+    assert_eq!(done(&new, "log alter default --resume-retention")[0]["settings"]["suspended"], "nothing");
+
+    let cluster = offline("list").json().remove(0)["cluster"].take();
+    std::fs::remove_dir_all(format!("{place}/{}", cluster.as_str().unwrap())).unwrap();
+    let refused = said(&new, &format!("restore --from {place} --log default --as copy"));
+    assert_eq!((offline("verify").code, refused.code, done(&new, "log list").len()), (1, 1, 1));
+}
+
+#[test]
 fn the_life_of_a_log() {
     let mut cluster = Cluster::start(&Shape::default());
     let created = done(&cluster, "log create orders").remove(0);

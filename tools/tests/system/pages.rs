@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 
 const START: &str = include_str!("../../../docs/start-here.md");
 const CONCEPTS: &str = include_str!("../../../docs/concepts.md");
+const BACKUP: &str = include_str!("../../../docs/backup.md");
 const OPERATIONS: &str = include_str!("../../../docs/operations.md");
 
 /// Shell text, and the output that the page shows for it. An empty output is not compared.
@@ -85,6 +86,11 @@ fn the_commands_of_start_here_print_what_the_page_shows() {
 #[test]
 fn the_commands_of_concepts_work() {
     run(three_nodes().take(3).chain(examples(CONCEPTS)));
+}
+
+#[test]
+fn the_steps_of_backup_and_restore_work() {
+    run(three_nodes().take(3).chain(examples(BACKUP)));
 }
 
 #[test]

@@ -51,6 +51,11 @@ impl Replica {
                 Err(Refused::Deleted)
             };
         }
+        if self.log.newest_state().is_restoring()
+            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete)
+        {
+            return Err(Refused::Restoring);
+        }
         let entry = match proposal {
             Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
                 assert!(batch.count > 0, "the caller refuses an empty batch");

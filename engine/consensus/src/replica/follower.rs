@@ -15,7 +15,7 @@ use crate::message::{Append, Asserting, Entries, Free};
 use crate::proposal::Refused;
 use tidelog_types::limits::RECORDS_MAX;
 use tidelog_types::{
-    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Position, RecordKind,
+    BatchHead, Clock, Control, EntryMeta, Generation, Import, Index, Monotonic, NodeId, Position, RecordKind,
     ReplicatedMs, Ticket,
 };
 
@@ -370,6 +370,7 @@ pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
             (RecordKind::LogStart, Control::LogStart { index, offset }) => {
                 is_bare() && (Index(1)..=entry.position.index).contains(index) && *offset <= entry.offset
             }
+            (RecordKind::Import, Control::Import(Import::Gap { end })) => entry.offsets().end == *end,
             (kind, control) => is_bare() && control.kind() == Some(kind),
         }
 }

@@ -166,6 +166,13 @@ impl Replica {
 
     /// Appends `entry` to the log with the next index, the next offset and a timestamp.
     pub(super) fn extend(&mut self, clock: Clock, entry: Entry) -> EntryMeta {
+        let held = if entry.kind == RecordKind::Data { None } else { self.held_time(&entry.control) };
+        self.extend_at(clock, entry, held)
+    }
+
+    /// Like `extend`. The entry gets the timestamp `given` instead of the present time, if there is one.
+    #[inline(always)]
+    pub(super) fn extend_at(&mut self, clock: Clock, entry: Entry, given: Option<ReplicatedMs>) -> EntryMeta {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
         let Entry { kind, session, fence, batch, control, record_bytes, payload_crc } = entry;
@@ -179,7 +186,9 @@ impl Replica {
             offset: self.log.next_offset().expect("a replica does not lead before it knows its next offset"),
             batch,
             control,
-            timestamp: leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership),
+            timestamp: given.unwrap_or_else(|| {
+                leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership)
+            }),
             record_bytes,
             payload_crc,
         };

@@ -19,6 +19,7 @@ mod environment;
 mod follower;
 mod follower_reads;
 mod generation_limit;
+mod import;
 mod incidents;
 mod leader;
 mod leader_contact;

@@ -17,7 +17,7 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
-use tidelog_types::{Clock, Control, EntryMeta, Index, Monotonic, Position, ReplicatedMs};
+use tidelog_types::{Clock, Control, EntryMeta, Index, Monotonic, Position, ReplicatedMs, Suspended};
 
 /// A full disk takes entries that lead to a log start only if that releases at least this multiple of their bytes.
 pub const GAIN: u64 = 2;
@@ -152,8 +152,9 @@ impl Replica {
     /// Whether the settings limit the log's age or size, and it has clients' entries that a later log start could release.
     pub fn may_expire(&self) -> bool {
         let state = self.log.newest_state();
-        let is_bounded = state.settings().retention_age_ms.or(state.settings().retention_bytes).is_some();
+        let is_bounded = state.settings().has_retention();
         is_bounded
+            && state.settings().suspended == Suspended::Nothing
             && !state.is_deleted()
             && self.log.size().has_clients_from(self.log_start().max(self.log.base().index.next()))
     }

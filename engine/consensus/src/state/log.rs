@@ -26,7 +26,7 @@ use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{
-    EntryMeta, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
+    EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
     SessionRef, Ticket,
 };
 
@@ -158,6 +158,11 @@ impl Log {
     /// Returns the highest token of a resource in the log, or 0 if there is none.
     pub fn newest_token(&self, resource: ResourceId) -> u64 {
         self.sessions.newest_token(resource)
+    }
+
+    /// The highest token of each resource that programs number themselves.
+    pub fn own_tokens(&self) -> impl Iterator<Item = Fence> {
+        self.sessions.own_tokens()
     }
 
     /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none. If a resource

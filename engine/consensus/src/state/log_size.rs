@@ -143,6 +143,11 @@ impl LogSize {
     #[inline(never)]
     fn sample(&mut self, entry: &EntryMeta) {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
+        // The first entries of a created partition have no time. They count as no older than the first that has one.
+        if self.last_of_client == Index::ZERO {
+            let timeless = self.samples.iter_mut().take_while(|sample| sample.timestamp.0 == 0);
+            timeless.for_each(|sample| sample.timestamp = timestamp);
+        }
         self.samples.push_back(Sample { index, offset, timestamp, before: self.end });
         if self.samples.len() > SAMPLES_MAX {
             self.samples = self.thinned(SAMPLES_MAX / 2).copied().collect();

@@ -8,7 +8,8 @@ use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::memory::Unused;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    At, Control, CursorName, EntryMeta, Era, Index, LogSettings, Offset, RecordKind, ReplicatedMs,
+    At, Control, CursorName, EntryMeta, Era, Import, Index, LogSettings, Offset, RecordKind, ReplicatedMs,
+    ResourceId,
 };
 
 /// The most eras whose first offsets are kept. A place from an older era counts as diverged.
@@ -30,6 +31,17 @@ impl Cursor {
     fn is_live(&self, now: ReplicatedMs) -> bool {
         self.expires.is_none_or(|expires| now < expires)
     }
+}
+
+/// The state that a state machine cannot get from the records of a restored log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ImportedState {
+    /// The offset after the records that the state holds. The pieces of its snapshot lie there.
+    pub end: Offset,
+    /// The number of these pieces, or 0 if the backup had no snapshot.
+    pub pieces: u64,
+    /// The number of those that the log has got.
+    pub received: u64,
 }
 
 /// The relation between a log and the records that a caller saw below a place.
@@ -103,6 +115,7 @@ pub struct PartitionState {
     cursors: Vec<Cursor>,
     /// The eras after era 0 in which the log has entries, each with its first offset. Ascending.
     eras: Vec<(Era, Offset)>,
+    imported: Option<Box<ImportedState>>,
 }
 
 impl Unused for PartitionState {
@@ -115,6 +128,7 @@ impl Unused for PartitionState {
         settings: LogSettings::UNTIL_TRIMMED,
         cursors: Vec::new(),
         eras: Vec::new(),
+        imported: None,
     };
 }
 
@@ -148,6 +162,17 @@ impl PartitionState {
     /// The settings. They are the default ones before the first settings entry.
     pub fn settings(&self) -> LogSettings {
         self.settings
+    }
+
+    /// Whether the log is being restored.
+    #[inline]
+    pub fn is_restoring(&self) -> bool {
+        self.settings.is_restoring()
+    }
+
+    /// The state with which the state machine of a restored log has to begin, unless the records give it.
+    pub fn imported(&self) -> Option<ImportedState> {
+        self.imported.as_deref().copied()
     }
 
     /// The version of the settings, or `None` before the first settings entry.
@@ -206,6 +231,7 @@ impl PartitionState {
             Control::LogStart { offset, .. } => self.start = self.start.max(offset),
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
             Control::Delete => self.deleted = true,
+            Control::Import(import) => self.import(import),
             Control::Settings { version, settings } => {
                 if Some(version) > self.settings_version {
                     (self.settings_version, self.settings) = (Some(version), settings);
@@ -223,14 +249,35 @@ impl PartitionState {
         }
     }
 
+    fn import(&mut self, import: Import) {
+        match import {
+            Import::Token(fence) if fence.resource == ResourceId::WRITER => {
+                self.writer = self.writer.max(fence.token)
+            }
+            Import::Token(_) => {}
+            Import::Gap { end } => {
+                let imported = self.imported.get_or_insert_default();
+                (self.start, imported.end) = (self.start.max(end), imported.end.max(end));
+            }
+            Import::State { end, pieces } => {
+                self.imported = Some(Box::new(ImportedState { end, pieces, received: 0 }))
+            }
+            Import::Piece { number } => {
+                self.imported.get_or_insert_default().received = number.saturating_add(1)
+            }
+        }
+    }
+
     /// Length of the bytes that [`Self::encode`] appends, or a little more.
     pub(crate) fn bytes(&self) -> usize {
-        8 * (14 + 7 * self.cursors.len() + 2 * self.eras.len())
+        8 * (14 + 3 * usize::from(self.imported.is_some()) + 7 * self.cursors.len() + 2 * self.eras.len())
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        [self.start.0, self.writer, self.deleted.into(), self.sealed.is_some().into()]
+        [self.start.0, self.writer, u64::from(self.deleted) | u64::from(self.imported.is_some()) << 1]
             .into_iter()
+            .chain(self.imported.iter().flat_map(|state| [state.end.0, state.pieces, state.received]))
+            .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
             .chain([self.settings_version.is_some().into()])
             .for_each(|n| put(out, n));
@@ -251,8 +298,13 @@ impl PartitionState {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<PartitionState, DecodeError> {
-        let (start, writer, deleted) = (Offset(input.number()?), input.number()?, input.flag("flags")?);
+        let [start, writer, flags @ 0..4] = input.numbers()? else { return Err(WRONG) };
+        let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
+        if flags & 2 != 0 {
+            let [end, pieces, received] = input.numbers()?;
+            state.imported = Some(Box::new(ImportedState { end: Offset(end), pieces, received }));
+        }
         if input.flag("flags")? {
             state.sealed = Some(Offset(input.number()?));
         }

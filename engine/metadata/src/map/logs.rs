@@ -124,6 +124,9 @@ impl Map {
         if !(1..=VOTERS_MAX).contains(&(replicas as usize)) {
             return invalid(format!("a log has 1 to {VOTERS_MAX} replicas, not {replicas}"));
         }
+        if spec.settings.suspended > log.settings.suspended {
+            return invalid(format!("the log {} exists, and only a new log can be restored", log.name));
+        }
         let largest = spec.settings.record_bytes_max;
         if !(1..=PAYLOAD_BYTES_MAX).contains(&(largest as usize)) {
             return invalid(format!(

@@ -4,6 +4,7 @@ use super::WireError;
 use super::request::WAIT_POLICY_BYTES;
 use bytes::BufMut;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
+use tidelog_types::record::record_bytes;
 use tidelog_types::{checksum, u32_at, u64_at};
 
 /// Length of the header. Frames and their parts are padded to a multiple of it.
@@ -86,6 +87,10 @@ pub enum FrameKind {
     Operate = 52,
     /// End the wait of an earlier read or query.
     Cancel = 53,
+    /// Ask for the tokens or the snapshot of a partition.
+    Export = 54,
+    /// Append entries of a backup.
+    Import = 55,
     /// Small answers.
     Answers = 48,
     /// Records that were read.
@@ -128,6 +133,8 @@ impl FrameKind {
             51 => K::Command,
             52 => K::Operate,
             53 => K::Cancel,
+            54 => K::Export,
+            55 => K::Import,
             48 => K::Answers,
             49 => K::Records,
             50 => K::StatusAnswer,
@@ -145,6 +152,7 @@ impl FrameKind {
             K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive
             | K::Cancel
+            | K::Export
             | K::OpenSession
             | K::Status
             | K::Snapshot
@@ -155,6 +163,7 @@ impl FrameKind {
             | K::Routes
             | K::Raise
             | K::PrepareRecovery => (0, 0),
+            K::Import => (0, record_bytes(PAYLOAD_BYTES_MAX, true) as u32),
             K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (CONDITIONS_BYTES as u32, PAYLOAD_BYTES_MAX as u32),

@@ -3,7 +3,7 @@
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
-use crate::{Batch, Conditions, Level, Operation, ReadToken, Request, Start, Until, WaitPolicy};
+use crate::{Batch, Conditions, Export, Level, Operation, ReadToken, Request, Start, Until, WaitPolicy};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
@@ -64,6 +64,14 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
         }
         Request::Snapshot { partition } => (FrameKind::Snapshot, [number, partition.0, 0, 0, 0]),
+        Request::Import { partition, .. } => (FrameKind::Import, [number, partition.0, 0, 0, 0]),
+        Request::Export { partition, end, part } => {
+            let (name, piece) = match *part {
+                Export::Tokens => (0, 0),
+                Export::State { name, piece } => (name, piece.saturating_add(1)),
+            };
+            (FrameKind::Export, [number, partition.0, end.0, name, piece])
+        }
         Request::Routes { around } => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
         Request::Forget { partition } => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
         Request::PrepareRecovery { partition, generation, chosen } => {
@@ -101,7 +109,7 @@ pub fn request_payload(request: &Request) -> Bytes {
     match request {
         Request::Append { batch, .. } => batch.payload().clone(),
         Request::Operate { operation, .. } => operation_bytes(operation).into(),
-        Request::Command { command } => command.clone(),
+        Request::Command { command: bytes } | Request::Import { entries: bytes, .. } => bytes.clone(),
         Request::Reconfigure { voters, learners, force, .. } => {
             [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
         }
@@ -338,6 +346,11 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             Request::Status { first: partition, partitions_max }
         }
         FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Snapshot { partition },
+        FrameKind::Import if [a, b, c] == [0; 3] => Request::Import { partition, entries: payload },
+        FrameKind::Export if c > 0 || b == 0 => {
+            let part = c.checked_sub(1).map_or(Export::Tokens, |piece| Export::State { name: b, piece });
+            Request::Export { partition, end: Offset(a), part }
+        }
         FrameKind::Routes if [a, b, c] == [0; 3] => Request::Routes { around: partition },
         FrameKind::Forget if [a, b, c] == [0; 3] => Request::Forget { partition },
         FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Raise,
@@ -380,6 +393,8 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
         | FrameKind::Command
         | FrameKind::Status
         | FrameKind::Snapshot
+        | FrameKind::Export
+        | FrameKind::Import
         | FrameKind::Forget
         | FrameKind::Routes
         | FrameKind::PrepareRecovery

@@ -8,9 +8,9 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    Batch, Bounds, BusyReason, Conditions, Cursor, Description, InvalidReason, Level, Operation, ReadToken,
-    Records, Reply, Request, RequestError, Response, SessionScope, Start, TakenOver, TransferReason,
-    UnavailableReason, Until, WaitPolicy,
+    Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason, Level, Operation,
+    ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start, TakenOver,
+    TransferReason, UnavailableReason, Until, WaitPolicy,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -152,6 +152,7 @@ fn operation() -> impl Strategy<Value = Operation> {
             .prop_map(|(name, at, expiry)| Operation::SetCursor { name, at, expiry }),
         cursor_name().prop_map(|name| Operation::DeleteCursor { name }),
         Just(Operation::Describe),
+        any::<u64>().prop_map(|era| Operation::BeginEra(Era(era))),
     ]
 }
 
@@ -317,6 +318,13 @@ fn request() -> impl Strategy<Value = Request> {
             }
         ),
         (partition, 1u32..=256).prop_map(|(first, partitions_max)| Request::Status { first, partitions_max }),
+        any::<(u64, Vec<u8>)>()
+            .prop_map(|(p, bytes)| Request::Import { partition: PartitionId(p), entries: bytes.into() }),
+        any::<(u64, u64, Option<(u64, u32)>)>().prop_map(|(p, end, state)| {
+            let part =
+                state.map_or(Export::Tokens, |(name, piece)| Export::State { name, piece: piece.into() });
+            Request::Export { partition: PartitionId(p), end: Offset(end), part }
+        }),
         any::<u64>().prop_map(|p| Request::Snapshot { partition: PartitionId(p) }),
         (
             any::<[u64; 2]>(),

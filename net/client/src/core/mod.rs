@@ -70,7 +70,10 @@ impl Asked {
     fn is_write(&self) -> bool {
         match &self.request {
             Request::Operate { operation, .. } => !matches!(operation, Operation::Describe),
-            Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. } => true,
+            Request::Append { .. }
+            | Request::OpenSession { .. }
+            | Request::Command { .. }
+            | Request::Import { .. } => true,
             _ => false,
         }
     }
@@ -96,7 +99,7 @@ impl Asked {
                     "the session may or may not be open: {what}. Open it again under the same key: it is opened once"
                 )
             }
-            Request::Operate { .. } => {
+            Request::Operate { .. } | Request::Import { .. } => {
                 format!("the partition may or may not have carried it out: {what}. It is safe to ask again")
             }
             Request::Command { .. } => {

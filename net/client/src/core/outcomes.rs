@@ -4,7 +4,7 @@ use super::routing::may_exist;
 use super::{ClientCore, Done, Place};
 use crate::Error;
 use crate::link::State;
-use crate::request::{awaits_news, payload_bytes};
+use crate::request::awaits_news;
 use crate::route::RouteKey;
 use crate::route::SiteId;
 use core::time::Duration;
@@ -23,7 +23,7 @@ const GATHER_MAX: Duration = Duration::from_millis(250);
 impl ClientCore {
     pub(super) fn finish(&mut self, key: Key, result: Result<Reply, Error>) {
         let Some(asked) = self.requests.remove(key) else { return };
-        self.request_bytes -= payload_bytes(&asked.request);
+        self.request_bytes -= asked.request.written_bytes();
         self.long_polls -= usize::from(awaits_news(&asked.request));
         if let Some((session, sequence)) = asked.session()
             && let Some(sequences) = self.sessions.get_mut(&session)

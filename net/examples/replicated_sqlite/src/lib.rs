@@ -149,8 +149,13 @@ impl StateMachine for Database {
         Ok(Box::new(Frozen { file: files([self.dir.join("db")])?, _reader }))
     }
 
-    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         unpack(snapshot, &self.dir.join("incoming"))?;
+        // The snapshot of a backup has the position in another cluster.
+        let incoming = Connection::open(self.dir.join("incoming/db"))?;
+        incoming.execute("REPLACE INTO _tidelog VALUES (1, ?)", [&at.to_bytes()[..]])?;
+        incoming.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?;
+        drop(incoming);
         self.db = None;
         for name in ["db-wal", "db-shm"].map(|name| self.dir.join(name)).iter().filter(|path| path.exists()) {
             std::fs::remove_file(name)?;

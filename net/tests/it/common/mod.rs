@@ -521,6 +521,8 @@ impl Node {
         }
         let response = match request {
             Request::Snapshot { .. }
+            | Request::Export { .. }
+            | Request::Import { .. }
             | Request::Transfer { .. }
             | Request::Forget { .. }
             | Request::AcceptTime

@@ -351,7 +351,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
             String::from("no node that answers has a replica. Nothing can be recovered unless one comes back")
         }
         Prospect::Damaged => format!(
-            "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog node adopt DIR --lift-bar`)"
+            "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
         Prospect::Recoverable | Prospect::Undecidable => {
             let sure = *kept_to.min(committed_to);

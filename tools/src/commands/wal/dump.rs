@@ -184,6 +184,7 @@ impl Control {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Change {
+    Import { import: String },
     TakeOver { writer_token: u64 },
     LogStart { start_index: u64, start_offset: u64 },
     Settings { settings_version: u64, settings: LogSettings },
@@ -204,6 +205,7 @@ impl Change {
             Content::Cursor { name, offset, expiry_ms } => {
                 Change::Cursor { cursor: name, cursor_offset: offset.map(|offset| offset.get()), expiry_ms }
             }
+            Content::Import(import) => Change::Import { import: format!("{import:?}") },
             Content::None | Content::Session { .. } | Content::Seal | Content::Delete => return None,
         })
     }
@@ -212,6 +214,7 @@ impl Change {
 impl std::fmt::Display for Change {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Change::Import { import } => f.write_str(import),
             Change::TakeOver { writer_token } => write!(f, "writer's token {writer_token}"),
             Change::LogStart { start_index, start_offset } => {
                 write!(f, "readers begin at offset {start_offset}, in entry {start_index} or a later one")

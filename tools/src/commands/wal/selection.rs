@@ -45,6 +45,8 @@ enum Kind {
     Settings,
     /// Change of a cursor
     Cursor,
+    /// Part of a backup that is no record: a gap, a token or a snapshot
+    Import,
     /// Hard state: a vote, or the newest generation that the node has seen
     #[value(name = "promise")]
     HardState,
@@ -107,6 +109,7 @@ impl Kind {
             Kind::KnownBase => kind == RecordKind::KnownBase,
             Kind::LogStart => kind == RecordKind::LogStart,
             Kind::TakeOver => kind == RecordKind::TakeOver,
+            Kind::Import => kind == RecordKind::Import,
             Kind::Seal => kind == RecordKind::Seal,
             Kind::Delete => kind == RecordKind::Delete,
             Kind::Settings => kind == RecordKind::Settings,

@@ -56,6 +56,11 @@ impl Fences {
         self.tokens.get(&resource).copied().unwrap_or(0)
     }
 
+    /// The highest token of each resource that programs number themselves.
+    pub(super) fn own(&self) -> impl Iterator<Item = Fence> {
+        self.tokens.range(..ResourceId::NAMED_FROM).map(|(&resource, &token)| Fence { resource, token })
+    }
+
     pub(super) fn floor(&self) -> u64 {
         self.floor
     }

@@ -182,6 +182,10 @@ impl Sessions {
         self.fences.newest(resource)
     }
 
+    pub(crate) fn own_tokens(&self) -> impl Iterator<Item = Fence> {
+        self.fences.own()
+    }
+
     /// Whether a request is the next one of its session.
     pub(crate) fn is_next(&self, request: SessionRef) -> bool {
         self.sessions.get(&request.session).is_some_and(|session| session.next() == request.sequence.0)

@@ -75,6 +75,7 @@ impl Models {
                 offset.is_none_or(|offset| (next.start..=next.end).contains(&offset))
             }
             Control::None | Control::Session { .. } | Control::Delete => true,
+            Control::Import(_) => false,
         };
         assert!(is_allowed && entry.offset == next.end, "{event}: {entry:?} follows {:?}", self.0.last());
         next.end = entry.offsets().end;

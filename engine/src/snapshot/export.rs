@@ -1,0 +1,207 @@
+//! The parts of a partition that a backup cannot read as records: fencing tokens, and the state machine's snapshot.
+//!
+//! Both are answered as the entries that a restore imports. The client asks for one piece of a snapshot after the other,
+//! and an apply thread reads it. The last piece is kept, so a request can be repeated.
+
+use super::source::fill;
+use crate::mailbox::origin::Origin;
+use crate::replica::{Captured, Context, PartitionReplica};
+use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Response};
+use crate::services::{Lane, Task};
+use bytes::Bytes;
+use std::time::Duration;
+use tidelog_types::{Control, Import, Index, Monotonic, Offset, RecordHeader, filled};
+
+/// The maximum number of a shard's snapshots that are being read. Further clients are told *busy*.
+const STREAMS_MAX: usize = 8;
+/// The time without a request after which a snapshot is dropped.
+const END_AFTER: Duration = Duration::from_secs(60);
+/// The retry delay for a snapshot that cannot begin right now.
+const LATER: Duration = Duration::from_millis(20);
+
+/// The snapshots that a shard's state machines give to clients.
+#[derive(Default)]
+pub(crate) struct Exports(Vec<Stream>);
+
+struct Stream {
+    name: u64,
+    /// The header of each piece, without its number.
+    header: RecordHeader,
+    lane: Lane,
+    /// The unread rest of the snapshot, whenever no apply thread has it.
+    rest: Task<Captured>,
+    /// The piece that was asked for last.
+    number: u64,
+    piece: Piece,
+    asker: Option<Origin>,
+    asked: Monotonic,
+}
+
+enum Piece {
+    Wanted,
+    /// The result has the entry, and whether it is the last one.
+    Reading(Task<Result<(Bytes, bool), String>>),
+    Read(Bytes),
+}
+
+impl Exports {
+    /// Handles a request for a part that reflects the records below `end`.
+    pub(crate) fn ask(
+        &mut self,
+        cx: &mut Context<'_>,
+        replica: &mut PartitionReplica,
+        origin: Origin,
+        (end, part): (Offset, Export),
+    ) {
+        let Export::State { name, piece: number } = part else {
+            let tokens = check_leader(cx, replica, end).and_then(|()| tokens(replica));
+            return cx.respond(origin, tokens);
+        };
+        let known = self.0.extract_if(.., |it| (it.header.partition, it.name) == (replica.id(), name)).next();
+        let mut stream = match known.map_or_else(|| self.begin(cx, replica, end, (name, number)), Ok) {
+            Ok(stream) => stream,
+            Err(error) => return cx.respond(origin, Err(error)),
+        };
+        if number == stream.number + 1 && matches!(stream.piece, Piece::Read(_)) {
+            (stream.number, stream.piece) = (number, Piece::Wanted);
+        }
+        let turned_away = if number == stream.number { stream.asker.replace(origin) } else { Some(origin) };
+        turned_away.into_iter().for_each(|origin| cx.respond(origin, Err(RequestError::busy(LATER))));
+        stream.asked = cx.clock.now;
+        if stream.advance(cx) {
+            self.0.push(stream);
+        }
+    }
+
+    fn begin(
+        &self,
+        cx: &mut Context<'_>,
+        replica: &mut PartitionReplica,
+        end: Offset,
+        (name, number): (u64, u64),
+    ) -> Result<Stream, RequestError> {
+        check_leader(cx, replica, end)?;
+        let Some(applied) = replica.applied_end() else {
+            return Err(RequestError::invalid(
+                InvalidReason::NoStateMachine,
+                "the partition has no state machine",
+            ));
+        };
+        if number > 0 {
+            return Err(lost("this node has not begun it, or has dropped it"));
+        }
+        let is_ready = applied >= end && self.0.len() < STREAMS_MAX;
+        let begun =
+            is_ready.then(|| replica.begin_stream(Index::ZERO)).flatten().ok_or(RequestError::busy(LATER))?;
+        let log = replica.replica().log();
+        let header = RecordHeader {
+            partition: replica.id(),
+            cluster: cx.cluster,
+            // Two snapshots of one entry may differ, so their pieces must be told apart.
+            index: Index(cx.io.random()),
+            generation: begun.covered.generation,
+            timestamp: log.newest_timestamp(),
+            ..RecordHeader::of_control(
+                Control::Import(Import::Piece { number }),
+                log.end_at_least(begun.covered.index),
+            )
+        };
+        let (lane, rest) = (begun.lane, begun.state);
+        Ok(Stream {
+            name,
+            header,
+            lane,
+            rest,
+            number,
+            piece: Piece::Wanted,
+            asker: None,
+            asked: cx.clock.now,
+        })
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// The time of the next step that needs no apply thread.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        self.0.iter().map(|stream| stream.asked.after(END_AFTER)).min()
+    }
+
+    /// Sends the pieces that are read, and drops the snapshots that have ended.
+    pub(super) fn run(&mut self, cx: &mut Context<'_>) {
+        self.0.retain_mut(|stream| stream.advance(cx));
+    }
+
+    /// Drops all snapshots, and returns the requests that wait.
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Origin> {
+        self.0.drain(..).filter_map(|mut stream| stream.asker.take())
+    }
+}
+
+impl Stream {
+    /// Returns whether the stream goes on.
+    fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+        if matches!(self.piece, Piece::Wanted) {
+            self.piece = self.rest.take().map_or(Piece::Wanted, |state| self.read(state));
+        }
+        let read = match &self.piece {
+            _ if cx.clock.now.since(self.asked) >= END_AFTER => {
+                Some(Err("the state machine is too slow".into()))
+            }
+            Piece::Wanted => None,
+            Piece::Reading(task) => task.take(),
+            Piece::Read(entry) => Some(Ok((entry.clone(), false))),
+        };
+        let Some(read) = read else { return true };
+        if let Some(asker) = self.asker.take() {
+            cx.respond(asker, read.clone().map_err(|why| lost(&why)).and_then(|(entry, _)| answer(entry)));
+        }
+        let Ok((entry, false)) = read else { return false };
+        self.piece = Piece::Read(entry);
+        true
+    }
+
+    fn read(&self, state: Captured) -> Piece {
+        let extension = Control::Import(Import::Piece { number: self.number }).extension();
+        let (header, rest) = (RecordHeader { extension, ..self.header }, self.rest.clone());
+        Piece::Reading(self.lane.spawn("read", move |caller| {
+            let (mut state, mut piece) = (state?.ok_or("it has no state")?, vec![0; Import::PIECE_BYTES]);
+            let len = fill(&mut state, &mut piece, caller.ending()).map_err(|error| error.to_string())?;
+            rest.put(Ok(Some(state)));
+            Ok((header.with_payload(&piece[..len]).into(), len < piece.len()))
+        }))
+    }
+}
+
+impl Drop for Stream {
+    /// The program's snapshot may block when it is dropped.
+    fn drop(&mut self) {
+        let rest = std::mem::take(&mut self.rest);
+        self.lane.spawn("drop", move |_| drop(rest));
+    }
+}
+
+/// Checks that the replica leads, and has committed the records below `end`.
+fn check_leader(cx: &Context<'_>, replica: &PartitionReplica, end: Offset) -> Result<(), RequestError> {
+    if !replica.replica().is_leader() {
+        return Err(cx.not_leader(replica.id(), replica.replica().leader()));
+    }
+    if replica.bounds().end < end { Err(RequestError::busy(LATER)) } else { Ok(()) }
+}
+
+fn tokens(replica: &PartitionReplica) -> Response {
+    let entry = |fence| {
+        RecordHeader::of_control(Control::Import(Import::Token(fence)), Offset::ZERO).with_payload(&[])
+    };
+    answer(replica.replica().log().own_tokens().flat_map(entry).collect())
+}
+
+fn answer(entries: Bytes) -> Response {
+    let records = Vec::from_iter(Some(entries).filter(|entries| !entries.is_empty()));
+    Ok(Reply::Records(Box::new(filled!(Records { records }))))
+}
+
+fn lost(why: &str) -> RequestError {
+    RequestError::invalid(InvalidReason::Other, format!("the snapshot must begin anew: {why}"))
+}

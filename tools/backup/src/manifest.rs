@@ -1,0 +1,166 @@
+//! The manifest: everything that one backup consists of. `docs/formats/backup.md` describes it.
+
+use serde::{Deserialize, Serialize};
+use tidelog_protocol::{Bounds, Cursor};
+use tidelog_types::{Era, Fence, LogSettings, Offset, Offsets, ReplicatedMs, checksum};
+
+const FORMAT: u32 = 1;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) number: u64,
+    /// The tag of the cluster, in hexadecimal.
+    pub(crate) cluster: String,
+    pub(crate) began_ms: u64,
+    /// The era of the consistent core.
+    pub(crate) era: Era,
+    pub(crate) keys: File,
+    pub(crate) logs: Vec<SavedLog>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedLog {
+    pub(crate) name: String,
+    pub(crate) replicas: u32,
+    pub(crate) settings: LogSettings,
+    pub(crate) partitions: Vec<SavedPartition>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedPartition {
+    /// The directory of its files. It names cluster, log and partition.
+    pub(crate) dir: String,
+    pub(crate) bounds: Bounds,
+    /// The writer's token is among them.
+    pub(crate) tokens: Vec<Fence>,
+    pub(crate) cursors: Vec<Cursor>,
+    /// They follow each other without a gap, from the start or an earlier offset to the end.
+    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) state: Option<State>,
+}
+
+/// A file with consecutive data entries of one era.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) offsets: Offsets,
+    pub(crate) era: Era,
+    /// The timestamp of the last entry.
+    pub(crate) time_ms: u64,
+    pub(crate) file: File,
+}
+
+/// The snapshot of a state machine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// The offset after the records that it holds.
+    pub(crate) end: Offset,
+    /// None of these records is newer.
+    pub(crate) time_ms: u64,
+    pub(crate) pieces: Vec<File>,
+}
+
+/// The path of a file, which ends with the file's length and checksum. A file of a given path thus never changes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct File(pub(crate) String);
+
+impl File {
+    pub(crate) fn new(stem: &str, content: &[u8]) -> File {
+        File(format!("{stem}-{}-{:08x}", content.len(), checksum(content)))
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.rsplit('-').nth(1).and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
+    }
+
+    pub(crate) fn has(&self, content: &[u8]) -> bool {
+        self.0.ends_with(&File::new("", content).0)
+    }
+}
+
+impl Chunk {
+    pub(crate) fn new(dir: &str, offsets: Offsets, era: Era, time: ReplicatedMs, content: &[u8]) -> Chunk {
+        let stem = format!("{dir}/records-{}-{}-{era}-{}", offsets.start, offsets.end, time.0);
+        Chunk { offsets, era, time_ms: time.0, file: File::new(&stem, content) }
+    }
+
+    /// Reads the name of a file. Returns `None` if it is no chunk's.
+    pub(crate) fn of(file: &File) -> Option<Chunk> {
+        let mut numbers = file.0.rsplit_once("/records-")?.1.split('-');
+        let mut next = || numbers.next()?.parse().ok();
+        let offsets = Offsets { start: Offset(next()?), end: Offset(next()?) };
+        let chunk = Chunk { offsets, era: Era(next()?), time_ms: next()?, file: file.clone() };
+        (!offsets.is_empty()).then_some(chunk)
+    }
+}
+
+/// The totals of a backup.
+#[derive(Clone, Debug, Serialize)]
+pub struct Summary {
+    /// Its number in its place, from 1.
+    pub backup: u64,
+    /// The id of the cluster, as `tidelog status` shows it.
+    pub cluster: String,
+    /// The time at which it began, in ms since 1970.
+    pub began_ms: u64,
+    /// The names of its logs.
+    pub logs: Vec<String>,
+    /// The number of its records.
+    pub records: u64,
+    /// The bytes of its files, including those that it shares with other backups.
+    pub bytes: u64,
+}
+
+impl Manifest {
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &SavedPartition> {
+        self.logs.iter().flat_map(|log| &log.partitions)
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &File> {
+        let chunks = self.partitions().flat_map(|it| &it.chunks).map(|chunk| &chunk.file);
+        chunks.chain(self.partitions().flat_map(|it| &it.state).flat_map(|it| &it.pieces)).chain([&self.keys])
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        Summary {
+            backup: self.number,
+            cluster: self.cluster.clone(),
+            began_ms: self.began_ms,
+            logs: self.logs.iter().map(|log| log.name.clone()).collect(),
+            records: self.partitions().map(|it| it.bounds.end.0.saturating_sub(it.bounds.start.0)).sum(),
+            bytes: self.files().map(File::bytes).sum(),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let body = serde_json::to_string(self).expect("a manifest has numbers, texts and lists") + "\n";
+        (head(body.as_bytes()) + &body).into()
+    }
+
+    /// Returns `None` if the bytes are damaged, or of another format.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Manifest> {
+        let (first, body) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
+        let manifest: Manifest =
+            serde_json::from_slice(body).ok().filter(|_| first == head(body).as_bytes())?;
+        let is_whole = manifest.partitions().all(SavedPartition::is_whole);
+        is_whole.then_some(manifest)
+    }
+}
+
+fn head(body: &[u8]) -> String {
+    format!("{{\"format\":{FORMAT},\"crc32c\":\"{:08x}\"}}\n", checksum(body))
+}
+
+impl SavedPartition {
+    /// The offset of the first saved record.
+    pub(crate) fn first(&self) -> Offset {
+        self.chunks.first().map_or(self.bounds.end, |chunk| chunk.offsets.start)
+    }
+
+    /// Whether the chunks have all records within the bounds, and all after the state.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.first() <= self.bounds.start
+            && self.chunks.is_sorted_by(|one, next| one.offsets.end == next.offsets.start)
+            && self.chunks.last().is_none_or(|last| last.offsets.end == self.bounds.end)
+            && self.state.iter().all(|state| (self.first()..=self.bounds.end).contains(&state.end))
+    }
+}

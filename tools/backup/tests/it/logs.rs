@@ -1,0 +1,189 @@
+//! The content of restored logs, and restores that meet faults or other data.
+
+use crate::rig::{Place, SECOND, append, cluster, content, create, no_machines, only, open};
+use tidelog_backup::Selection;
+use tidelog_client::{
+    AppendOptions, At, Era, Fence, Level, LogChange, LogOptions, Offset, PartitionId, RequestError,
+    ResourceId,
+};
+use tidelog_metadata::Command;
+use tidelog_types::Suspended;
+
+#[test]
+fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
+    let (mut old, place) = (cluster(3, 0, no_machines), Place::new());
+    let options = LogOptions::until_trimmed().partitions(2).quota(1 << 30);
+    let (orders, closed) = (create(&mut old, "orders", options.clone()), open(&mut old, "default"));
+    let owned = create(&mut old, "owned", LogOptions::until_trimmed());
+    let fenced = |token| AppendOptions::new().fence(Fence { resource: ResourceId::own(5), token });
+    old.run(orders.append_with(fenced(7), "trimmed away")).unwrap();
+    [&orders, &closed, &owned].into_iter().for_each(|log| append(&mut old, log, 5, 10));
+    old.run(orders.trim(Offset(5))).unwrap();
+    old.run(orders.set_cursor("reader", Offset(9))).unwrap();
+    old.run(orders.set_cursor_for("brief", Offset(6), 10 * SECOND)).unwrap();
+    old.run(closed.seal()).unwrap();
+    old.run(owned.trim(Offset(15))).unwrap();
+    old.run(owned.take_over()).unwrap();
+    let core = old.client().consistent_core();
+    let lease = old.run(core.lease("lock", 60 * SECOND)).unwrap().unwrap();
+    old.run(core.put_leased("holder", "me", lease.token())).unwrap();
+    old.run(core.put("setting", "on")).unwrap();
+    place.back_up(&mut old);
+
+    let mut new = cluster(1, 20, no_machines);
+    place.restore(&mut new, Selection::default()).unwrap();
+    for (name, log) in [("orders", &orders), ("default", &closed), ("owned", &owned)] {
+        let restored = open(&mut new, name);
+        assert_eq!(content(&mut new, &restored), content(&mut old, log), "{name}");
+        let [is, was] = [new.run(restored.describe()), old.run(log.describe())].map(|it| {
+            let it = it.unwrap();
+            let cursors =
+                Vec::from_iter(it.cursors.iter().map(|it| (it.name, it.offset, it.expires_in.is_some())));
+            (it.bounds.start, it.bounds.end, it.bounds.sealed, it.settings, it.writer_token, cursors)
+        });
+        assert_eq!(is, was, "{name}");
+    }
+    let orders = create(&mut new, "orders", options);
+    assert_eq!(
+        new.run(orders.append_with(fenced(6), "stale")).unwrap_err(),
+        RequestError::TokenTooOld { newest: 7 }
+    );
+    assert_eq!(new.run(orders.append_with(fenced(7), "next")).unwrap().offsets.start, Offset(16));
+    let keys = new.run(new.client().consistent_core().list("")).unwrap();
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(|it| (&it.key[..], &it.value[..]))),
+        [(&b"setting"[..], &b"on"[..])]
+    );
+}
+
+#[test]
+fn nothing_that_the_old_cluster_gave_out_after_its_backup_is_believed() {
+    let mut old = cluster(1, 0, no_machines);
+    let (mut kept, mut lost) = (Vec::new(), Vec::new());
+    // The second backup has records of two eras.
+    for age in [5, 15] {
+        let (place, log, core) = (Place::new(), open(&mut old, "default"), old.client().consistent_core());
+        kept.push(old.run(log.append("saved")).unwrap().end());
+        place.back_up(&mut old);
+        lost.push(old.run(log.append("lost")).unwrap().end());
+        let version = (0..9).map(|_| old.run(core.put("key", "lost")).unwrap()).max();
+
+        let mut new = cluster(3, age, no_machines);
+        place.restore(&mut new, Selection::default()).unwrap();
+        let log = open(&mut new, "default");
+        append(&mut new, &log, 1, 10);
+        for (kept, lost) in kept.iter().zip(&lost) {
+            new.run(log.set_cursor("reader", *kept)).unwrap();
+            assert_eq!(
+                new.run(log.set_cursor("reader", *lost)).unwrap_err(),
+                RequestError::Diverged { from: kept.offset }
+            );
+        }
+        assert!(new.run(new.client().consistent_core().put("key", "new")).ok() > version);
+        old = new;
+    }
+}
+
+#[test]
+fn restored_records_do_not_expire_until_retention_is_resumed() {
+    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(1, 20, no_machines), Place::new());
+    let options = LogOptions::until_trimmed().retention_age(10 * SECOND);
+    let log = create(&mut old, "events", options.clone());
+    append(&mut old, &log, 3, 10);
+    place.back_up(&mut old);
+    assert!(place.restore(&mut new, Selection::default()).unwrap().logs[1].retention_suspended);
+    let restored = create(&mut new, "events", options);
+    new.run_for(3 * SECOND);
+    assert_eq!(content(&mut new, &restored), content(&mut old, &log));
+    new.run(new.client().cluster().alter_log("events", LogChange::new().resume_retention())).unwrap();
+    new.run_for(3 * SECOND);
+    assert_eq!(content(&mut new, &restored), []);
+}
+
+#[test]
+fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
+    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(3, 5, no_machines), Place::new());
+    let log = open(&mut old, "default");
+    for _ in 0..4 {
+        append(&mut old, &log, 4, 100_000);
+        place.back_up(&mut old);
+    }
+    let call = place.restoring(&new, Selection::default());
+    drop(place.begin(&mut new, call, 1));
+    let restored = open(&mut new, "default");
+    let hasty = restored.within(SECOND / 2);
+    let refusals = [
+        new.run(hasty.read_page(.., Level::Linearizable)).map(drop),
+        new.run(hasty.append("early")).map(drop),
+        new.run(hasty.seal()).map(drop),
+    ];
+    assert!(refusals.iter().all(|it| format!("{it:?}").contains("being restored")), "{refusals:?}");
+    let other = place.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
+    assert!(other.unwrap_err().to_string().contains("another restore"));
+    new.run(new.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
+    new.run_for(5 * SECOND);
+
+    let call = place.restoring(&new, Selection::default());
+    let call = place.begin(&mut new, call, 1);
+    new.run_for(SECOND / 500);
+    for partition in [restored.id(), PartitionId::CORE] {
+        let leader = new.leader(partition);
+        new.cut_power(leader);
+        new.start(leader);
+    }
+    new.run(call).unwrap();
+    assert_eq!(content(&mut new, &restored), content(&mut old, &log));
+}
+
+#[test]
+fn a_restore_replaces_no_data() {
+    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(1, 5, no_machines), Place::new());
+    let (log, core) = (open(&mut old, "default"), new.client().consistent_core());
+    append(&mut old, &log, 2, 10);
+    old.run(old.client().consistent_core().put("key", "saved")).unwrap();
+    place.back_up(&mut old);
+    for selection in [Selection::default(), only("default", "default")] {
+        assert!(place.restore(&mut old, selection).unwrap_err().to_string().contains("has the log default"));
+    }
+    append(&mut old, &log, 1, 10);
+    let logs = old.client().cluster();
+    let info = old.run(logs.list_logs()).unwrap().remove(0);
+    let mut spec = info.spec();
+    spec.settings.suspended = Suspended::Everything;
+    assert!(old.run(logs.command_log(Command::alter_log(info.id, None, spec))).is_err());
+
+    new.run(core.put("key", "other")).unwrap();
+    assert!(
+        place.restore(&mut new, Selection::default()).unwrap_err().to_string().contains("has the key key")
+    );
+    new.run(core.delete("key")).unwrap();
+    place.restore(&mut new, Selection::default()).unwrap();
+    let restored = open(&mut new, "default");
+    append(&mut new, &restored, 1, 10);
+    new.run(core.delete("key")).unwrap();
+    place.restore(&mut new, Selection::default()).unwrap();
+    assert_eq!((content(&mut new, &restored).len(), new.run(core.get("key"))), (9, Ok(None)));
+}
+
+#[test]
+fn one_log_is_restored_beside_its_original_up_to_a_time() {
+    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 4, 10);
+    old.run(log.set_cursor("reader", Offset(11))).unwrap();
+    old.run(log.seal()).unwrap();
+    place.back_up(&mut old);
+    let (all, core) = (content(&mut old, &log), old.client().consistent_core());
+    let version = old.run(core.version());
+    // The same restore works again after its log was deleted.
+    for _ in 0..2 {
+        place.restore(&mut old, Selection { until: Some(all[4].1), ..only("default", "earlier") }).unwrap();
+        let earlier = open(&mut old, "earlier");
+        assert_eq!(content(&mut old, &earlier), all[..6]);
+        assert_eq!(old.run(earlier.cursor("reader")), Ok(Some(Offset(6))));
+        old.run(earlier.append_with(AppendOptions::new().expect(At::new(Offset(6), Era(0))), "open"))
+            .unwrap();
+        old.run(old.client().cluster().delete_log("earlier")).unwrap();
+    }
+    assert_eq!(old.run(core.version()), version, "the leases and watches of the cluster go on");
+}

@@ -1,0 +1,147 @@
+//! Clusters, a place for their backups, and the comparison of logs.
+
+use bytes::Bytes;
+use futures_util::{FutureExt, TryStreamExt};
+use object_store::memory::InMemory;
+use object_store::{ObjectStore, ObjectStoreExt};
+use std::cell::Cell;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog::{Batch, MachineFactory, NodeId};
+use tidelog_backup::{Created, Error, Progress, Restored, Selection, Store};
+use tidelog_client::{LogOptions, Partition, ReplicatedMs};
+use tidelog_testing::TestCluster;
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) fn no_machines(_: NodeId) -> MachineFactory {
+    Box::new(|_| None)
+}
+
+/// Returns a cluster that has run for `age` seconds. All simulated worlds begin at the same time.
+pub(crate) fn cluster(
+    nodes: u64,
+    age: u32,
+    machines: impl FnMut(NodeId) -> MachineFactory + 'static,
+) -> TestCluster {
+    let mut cluster =
+        TestCluster::with(nodes + u64::from(age), nodes, &[("retention.follower_bytes", "0B")], machines);
+    cluster.run_for(age * SECOND);
+    cluster
+}
+
+pub(crate) fn create(cluster: &mut TestCluster, name: &str, options: LogOptions) -> Partition {
+    cluster.run(cluster.client().cluster().create_log(name, options)).unwrap().partition(0)
+}
+
+pub(crate) fn open(cluster: &mut TestCluster, name: &str) -> Partition {
+    cluster.run(cluster.client().cluster().open_log(name)).unwrap().partition(0)
+}
+
+/// Appends batches of three records, each at a time of its own.
+pub(crate) fn append(cluster: &mut TestCluster, log: &Partition, batches: u8, record_bytes: usize) {
+    for batch in 0..batches {
+        cluster.run_for(SECOND / 100);
+        cluster.run(log.append(Batch::from_iter((0..3).map(|at| vec![batch ^ at; record_bytes])))).unwrap();
+    }
+}
+
+/// Each record's offset, timestamp and checksum, and whether it shares its batch with the one before.
+pub(crate) fn content(cluster: &mut TestCluster, log: &Partition) -> Vec<(u64, ReplicatedMs, u32, bool)> {
+    let (records, mut entry) = (cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap(), None);
+    let facts = records.iter().map(|it| {
+        (
+            it.offset.0,
+            it.timestamp,
+            tidelog_types::checksum(&it.payload),
+            entry.replace(it.index) == Some(it.index),
+        )
+    });
+    facts.collect()
+}
+
+pub(crate) fn only(log: &str, name: &str) -> Selection {
+    Selection { log: Some((log.into(), name.into())), ..Selection::default() }
+}
+
+pub(crate) struct Place {
+    objects: Arc<InMemory>,
+    pub(crate) store: Store,
+    /// The files that were copied since the stage began, unless that is a verification.
+    copied: Cell<Option<u64>>,
+}
+
+impl Progress for Place {
+    fn stage(&self, title: &str, _: u64) {
+        self.copied.set((!title.starts_with("verifying")).then_some(0));
+    }
+
+    fn moved(&self, _: u64) {
+        self.copied.update(|files| files.map(|files| files + 1));
+    }
+}
+
+impl Place {
+    pub(crate) fn new() -> Place {
+        let objects = Arc::new(InMemory::new());
+        Place { store: Store::of(objects.clone(), "place"), objects, copied: Cell::new(None) }
+    }
+
+    pub(crate) fn backing_up(
+        &self,
+        cluster: &TestCluster,
+    ) -> Pin<Box<dyn Future<Output = Result<Created, Error>> + '_>> {
+        let client = cluster.client();
+        Box::pin(async move { tidelog_backup::create(&client, &self.store, 0, None, self).await })
+    }
+
+    pub(crate) fn restoring(
+        &self,
+        cluster: &TestCluster,
+        selection: Selection,
+    ) -> Pin<Box<dyn Future<Output = Result<Restored, Error>> + '_>> {
+        let client = cluster.client();
+        Box::pin(async move { tidelog_backup::restore(&client, &self.store, &selection, self).await })
+    }
+
+    pub(crate) fn back_up(&self, cluster: &mut TestCluster) -> Created {
+        cluster.run(self.backing_up(cluster)).unwrap()
+    }
+
+    pub(crate) fn restore(&self, cluster: &mut TestCluster, selection: Selection) -> Result<Restored, Error> {
+        cluster.run(self.restoring(cluster, selection))
+    }
+
+    /// Runs a new call until it has copied so many files.
+    pub(crate) fn begin<F: Future<Output: std::fmt::Debug> + Unpin>(
+        &self,
+        cluster: &mut TestCluster,
+        mut call: F,
+        files: u64,
+    ) -> F {
+        self.copied.set(None);
+        cluster.until(|_| {
+            let ended = (&mut call).now_or_never();
+            assert!(ended.is_none(), "{ended:?}");
+            (self.copied.get() >= Some(files)).then_some(())
+        });
+        call
+    }
+
+    pub(crate) fn files(&self) -> Vec<(String, Bytes)> {
+        let read = self.objects.list(None).and_then(async |it| {
+            Ok((it.location.to_string(), self.objects.get(&it.location).await?.bytes().await?))
+        });
+        read.try_collect().now_or_never().unwrap().unwrap()
+    }
+
+    pub(crate) fn set(&self, path: &str, content: Option<Bytes>) {
+        match content {
+            Some(content) => {
+                drop(self.objects.put(&path.into(), content.into()).now_or_never().unwrap().unwrap())
+            }
+            None => self.objects.delete(&path.into()).now_or_never().unwrap().unwrap(),
+        }
+    }
+}

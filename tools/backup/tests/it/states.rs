@@ -1,0 +1,186 @@
+//! State machines in backups.
+
+use crate::rig::{Place, SECOND, append, cluster, content, create, no_machines, only, open};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read};
+use std::sync::{Arc, Mutex};
+use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, Stored};
+use tidelog::{MachineFactory, NodeId, PartitionId, StateMachine};
+use tidelog_backup::Selection;
+use tidelog_client::{Level, LogOptions, Offset, Partition, Target};
+use tidelog_testing::TestCluster;
+use tidelog_types::{Import, checksum};
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Kind {
+    InMemory,
+    OnShard,
+    OnDisk,
+}
+
+type Disks = Arc<Mutex<BTreeMap<(NodeId, PartitionId), (u32, Option<Applied>)>>>;
+
+/// A hash of all records and their times. Its snapshot repeats the hash.
+struct Hash {
+    kind: Kind,
+    snapshot_bytes: usize,
+    state: (u32, Option<Applied>),
+    disks: Disks,
+    key: (NodeId, PartitionId),
+}
+
+impl Hash {
+    fn encode(&self) -> Vec<u8> {
+        self.state.0.to_le_bytes().repeat(self.snapshot_bytes / 4)
+    }
+}
+
+impl StateMachine for Hash {
+    fn open(&mut self) -> Result<Stored> {
+        self.state = self.disks.lock().unwrap().get(&self.key).copied().unwrap_or_default();
+        Ok(if self.kind == Kind::OnDisk {
+            self.state.1.map_or(Stored::Empty, Stored::At)
+        } else {
+            Stored::InMemory
+        })
+    }
+
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
+        for entry in batch {
+            assert_eq!(entry.offsets.start, self.state.1.map_or(Offset::ZERO, |at| at.end));
+            let facts = format!("{:?}", (self.state.0, entry.timestamp, Vec::from_iter(entry.records())));
+            self.state = (checksum(facts.as_bytes()), Some(entry.applied()));
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.disks.lock().unwrap().insert(self.key, self.state);
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Snapshot> {
+        Ok(Box::new(Cursor::new(self.encode())))
+    }
+
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes)?;
+        self.state = (tidelog_types::u32_at(&bytes, 0), Some(at));
+        assert!(bytes == self.encode());
+        Ok(())
+    }
+
+    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
+        answer.extend(self.state.0.to_le_bytes());
+        true
+    }
+
+    fn runs_on_shard(&self) -> bool {
+        self.kind == Kind::OnShard
+    }
+}
+
+fn hashes(kind: Kind, snapshot_bytes: usize) -> impl FnMut(NodeId) -> MachineFactory {
+    let disks = Disks::default();
+    move |node| {
+        let disks = disks.clone();
+        tidelog::machines(move |name| {
+            Some(Hash { kind, snapshot_bytes, state: (0, None), disks: disks.clone(), key: (node, name.id) })
+        })
+    }
+}
+
+fn hash(cluster: &mut TestCluster, log: &Partition, node: NodeId) -> Bytes {
+    cluster.run(log.at(Target::Node(node)).within(30 * SECOND).query("", Level::Linearizable)).unwrap()
+}
+
+#[test]
+fn every_replica_gets_the_state_of_a_trimmed_log_whenever_it_loses_power() {
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+    for (kind, more) in [(Kind::InMemory, 0), (Kind::OnShard, 400), (Kind::OnDisk, 400)] {
+        let machines = || hashes(kind, Import::PIECE_BYTES + more);
+        let (mut old, mut new, place) = (cluster(3, 0, machines()), cluster(3, 3, machines()), Place::new());
+        let log = create(&mut old, "sums", LogOptions::until_trimmed());
+        append(&mut old, &log, 4, 10);
+        old.run(log.trim(Offset(7))).unwrap();
+        // The snapshot begins anew at the next leader.
+        let call = place.backing_up(&old);
+        let call = place.begin(&mut old, call, 1);
+        let leader = old.leader(log.id());
+        old.cut_power(leader);
+        old.start(leader);
+        old.run(call).unwrap();
+        assert_eq!(place.back_up(&mut old).new_bytes, 0);
+
+        // The records and the first piece have arrived.
+        let call = place.restoring(&new, only("sums", "sums"));
+        let call = place.begin(&mut new, call, 2);
+        new.cut_power(NODES[2]);
+        let restored = open(&mut new, "sums");
+        drop(call);
+        new.cut_power(NODES[1]);
+        new.start(NODES[1]);
+        place.restore(&mut new, only("sums", "sums")).unwrap();
+        new.run_for(3 * SECOND);
+        for _ in 0..2 {
+            NODES.into_iter().for_each(|node| new.start(node));
+            for node in NODES {
+                assert_eq!(
+                    hash(&mut new, &restored, node),
+                    hash(&mut old, &log, leader),
+                    "{kind:?}, node {node}"
+                );
+            }
+            NODES.into_iter().for_each(|node| new.cut_power(node));
+        }
+    }
+}
+
+#[test]
+fn no_snapshot_is_taken_of_a_state_that_has_not_arrived() {
+    let (mut old, place, node) =
+        (cluster(1, 0, hashes(Kind::InMemory, 2 * Import::PIECE_BYTES)), Place::new(), NodeId(1));
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 2, 10);
+    place.back_up(&mut old);
+    let call = place.restoring(&old, only("default", "copy"));
+    drop(place.begin(&mut old, call, 1));
+    let copy = open(&mut old, "copy");
+    let _asked = old.replica(node, copy.id()).snapshot();
+    old.run_for(2 * SECOND);
+    old.cut_power(node);
+    old.start(node);
+    place.restore(&mut old, only("default", "copy")).unwrap();
+    assert_eq!(hash(&mut old, &copy, node), hash(&mut old, &log, node));
+}
+
+#[test]
+fn a_cut_takes_a_snapshot_from_before_its_time_or_is_refused() {
+    let (mut old, place, node) = (cluster(1, 0, hashes(Kind::InMemory, 4)), Place::new(), NodeId(1));
+    let log = create(&mut old, "sums", LogOptions::until_trimmed());
+    append(&mut old, &log, 3, 10);
+    old.run(log.trim(Offset(3))).unwrap();
+    place.back_up(&mut old);
+    append(&mut old, &log, 1, 10);
+    let (then, records) = (hash(&mut old, &log, node), content(&mut old, &log));
+    append(&mut old, &log, 1, 10);
+    place.back_up(&mut old);
+    let cut = |at: usize| Selection { until: Some(records[at].1), ..only("sums", "cut") };
+    assert!(place.restore(&mut old, cut(0)).unwrap_err().to_string().contains("no snapshot from before"));
+    place.restore(&mut old, cut(records.len() - 1)).unwrap();
+    let restored = open(&mut old, "cut");
+    assert_eq!(hash(&mut old, &restored, node), then);
+}
+
+#[test]
+fn a_state_machine_does_not_begin_in_the_middle_of_a_log() {
+    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 2, 10);
+    old.run(log.trim(Offset(3))).unwrap();
+    place.back_up(&mut old);
+    let refused = place.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
+    assert!(refused.unwrap_err().to_string().contains("neither its snapshot nor its first records"));
+}

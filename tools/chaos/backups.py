@@ -1,0 +1,166 @@
+"""Five loaded nodes are backed up and restored into three."""
+
+import asyncio, base64, json, os, pathlib, re, subprocess, urllib.request
+from typing import Literal
+import tidelog
+from clients import Clients
+from rig import must, require, say, until
+
+PARTITIONS, BULK_MIB, TRIMMED = 10, 40, 1001
+
+
+class Directory:
+    async def start(self, root):
+        self.place = pathlib.Path(root, 'backups')
+
+    def files(self):
+        """The size of each whole file."""
+        return {str(path.relative_to(self.place)): path.stat().st_size for path in self.place.rglob('*') if '#' not in path.name and path.is_file()}
+
+    def get(self, name):
+        return (self.place / name).read_bytes()
+
+    def set(self, name, content):
+        (self.place / name).write_bytes(content) if content else (self.place / name).unlink()
+
+
+class Bucket:
+    """The server checks the signatures of the program. The rig itself is anonymous."""
+
+    place, server = 's3://backups/chaos', 'http://127.0.0.1:8333'
+
+    async def start(self, root):
+        os.mkdir(data := f'{root}/s3')
+        key, secret, actions = 'chaos', os.urandom(16).hex(), ['Admin', 'Read', 'Write', 'List']
+        users = [{'name': key, 'credentials': [{'accessKey': key, 'secretKey': secret}]}, {'name': 'anonymous'}]
+        pathlib.Path(config := f'{data}.json').write_text(json.dumps({'identities': [{**user, 'actions': actions} for user in users]}))
+        with open(f'{data}.out', 'w') as out:
+            options = f'-dir={data} -ip=127.0.0.1 -master.volumeSizeLimitMB=256 -volume.max=32 -s3 -s3.config={config}'
+            subprocess.Popen(['weed', 'server', *options.split()], stdout=out, stderr=out, cwd=data)
+        os.environ.update(AWS_ENDPOINT=self.server, AWS_ALLOW_HTTP='true', AWS_ACCESS_KEY_ID=key, AWS_SECRET_ACCESS_KEY=secret, no_proxy='127.0.0.1')
+
+        def create():
+            try:
+                return self.ask('PUT', '') is not None
+            except OSError:
+                return False
+
+        await until('the server of S3', create, 120)
+
+    def ask(self, method, path, content=None):
+        request = urllib.request.Request(f'{self.server}/backups{path}', content, {'Content-Type': 'application/octet-stream'}, method=method)
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            return answer.read()
+
+    def files(self):
+        return {name: int(size) for name, size in re.findall(r'<Key>chaos/(.*?)</Key>.*?<Size>(\d+)<', self.ask('GET', '?list-type=2').decode())}
+
+    def get(self, name):
+        return self.ask('GET', f'/chaos/{name}')
+
+    def set(self, name, content):
+        self.ask('PUT' if content else 'DELETE', f'/chaos/{name}', content)
+
+
+async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
+    """Five loaded nodes are backed up and restored into three. The backup, the restore and nodes are killed in the middle.
+
+    Every replica must have all records that were acknowledged before the backup began, and no other than the original had."""
+    store, commands = {'directory': Directory, 's3': Bucket}[store](), rig.commands
+    await store.start(rig.root)
+    source = {'from': store.place}
+
+    async def done(*words, input=b'', **values):
+        code, out, err = await tidelog.run(*commands.line(*words, **values, output='json'), input=input)
+        require(code == 0, 'a command has failed', words, err)
+        return [json.loads(line) for line in out.splitlines()]
+
+    async def read(log, partition=0, node=None):
+        lines = await done('read', log=log, partition=partition, node=node, timeout='30s')
+        return [(line['offset'], line['timestamp_ms'], base64.b64decode(line['payload'])) for line in lines if 'payload' in line]
+
+    async def kill(process, what):
+        require(process.returncode is None, f'{what} has ended before its kill, so the run proves nothing')
+        process.kill()
+        await process.wait()
+        rig.counts[f'{what} killed'] += 1
+
+    async def beside_a_kill(work):
+        """Kills the leader of the large log when the work has begun."""
+        node, task = rig.nodes[(await until('a leader', lambda: commands.describe('bulk')))['leader']], rig.spawn(work)
+        await asyncio.sleep(rig.random.uniform(0.1, 0.6))
+        await node.end()
+        node.start()
+        await node.ready()
+        rig.counts['node killed'] += 1
+        return await task
+
+    async def back_up():
+        """Returns the last ordinal of each partition that the backup must have."""
+        before, acked = store.files(), dict(clients.last_acked)
+        (created,) = await done('backup', 'create', to=store.place, rate='32MiB')
+        say(created)
+        require(created['new_bytes'] <= created['bytes'] - sum(size for name, size in before.items() if 'records-' in name), 'a record was copied twice')
+        return acked
+
+    await rig.start(PARTITIONS, (1, 2, 1, 2, 1))
+    await done('log', 'create', 'bulk', timeout='30s')
+    await done('append', log='bulk', batch=16, in_flight=16, session='bulk', first_sequence=1, timeout='60s', input=b''.join(b'%4095d\n' % n for n in range(256 * BULK_MIB)))
+    await done('log', 'trim', 'bulk', before=TRIMMED)
+    await done('core', 'put', 'setting', 'saved')
+    clients = Clients(rig, pace=0.1, silence=3, sizes=(100, 4000))
+    clients.start(*[work(p) for p in rig.partitions for work in (clients.writer, clients.session)])
+    await clients.progress()
+
+    slow = await commands.spawn('backup', 'create', to=store.place, rate='4MiB', errors=subprocess.DEVNULL)
+    await until('a large file', lambda: any(size > 1 << 22 for size in store.files().values()))
+    await kill(slow, 'backup')
+    require(not any(name.endswith('.json') for name in store.files()), 'a killed backup has a manifest')
+    first = await beside_a_kill(back_up())
+    await clients.progress()
+    second = await back_up()
+    await clients.progress(5)
+    for task in clients.tasks:
+        task.cancel()
+    originals, bulk = [await read('default', p) for p in rig.partitions], await read('bulk')
+
+    await rig.start(1, (2, 1, 3))
+    logs, verify = await done('log', 'list', timeout='30s'), (tidelog.BIN, 'backup', 'verify', '--from', store.place)
+    whole = store.get(name := rig.random.choice(sorted(name for name in store.files() if 'records-' in name)))
+    flipped = bytearray(whole)
+    flipped[rig.random.randrange(len(whole))] ^= 1 << rig.random.randrange(8)
+    for content in bytes(flipped), None:
+        store.set(name, content)
+        for command in verify, commands.line('restore', **source):
+            code, out, err = await tidelog.run(*command)
+            require(code == 1 and name in out + err, 'damage was not found', command, out, err)
+        require(await done('log', 'list') == logs, 'a refused restore has changed the cluster')
+        rig.counts['damage refused'] += 1
+    store.set(name, whole)
+    await must(*verify)
+
+    restore = await commands.spawn('restore', **source, errors=subprocess.PIPE)
+    await restore.stderr.readuntil(b'restoring\n')
+    await restore.stderr.readline()
+    await kill(restore, 'restore')
+    say('the killed restore has reached offset', (await until('a leader', lambda: commands.describe('bulk')))['end'])
+    say(await beside_a_kill(done('restore', **source)))
+    await done('restore', **source, backup=1, log='default', **{'as': 'first'})
+
+    for node in rig.nodes.values():
+        await node.end()
+        await must(*tidelog.verify(node.data))
+        node.start()
+    for id, node in rig.nodes.items():
+        await node.ready()
+        require(await read('bulk', node=id) == bulk and bulk[0][0] == TRIMMED, 'the large log differs', id)
+        for log, acked in ('first', first), ('default', second):
+            for p, original in enumerate(originals):
+                restored = await read(log, p, id)
+                require(restored == original[: len(restored)], 'a restored partition is no prefix of its original', log, p, id)
+                require(len(restored) >= acked[p], 'an acknowledged record is missing', log, p, id, len(restored), acked[p])
+                for ordinal, _, payload in clients.ledger.records(p):
+                    require(ordinal > len(restored) or restored[ordinal - 1][::2] == (ordinal - 1, payload), 'a record differs from the ledger', log, p, ordinal)
+                rig.counts['record compared'] += len(restored)
+    require((await done('core', 'get', 'setting'))[0]['value'] == 'saved', 'a key differs')
+    require((await done('append', log='bulk', timeout='30s', input=b'next\n'))[0]['offset'] == bulk[-1][0] + 1, 'the log goes on elsewhere')
