@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::pin::pin;
 use std::time::Duration;
-use tidelog_client::{Client, LogInfo, LogState};
+use tidelog_client::{Client, LogInfo, LogState, Target};
 use tidelog_metadata::Core;
 use tidelog_protocol::{Bounds, Export, InvalidReason, RequestError, Start};
-use tidelog_types::{At, Era, Fence, Monotonic, Offset, Offsets, RecordHeader, RecordKind};
+use tidelog_types::{Era, Fence, Monotonic, Offset, Offsets, PartitionId, RecordHeader, RecordKind};
 
 /// A chunk ends with the read that brings it to this size.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -40,12 +40,12 @@ pub struct Created {
     pub summary: Summary,
     /// The bytes of the files that this call has written, without the manifest.
     pub new_bytes: u64,
-    /// The logs that were being deleted or restored, and are not in the backup.
+    /// The logs that were skipped, or were being deleted or restored, and are not in the backup.
     pub left_out: Vec<String>,
 }
 
-/// Takes a backup that has every record which was acknowledged before this call. `began_ms` is the time since 1970, and
-/// `rate` the most bytes to read in a second.
+/// Takes a backup that has every record which was acknowledged before this call. `began_ms` is the time since 1970,
+/// `rate` the most bytes to read in a second, and `skipped` the names of the logs to leave out.
 ///
 /// # Errors
 /// If a partition or the store fails. There is no new backup then, but the next call uses the files of this one.
@@ -54,11 +54,12 @@ pub async fn create(
     store: &Store,
     began_ms: u64,
     rate: Option<NonZeroU64>,
+    skipped: &[String],
     progress: &dyn Progress,
 ) -> Result<Created> {
     let (holds, new_bytes, read_at) = (Holds::new(store.place()), Cell::new(0), Cell::new(Monotonic(0)));
     let backup = Backup { client, store, progress, holds, new_bytes, rate, read_at };
-    let created = match select(pin!(backup.run(began_ms)), pin!(backup.holds.renew(client))).await {
+    let created = match select(pin!(backup.run(began_ms, skipped)), pin!(backup.holds.renew(client))).await {
         Either::Left((created, _)) => created,
     };
     backup.holds.release_all().await;
@@ -110,15 +111,33 @@ impl Held {
 }
 
 impl Backup<'_> {
-    async fn run(&self, began_ms: u64) -> Result<Created> {
+    async fn run(&self, began_ms: u64, skipped: &[String]) -> Result<Created> {
         let last = self.store.numbers().await?.pop_last().unwrap_or(0);
         let before = self.store.manifest_if_whole(last).await?;
-        let before: BTreeMap<_, _> =
-            before.iter().flat_map(Manifest::partitions).map(|it| (&it.dir, it)).collect();
         let (core, taken) = self.read_core().await?;
         let cluster = format!("{:08x}", taken.cluster);
-        let is_served = |log: &&LogInfo| log.state != LogState::Deleting && !log.settings.is_restoring();
+        // The newest backup of a place is the one that is restored, so a new, empty cluster must not add one.
+        if let Some(Manifest { cluster, cluster_name, .. }) =
+            before.as_ref().filter(|it| it.cluster != cluster)
+        {
+            let place = self.store.place();
+            return Err(Error::Refused(format!(
+                "{place} has the backups of another cluster, {cluster_name:?} ({cluster}): give this one a place of its own"
+            )));
+        }
+        let before: BTreeMap<_, _> =
+            before.iter().flat_map(Manifest::partitions).map(|it| (&it.dir, it)).collect();
+        let status = self.client.status_from(Target::Leader, PartitionId::CORE).await;
+        let cluster_name = status.map_err(Error::of("the cluster"))?.cluster_name;
+        let is_served = |log: &&LogInfo| {
+            !skipped.contains(&log.name) && log.state != LogState::Deleting && !log.settings.is_restoring()
+        };
         let (served, mut left_out): (Vec<_>, Vec<_>) = core.map().logs().partition(is_served);
+        if served.is_empty() && left_out.iter().any(|log| log.settings.is_restoring()) {
+            return Err(Error::Refused(
+                "the cluster is being restored: let `tidelog restore` end first".into(),
+            ));
+        }
 
         let partitions =
             served.iter().flat_map(|log| Remote::all_of(self.client, log).zip(0u32..).map(|it| (log.id, it)));
@@ -144,7 +163,8 @@ impl Backup<'_> {
         }
 
         let (keys, era) = (self.save_keys(&core, &cluster).await?, taken.generation.era());
-        let manifest = Manifest { number: last.saturating_add(1), cluster, began_ms, era, keys, logs };
+        let manifest =
+            Manifest { number: last.saturating_add(1), cluster, cluster_name, began_ms, era, keys, logs };
         self.store.publish(&manifest).await?;
         let left_out = left_out.into_iter().map(|log| log.name.clone()).collect();
         Ok(Created { summary: manifest.summary(), new_bytes: self.new_bytes.get(), left_out })
@@ -177,10 +197,15 @@ impl Backup<'_> {
         let files = self.store.files(dir).await?;
         let first = remote.read(Start::First, None, 1).await?;
         let bounds = Bounds { start: first.offsets.start, ..first.bounds };
-        let state = before.filter(|it| it.bounds.era == bounds.era).and_then(|it| it.state.clone());
+        // The last backup is of one history, so its last entry speaks for all of it.
+        let before = match before.and_then(|it| it.chunks.last()) {
+            Some(last) if has_chunk(remote, last, bounds).await? => before,
+            _ => None,
+        };
+        let state = before.and_then(|it| it.state.clone());
         let state =
             state.filter(|it| it.end == bounds.end && it.pieces.iter().all(|piece| files.contains(piece)));
-        let chunks = shared_chunks(remote, &files, bounds).await?;
+        let chunks = shared_chunks(remote, &files, before, bounds).await?;
         let held = Held { remote: remote.clone(), dir: dir.into(), bounds, chunks, state, bytes: 0 };
         let missing = held.first_missing();
         self.holds.hold(remote, missing).await?;
@@ -258,8 +283,7 @@ impl Backup<'_> {
         }
         let (start, last) =
             ends.filter(|(_, last)| last.offsets().end > wanted.start).ok_or_else(|| remote.garbled())?;
-        let offsets = Offsets { start, end: last.offsets().end };
-        Ok((Chunk::new(&held.dir, offsets, last.generation.era(), last.timestamp, &content), content.into()))
+        Ok((Chunk::new(&held.dir, start, &last, &content), content.into()))
     }
 
     /// Returns `None` if the partition has no state machine, or has never had a record.
@@ -302,19 +326,30 @@ impl Backup<'_> {
     }
 }
 
-/// Returns the longest chunk at each offset among those that are part of the partition. A recovery may have given the
-/// offsets of the others to new records.
+/// Whether the partition has the last entry of a chunk, and so the history that leads to it. A recovery or an older copy of a
+/// data directory may have given its offsets to new records, the latter even within one era.
+async fn has_chunk(remote: &Remote, chunk: &Chunk, bounds: Bounds) -> Result<bool> {
+    let end = chunk.offsets.end;
+    if end <= bounds.start || end > bounds.end {
+        return Ok(false);
+    }
+    let entry =
+        remote.entries(remote.read(Offset(end.0 - 1).into(), Some(end), 1).await?).next().transpose()?;
+    Ok(entry.is_some_and(|entry| chunk.ends_with(&entry.header)))
+}
+
+/// Returns the longest chunk at each offset among those that are part of the partition, as those of `checked` are.
 async fn shared_chunks(
     remote: &Remote,
     files: &BTreeSet<File>,
+    checked: Option<&SavedPartition>,
     bounds: Bounds,
 ) -> Result<BTreeMap<Offset, Chunk>> {
-    let is_within = |chunk: &Chunk| chunk.offsets.end > bounds.start && chunk.offsets.end <= bounds.end;
-    let mut chunks: Vec<Chunk> = files.iter().filter_map(Chunk::of).filter(is_within).collect();
-    for era in BTreeSet::from_iter(chunks.iter().map(|chunk| chunk.era).filter(|era| *era != bounds.era)) {
-        if let Err(error) = remote.read(At::new(bounds.end, era).into(), Some(bounds.end), 1).await {
-            let Some(&RequestError::Diverged { from }) = error.refusal() else { return Err(error) };
-            chunks.retain(|chunk| chunk.era != era || chunk.offsets.end <= from);
+    let checked = BTreeSet::from_iter(checked.iter().flat_map(|it| &it.chunks).map(|chunk| &chunk.file));
+    let mut chunks = Vec::new();
+    for chunk in files.iter().filter_map(Chunk::of).filter(|chunk| chunk.offsets.end > bounds.start) {
+        if checked.contains(&chunk.file) || has_chunk(remote, &chunk, bounds).await? {
+            chunks.push(chunk);
         }
     }
     chunks.sort_by_key(|chunk| chunk.offsets.end);

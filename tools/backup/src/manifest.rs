@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidelog_protocol::{Bounds, Cursor};
-use tidelog_types::{Era, Fence, LogSettings, Offset, Offsets, ReplicatedMs, checksum};
+use tidelog_types::{Era, Fence, LogSettings, Offset, Offsets, RecordHeader, checksum};
 
 const FORMAT: u32 = 1;
 
@@ -11,6 +11,7 @@ pub(crate) struct Manifest {
     pub(crate) number: u64,
     /// The tag of the cluster, in hexadecimal.
     pub(crate) cluster: String,
+    pub(crate) cluster_name: String,
     pub(crate) began_ms: u64,
     /// The era of the consistent core.
     pub(crate) era: Era,
@@ -46,6 +47,8 @@ pub(crate) struct Chunk {
     pub(crate) era: Era,
     /// The timestamp of the last entry.
     pub(crate) time_ms: u64,
+    /// The checksum of the last entry's payload.
+    last_crc: u64,
     pub(crate) file: File,
 }
 
@@ -78,9 +81,14 @@ impl File {
 }
 
 impl Chunk {
-    pub(crate) fn new(dir: &str, offsets: Offsets, era: Era, time: ReplicatedMs, content: &[u8]) -> Chunk {
-        let stem = format!("{dir}/records-{}-{}-{era}-{}", offsets.start, offsets.end, time.0);
-        Chunk { offsets, era, time_ms: time.0, file: File::new(&stem, content) }
+    pub(crate) fn new(dir: &str, start: Offset, last: &RecordHeader, content: &[u8]) -> Chunk {
+        let (end, era, time_ms, last_crc) = identity(last);
+        let file = File::new(&format!("{dir}/records-{start}-{end}-{era}-{time_ms}-{last_crc}"), content);
+        Chunk { offsets: Offsets { start, end }, era, time_ms, last_crc, file }
+    }
+
+    pub(crate) fn ends_with(&self, entry: &RecordHeader) -> bool {
+        (self.offsets.end, self.era, self.time_ms, self.last_crc) == identity(entry)
     }
 
     /// Reads the name of a file. Returns `None` if it is no chunk's.
@@ -88,9 +96,15 @@ impl Chunk {
         let mut numbers = file.0.rsplit_once("/records-")?.1.split('-');
         let mut next = || numbers.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next()?), end: Offset(next()?) };
-        let chunk = Chunk { offsets, era: Era(next()?), time_ms: next()?, file: file.clone() };
+        let chunk =
+            Chunk { offsets, era: Era(next()?), time_ms: next()?, last_crc: next()?, file: file.clone() };
         (!offsets.is_empty()).then_some(chunk)
     }
+}
+
+/// The fields that tell an entry from those of other histories of its partition.
+fn identity(entry: &RecordHeader) -> (Offset, Era, u64, u64) {
+    (entry.offsets().end, entry.generation.era(), entry.timestamp.0, entry.payload_crc.into())
 }
 
 /// The totals of a backup.
@@ -100,6 +114,8 @@ pub struct Summary {
     pub backup: u64,
     /// The id of the cluster, as `tidelog status` shows it.
     pub cluster: String,
+    /// The name of the cluster.
+    pub cluster_name: String,
     /// The time at which it began, in ms since 1970.
     pub began_ms: u64,
     /// The names of its logs.
@@ -124,6 +140,7 @@ impl Manifest {
         Summary {
             backup: self.number,
             cluster: self.cluster.clone(),
+            cluster_name: self.cluster_name.clone(),
             began_ms: self.began_ms,
             logs: self.logs.iter().map(|log| log.name.clone()).collect(),
             records: self.partitions().map(|it| it.bounds.end.0.saturating_sub(it.bounds.start.0)).sum(),

@@ -116,7 +116,13 @@ async fn choose_states(
             // Without a restored record, the offsets do not tell whether the state is older than the cut.
             let is_older =
                 state.end <= plan.end && (plan.saved.first() < plan.end || state.time_ms <= until.0);
-            if is_older && state.end >= plan.saved.first() && earlier.bounds.era == plan.saved.bounds.era {
+            let last = earlier.chunks.last().filter(|last| last.offsets.end > plan.saved.first());
+            let is_shared = last.is_none_or(|last| plan.saved.chunks.iter().any(|it| it.file == last.file));
+            if is_older
+                && is_shared
+                && state.end >= plan.saved.first()
+                && earlier.bounds.era == plan.saved.bounds.era
+            {
                 plan.state = Some(state.clone());
                 open.remove(&earlier.dir);
             }

@@ -35,6 +35,8 @@ pub struct Restored {
     pub logs: Vec<RestoredLog>,
     /// The number of keys.
     pub keys: u64,
+    /// Whether an earlier call had written all records and keys. Programs may have changed them since.
+    pub was_restored: bool,
 }
 
 /// A log that was restored.
@@ -93,7 +95,12 @@ pub async fn restore(
     let missing = keys.iter().flatten().filter(|_| !target.has_opened);
     each(REQUESTS_MAX, missing.map(|(key, value)| target.put(key, value))).await?;
     let logs = each(REQUESTS_MAX, plans.iter().zip(&logs).map(|(plan, log)| target.open(plan, log))).await?;
-    Ok(Restored { backup, logs, keys: keys.map_or(0, |keys| keys.len() as u64) })
+    Ok(Restored {
+        backup,
+        logs,
+        keys: keys.map_or(0, |keys| keys.len() as u64),
+        was_restored: target.has_opened,
+    })
 }
 
 fn era_after(saved: Era) -> Operation {
@@ -121,6 +128,13 @@ impl<'a> Target<'a> {
                 None if keys.is_none() => {}
                 _ => check_unused(client, log).await?,
             }
+        }
+        let is_gone =
+            |name: &&&str| logs.iter().all(|log| log.name != **name || log.state == LogState::Deleting);
+        if let Some(name) = plans.keys().filter(|_| has_opened).find(is_gone) {
+            return Err(Error::Refused(format!(
+                "this backup was restored here before, and the log {name} was deleted since. Restore that log with --log"
+            )));
         }
         if let Some(keys) = keys.filter(|_| !has_opened) {
             let present = client.consistent_core().list("").await.map_err(Error::of(CORE))?;

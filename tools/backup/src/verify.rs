@@ -29,7 +29,10 @@ pub async fn list(store: &Store) -> Result<Vec<Result<Summary>>> {
 /// If there is no such backup, or the store fails.
 pub async fn verify(store: &Store, backup: Option<u64>, progress: &dyn Progress) -> Result<Vec<Verified>> {
     let (mut known, mut verdicts) = (BTreeMap::<File, Option<String>>::new(), Vec::new());
-    for backup in store.select(backup).await? {
+    let mut numbers = store.select(backup).await?;
+    // Numbers have no gaps, so the manifest after each but the last must exist.
+    numbers.extend(Vec::from_iter(numbers.iter().rev().skip(1).map(|number| number + 1)));
+    for backup in numbers {
         let faults = match store.manifest(backup).await {
             Ok(manifest) => {
                 let new: BTreeSet<&File> =

@@ -72,6 +72,9 @@ pub(crate) struct CreateArgs {
     /// Read at most this many bytes in a second
     #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
     rate: Limit<u64>,
+    /// Leave these logs out, such as one with a partition that is not served
+    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    skip: Vec<String>,
     #[command(flatten)]
     client: ClientArgs,
     #[command(flatten)]
@@ -150,9 +153,10 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     let (client, store) = (args.client.connect()?, Store::open(&args.to, true)?);
     let now = u64::try_from(clock::wall().as_millis()).unwrap_or(u64::MAX);
     let rate = args.rate.0.and_then(NonZeroU64::new);
-    let created = block_on(tidelog_backup::create(&client, &store, now, rate, &Copying::new()))?;
+    let created = block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &Copying::new()))?;
     for log in &created.left_out {
-        args.output.sum_up(format!("the log {log} is left out, because it was being deleted or restored"))?;
+        let why = if args.skip.contains(log) { "" } else { ", because it was being deleted or restored" };
+        args.output.sum_up(format!("the log {log} is left out{why}"))?;
     }
     let (number, totals, new) = (created.summary.backup, totals(&created.summary), about(created.new_bytes));
     args.output
@@ -178,11 +182,13 @@ fn some_of(items: &[String], separator: &str) -> String {
 
 fn list(place: &FromArgs) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::list(&Store::open(&place.from, false)?))?;
-    for summary @ Summary { backup, cluster, began_ms, logs, .. } in backups.iter().flatten() {
+    for summary @ Summary { backup, cluster, cluster_name, began_ms, logs, .. } in backups.iter().flatten() {
         let (began, totals, logs) = (iso_time(*began_ms), totals(summary), some_of(logs, ", "));
         place.output.print(
             summary,
-            format!("backup {backup} of cluster {cluster}, begun at {began}: {totals} ({logs})"),
+            format!(
+                "backup {backup} of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs})"
+            ),
         )?;
     }
     place.output.sum_up(format!("{} has {}", place.from, count(backups.len() as u64, "backup")))?;
@@ -211,6 +217,14 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let log = args.log.map(|log| (log.to_string(), args.new_name.unwrap_or(log).into()));
     let selection = Selection { backup: args.backup, log, until: args.until };
     let restored = block_on(tidelog_backup::restore(&client, &store, &selection, &Copying::new()))?;
+    if restored.was_restored {
+        let words = format!(
+            "backup {} was restored here before: no record and no key was written again",
+            restored.backup
+        );
+        args.place.output.print(&restored, words)?;
+        return Ok(Exit::Done);
+    }
     for log in &restored.logs {
         let (name, records, replicas) =
             (&log.name, count(log.records, "record"), count(log.replicas.into(), "replica"));

@@ -98,6 +98,8 @@ fn a_new_backup_fills_the_gap_of_a_missing_file() {
     place.set(&path, None);
     assert_eq!(place.back_up(&mut old).new_bytes, lost.len() as u64);
     assert!(old.run(verify(&place.store, None, &place)).unwrap().iter().all(|it| it.faults.is_empty()));
+    place.set("backups/00000002.json", None);
+    assert!(old.run(verify(&place.store, None, &place)).unwrap()[1].faults[0].ends_with("is missing"));
 }
 
 /// A log that is cut by a restore stands for one that a recovery has cut. It is given the files of its original.
@@ -121,4 +123,29 @@ fn records_that_the_log_has_lost_do_not_enter_a_later_backup() {
     place.restore(&mut old, only("cut", "copy")).unwrap();
     let copy = open(&mut old, "copy");
     assert_eq!(content(&mut old, &copy), content(&mut old, &cut.partition(0)));
+}
+
+/// One copy of a data directory was adopted twice, and the second backup took the first one's records for its own. Two clusters
+/// of one seed also have the same ids and eras.
+#[test]
+fn records_of_another_history_of_the_same_era_do_not_enter_a_backup() {
+    let place = Place::new();
+    for record_bytes in [10, 20] {
+        let mut twin = cluster(1, 0, no_machines);
+        let log = open(&mut twin, "default");
+        append(&mut twin, &log, 2, record_bytes);
+        place.back_up(&mut twin);
+        place.restore(&mut twin, only("default", "copy")).unwrap();
+        let copy = open(&mut twin, "copy");
+        assert_eq!(content(&mut twin, &copy), content(&mut twin, &log));
+    }
+}
+
+#[test]
+fn a_skipped_log_is_left_out() {
+    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    create(&mut old, "scratch", LogOptions::until_trimmed());
+    let (client, skipped) = (old.client(), ["scratch".to_owned()]);
+    let created = old.run(tidelog_backup::create(&client, &place.store, 0, None, &skipped, &place)).unwrap();
+    assert_eq!((created.summary.logs, created.left_out), (vec!["default".into()], skipped.into()));
 }

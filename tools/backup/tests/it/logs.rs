@@ -118,6 +118,7 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
         new.run(hasty.seal()).map(drop),
     ];
     assert!(refusals.iter().all(|it| format!("{it:?}").contains("being restored")), "{refusals:?}");
+    assert!(new.run(Place::new().backing_up(&new)).unwrap_err().to_string().contains("being restored"));
     let other = place.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
     assert!(other.unwrap_err().to_string().contains("another restore"));
     new.run(new.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
@@ -161,7 +162,8 @@ fn a_restore_replaces_no_data() {
     let restored = open(&mut new, "default");
     append(&mut new, &restored, 1, 10);
     new.run(core.delete("key")).unwrap();
-    place.restore(&mut new, Selection::default()).unwrap();
+    assert!(place.restore(&mut new, Selection::default()).unwrap().was_restored);
+    assert!(new.run(place.backing_up(&new)).unwrap_err().to_string().contains("another cluster"));
     assert_eq!((content(&mut new, &restored).len(), new.run(core.get("key"))), (9, Ok(None)));
 }
 

@@ -93,7 +93,7 @@ impl Place {
         cluster: &TestCluster,
     ) -> Pin<Box<dyn Future<Output = Result<Created, Error>> + '_>> {
         let client = cluster.client();
-        Box::pin(async move { tidelog_backup::create(&client, &self.store, 0, None, self).await })
+        Box::pin(async move { tidelog_backup::create(&client, &self.store, 0, None, &[], self).await })
     }
 
     pub(crate) fn restoring(
