@@ -64,9 +64,12 @@ fn advice(kind: &str) -> &'static str {
             "Bring the missing nodes back. If they are lost for good, run `tidelog recover plan`."
         }
         "node_down" => {
-            "Start it. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
+            "Start it, or restart it if it hangs. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
         }
         "under_replicated" => "Stop no further node until the replicas have caught up.",
+        "restoring" => "Repeat `tidelog restore` if it was interrupted.",
+        "no_answer" => "Check --cluster and --cluster-name.",
+        "stray_address" => "Take it out of --cluster.",
         "disk_full" => "Free space, or run `tidelog log trim`.",
         "node_slow" => "Check the host's processors, its swap and the limits of the process.",
         "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
@@ -102,6 +105,7 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn of(lines: &[Line]) -> Health {
         let view = View::of(lines);
+        let (lines, strangers): (Vec<_>, Vec<_>) = lines.iter().partition(|line| view.may_be_member(line));
         let (served, unserved): (Vec<_>, Vec<_>) =
             view.partitions.values().partition(|it| it.is_served(None));
         let weak = Vec::from_iter(served.iter().copied().filter(|it| it.is_under_replicated()));
@@ -117,7 +121,19 @@ impl Health {
                 describe(partitions - served.len(), &unserved, "without a leader and a working majority");
             findings.push(Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0)));
         }
-        findings.extend(lines.iter().filter_map(|line| view.trouble_of(line)));
+        let restoring = Vec::from_iter(served.iter().copied().filter(|it| it.status.restoring));
+        if !restoring.is_empty() {
+            let (_, text) = describe(restoring.len(), &restoring, "not served until a restore ends");
+            findings.push(Finding::new(Severity::Error, "restoring", [], text, 0));
+        }
+        match lines.iter().find_map(|line| line.error.clone()).filter(|_| view.up.is_empty()) {
+            Some(error) => findings.push(Finding::new(Severity::Error, "no_answer", [], error, 0)),
+            None => findings.extend(lines.iter().filter_map(|line| view.trouble_of(line))),
+        }
+        findings.extend(strangers.iter().map(|line| {
+            let text = format!("{} is the address of no member", line.status.address);
+            Finding::new(Severity::Note, "stray_address", [], text, 0)
+        }));
         view.add_symptoms(&mut findings);
         if !weak.is_empty() {
             let (nodes, text) = describe(weak.len(), &weak, "with too few replicas in sync");
@@ -130,7 +146,7 @@ impl Health {
             nodes: lines.len(),
             nodes_up: view.up.len(),
             partitions,
-            served: served.len(),
+            served: served.len() - restoring.len(),
             under_replicated: weak.len(),
             findings,
         }
@@ -269,6 +285,15 @@ impl<'a> View<'a> {
 
     fn replicas(&self) -> impl Iterator<Item = (NodeId, &'a PartitionStatus)> {
         self.up.values().flat_map(|&node| node.partitions.iter().map(move |replica| (node.node, replica)))
+    }
+
+    /// Whether a line is not certainly that of a removed node or a wrong address. A silent member has a line with its id.
+    fn may_be_member(&self, line: &Line) -> bool {
+        let core = self.partitions.get(&PartitionId::CORE).filter(|core| core.is_served(None));
+        let node = line.status.node;
+        line.reachable
+            || core
+                .is_none_or(|core| core.voters().any(|it| it == node) || core.status.learners.contains(&node))
     }
 
     /// The number of partitions of which no node has reported a replica.
@@ -466,6 +491,27 @@ pub(crate) mod tests {
         assert_eq!(
             [cluster(), leaderless, full].map(|lines| Health::of(&lines).serves()),
             [true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_log_whose_restore_was_interrupted_is_not_served() {
+        let mut lines = cluster();
+        lines[0].status.partitions[0].restoring = true;
+        assert_eq!(Health::of(&lines).summary(), "NOT HEALTHY: 4 of 4 nodes up, 1 of 2 partitions served");
+    }
+
+    #[test]
+    fn wrong_addresses_are_not_taken_for_lost_nodes() {
+        let mut lines = cluster();
+        stop(&mut lines[3]);
+        assert!(Health::of(&lines).healthy, "the core does not name node 4");
+        lines[0].status.partitions[1].learners.push(NodeId(4));
+        assert_eq!(found(&lines), ["node_down node 4"]);
+        lines.iter_mut().for_each(stop);
+        assert_eq!(
+            Health::of(&lines).lines(8),
+            ["  no_answer: refused. Check --cluster and --cluster-name."]
         );
     }
 

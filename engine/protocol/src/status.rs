@@ -319,6 +319,9 @@ pub struct PartitionStatus {
     /// The number of voters that its log asks for. It is 0 for the consistent core, and if the node's map lacks the partition.
     #[serde(default)]
     pub replicas: u32,
+    /// Its log is being restored from a backup, and serves nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restoring: bool,
     /// The replica's role.
     pub role: ReplicaRole,
     /// The partition's leader, if the replica knows one.

@@ -58,6 +58,7 @@ impl Shard {
                         end: bounds.end,
                         bytes: p.bytes(),
                         role: role(replica),
+                        restoring: replica.state().is_restoring(),
                         leader: replica.leader(),
                         generation: replica.generation(),
                         high_water: marks.high_water,

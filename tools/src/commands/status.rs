@@ -59,7 +59,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(if health.serves() { Exit::Done } else { Exit::Failed })
+    Ok(if health.serves() && lines.iter().all(|line| line.reachable) { Exit::Done } else { Exit::Failed })
 }
 
 /// Sets each replica's lag: the distance of its high-water mark from the highest one seen.
