@@ -6,7 +6,7 @@
 use super::source::fill;
 use crate::mailbox::origin::Origin;
 use crate::replica::{Captured, Context, PartitionReplica};
-use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Response};
+use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Response, UnavailableReason};
 use crate::services::{Lane, Task};
 use bytes::Bytes;
 use std::time::Duration;
@@ -90,9 +90,14 @@ impl Exports {
         if number > 0 {
             return Err(lost("this node has not begun it, or has dropped it"));
         }
-        let is_ready = applied >= end && self.0.len() < STREAMS_MAX;
-        let begun =
-            is_ready.then(|| replica.begin_stream(Index::ZERO)).flatten().ok_or(RequestError::busy(LATER))?;
+        if self.0.len() >= STREAMS_MAX {
+            return Err(RequestError::busy(LATER));
+        }
+        let why = "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
+        let begun = (applied >= end)
+            .then(|| replica.begin_stream(Index::ZERO))
+            .flatten()
+            .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, why))?;
         let log = replica.replica().log();
         let header = RecordHeader {
             partition: replica.id(),
