@@ -30,12 +30,14 @@ fn assert_none_stands(cluster: &mut TestCluster, nodes: &[u64]) {
     }
 }
 
-/// A log of 15 records that is trimmed to `start`. Node 3 is down, and has the first 10.
+/// A log of 15 records that is trimmed to `start`. Node 3 is down. It has applied 10, and has not stored the last commit.
 fn third_node_lags(root: &Path, start: u64) -> TestCluster {
     let mut cluster = sums_with(root, 3, 6, &[("retention.bytes", "1GiB")]);
-    append_and_flush(&mut cluster, &[], 10);
+    append_and_flush(&mut cluster, &[], 9);
+    let tenth = cluster.run(cluster.client().partition_by_id(P).append(vec![1])).unwrap().index;
+    cluster.until(|cluster| (marks(cluster, 3).applied >= tenth).then_some(()));
+    assert_ne!(cluster.leader(P), NodeId(3));
     cluster.kill(NodeId(3));
-    cluster.run_for(3 * SECOND);
     append_and_flush(&mut cluster, &[], 5);
     cluster.run(cluster.client().partition_by_id(P).trim(Offset(start))).unwrap();
     append_and_flush(&mut cluster, &[1, 2], 0);
