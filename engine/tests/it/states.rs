@@ -1,17 +1,14 @@
-//! States on disk, the failures of state machines, and their calls on the apply threads of a single node.
+//! States on disk and the failures of state machines, on a simulated single node.
 
 use crate::turned::{self, NODE, Turned};
 use std::io::{Cursor, Read};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::task::{Context, Waker};
 use std::time::Duration;
-use tempfile::TempDir;
-use tidelog::config::Config;
 use tidelog::internal::Options;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 use tidelog::{
-    Engine, EngineError, Error, Event, Index, Level, LogOptions, MachineFactory, Offset, PartitionId,
-    RecoveryReason, RequestError, Sequence, SessionKey, SessionRef,
+    EngineError, Error, Index, Level, MachineFactory, Offset, PartitionId, RecoveryReason, RequestError,
+    Sequence, SessionKey, SessionRef,
 };
 use tidelog_sim::{DiskFault, World};
 
@@ -26,31 +23,31 @@ struct Count {
 
 /// Everything of a state machine that outlasts its process, and what a test tells it.
 #[derive(Default)]
-struct Shared {
+pub(crate) struct Shared {
     in_memory: bool,
     visible: Count,
     flushed: Count,
     calls: Vec<&'static str>,
-    longest_batch: usize,
+    pub(crate) longest_batch: usize,
     /// The next call of this name fails so.
     fails: Option<(&'static str, MachineError)>,
     /// Calls of this name wait.
     waits: Option<&'static str>,
-    panics: Option<&'static str>,
+    pub(crate) panics: Option<&'static str>,
 }
 
 /// Counts records. The result of an entry is their number.
 #[derive(Clone, Default)]
-struct Store(Arc<(Mutex<Shared>, Condvar)>);
+pub(crate) struct Store(pub(crate) Arc<(Mutex<Shared>, Condvar)>);
 
 impl Store {
-    fn in_memory() -> Store {
+    pub(crate) fn in_memory() -> Store {
         let store = Store::default();
         store.shared().in_memory = true;
         store
     }
 
-    fn shared(&self) -> MutexGuard<'_, Shared> {
+    pub(crate) fn shared(&self) -> MutexGuard<'_, Shared> {
         self.0.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -63,27 +60,27 @@ impl Store {
         shared.fails.take_if(|(call, _)| *call == name).map_or(Ok(shared), |(_, error)| Err(error))
     }
 
-    fn calls(&self, name: &str) -> usize {
+    pub(crate) fn calls(&self, name: &str) -> usize {
         self.shared().calls.iter().filter(|call| **call == name).count()
     }
 
     /// Makes the calls of this name wait from now on, and forgets the earlier calls.
-    fn hold(&self, name: &'static str) {
+    pub(crate) fn hold(&self, name: &'static str) {
         let mut shared = self.shared();
         (shared.waits, shared.calls) = (Some(name), Vec::new());
     }
 
-    fn await_call(&self, name: &'static str) {
+    pub(crate) fn await_call(&self, name: &'static str) {
         drop(self.0.1.wait_while(self.shared(), |it| !it.calls.contains(&name)).unwrap());
     }
 
-    fn release(&self) {
+    pub(crate) fn release(&self) {
         self.shared().waits = None;
         self.0.1.notify_all();
     }
 
     /// The state machine of partition 0.
-    fn factory(&self) -> MachineFactory {
+    pub(crate) fn factory(&self) -> MachineFactory {
         let store = self.clone();
         tidelog::machines(move |name| (name.id == PartitionId(0)).then(|| store.clone()))
     }
@@ -406,37 +403,6 @@ fn a_state_machine_stays_when_the_wal_is_opened_again() {
     assert!(["6", "7"].contains(&node.append(1).as_str()) && store.calls("open") == 1);
 }
 
-// --- on real threads ----------------------------------------------------------------------------------------
-
-fn open(dir: &TempDir, machines: MachineFactory) -> Engine {
-    let mut config = Config::single(dir.path());
-    (config.cluster.partitions, config.wal.segment_size, config.wal.spare_segments) = (2, 16 << 20, 1);
-    Engine::open_with(config, machines).unwrap()
-}
-
-#[test]
-fn entries_that_come_during_a_call_form_one_batch_and_a_barrier_waits_for_it() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
-    let engine = open(&dir, store.factory());
-    let log = engine.replica(PartitionId(0));
-    store.hold("apply");
-    let mut appends = vec![log.append("first")];
-    store.await_call("apply");
-    appends.extend((0..99).map(|_| log.append("more")));
-    // Another partition goes on, and its second answer follows the commit of the entries above.
-    (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
-    let (mut barrier, query) = (log.read_barrier(Level::Linearizable), log.query("", Level::Linearizable));
-    (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
-    let early = std::pin::Pin::new(&mut barrier).poll(&mut Context::from_waker(Waker::noop()));
-    store.release();
-    assert!(early.is_pending(), "{early:?}");
-    assert_eq!((barrier.wait().unwrap(), query.wait().unwrap()), (Offset(100), "100".into()));
-    for (number, append) in (1..).zip(appends) {
-        assert_eq!(append.wait().unwrap().result.unwrap(), number.to_string());
-    }
-    assert_eq!(store.shared().longest_batch, 99);
-}
-
 /// Seed 437501850: the barrier went by the index of a snapshot that the state machine did not have yet.
 #[test]
 fn a_read_barrier_waits_for_a_state_machine_that_is_being_restored() {
@@ -450,61 +416,4 @@ fn a_read_barrier_waits_for_a_state_machine_that_is_being_restored() {
     assert!(node.log().marks().applied > Index(10) && store.shared().visible.records == 0);
     node.run(node.log().read_barrier(Level::Local)).unwrap();
     assert!(store.shared().visible.records >= 10);
-}
-
-/// `close` waited for ever.
-#[test]
-fn a_call_that_hangs_is_named_and_does_not_keep_the_node_from_ending() {
-    let hangs = |call: &'static str| {
-        let (dir, store) =
-            (TempDir::new().unwrap(), if call == "flush" { Store::default() } else { Store::in_memory() });
-        let stores = [store.clone(), Store::default()];
-        let engine = open(&dir, tidelog::machines(move |name| stores.get(name.id.0 as usize).cloned()));
-        let (log, events) = (engine.replica(PartitionId(0)), engine.events(16));
-        log.append("first").wait().unwrap();
-        store.hold(call);
-        let _waiting = (log.query("", Level::Local), log.snapshot());
-        if call == "apply" {
-            drop(log.append("second"));
-            let is_stall =
-                |event| matches!(event, Event::MachineStalled { partition: PartitionId(0), call: "apply" });
-            assert!(events.into_iter().any(is_stall));
-        }
-        store.await_call(call);
-        engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap();
-        engine.replica(PartitionId(1)).snapshot().wait().unwrap();
-        let ended = engine.close().unwrap_err();
-        assert!(matches!(ended, EngineError::MachineHangs { call: named, .. } if named == call), "{ended}");
-        store.release();
-        open(&dir, tidelog::no_machines()).close().unwrap();
-    };
-    std::thread::scope(|scope| {
-        for call in ["apply", "query", "flush", "snapshot", "read"] {
-            scope.spawn(move || hangs(call));
-        }
-    });
-}
-
-#[test]
-fn a_panic_on_an_apply_thread_ends_the_node_and_the_state_machine() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
-    let engine = open(&dir, store.factory());
-    store.shared().panics = Some("apply");
-    let unknown = engine.replica(PartitionId(0)).append("its last entry").wait().unwrap_err();
-    assert!(matches!(unknown, Error::Unknown { .. }), "{unknown}");
-    let ended = engine.join().unwrap_err();
-    assert!(matches!(&ended, EngineError::Panicked { what } if what.contains("no more of this")), "{ended}");
-    assert_eq!(Arc::strong_count(&store.0), 1, "the state machine is dropped");
-}
-
-#[test]
-fn only_the_state_machine_of_a_deleted_log_is_told_of_its_removal() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
-    let own = store.clone();
-    let engine = open(&dir, tidelog::machines(move |_| Some(own.clone())));
-    engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait().unwrap();
-    engine.cluster().delete_log("orders").wait().unwrap();
-    store.await_call("removed");
-    engine.close().unwrap();
-    assert_eq!((store.calls("open"), store.calls("removed")), (3, 1));
 }

@@ -108,6 +108,8 @@ impl Trials<'_> {
         };
         let mut command = Command::new(&test.program);
         command.current_dir(&test.package).args(["--exact", &test.path, "--include-ignored"]);
+        // The first tier runs only a part of a round.
+        command.env("TIDELOG_TEST_ROUNDS", "1");
         let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(Verdict::NotRun) };
         match ended.passed {
             None => missed("has reached its time-out"),

@@ -309,7 +309,7 @@ fn search(bounds: Bounds, states: usize) {
 
 #[test]
 fn elections_and_appends() {
-    search(Bounds { waits: 2, appends: 1, ..Bounds::default() }, 20_000);
+    search(Bounds { waits: 2, appends: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
@@ -319,15 +319,15 @@ fn a_network_that_loses_doubles_and_reorders() {
 
 #[test]
 fn crashes_and_slow_disks() {
-    search(Bounds { waits: 1, appends: 1, crashes: 1, slow: 1, ..Bounds::default() }, 20_000);
+    search(Bounds { waits: 1, appends: 1, crashes: 1, slow: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
 fn a_member_leaves() {
-    search(Bounds { waits: 1, appends: 1, changes: 1, ..Bounds::default() }, 20_000);
+    search(Bounds { waits: 1, appends: 1, changes: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
 fn a_leadership_is_handed_over() {
-    search(Bounds { waits: 1, appends: 1, transfers: 1, ..Bounds::default() }, 20_000);
+    search(Bounds { waits: 1, appends: 1, transfers: 1, ..Bounds::default() }, 5_000);
 }

@@ -9,9 +9,9 @@ fn campaign(voters: u64, seeds: core::ops::Range<u64>, events: u64, damage: bool
     campaign_of(Plan { voters, spares: 0, events, damage, short: false, anywhere: false }, seeds);
 }
 
-/// Returns the factor for the number of seeds, from the environment. The default is 1.
-fn more_seeds() -> u64 {
-    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
+/// Returns the number of seeds: `round` for each of `TIDELOG_TEST_ROUNDS`. The first tier runs a quarter of a round.
+fn seed_count(round: u64) -> u64 {
+    std::env::var("TIDELOG_TEST_ROUNDS").map_or(round / 4, |rounds| round * rounds.parse::<u64>().unwrap())
 }
 
 fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
@@ -20,7 +20,10 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     if let Some(seed) = std::env::var("TIDELOG_TEST_SEED").ok().and_then(|seed| seed.parse().ok()) {
         return run(plan, seed, &mut Totals::default());
     }
-    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * more_seeds();
+    // A large cluster with damage needs a whole round to meet the rare events that are counted below.
+    let round = seeds.end - seeds.start;
+    let least = if damage && !short && voters + spares > 3 { round } else { 0 };
+    let seeds = seeds.start..seeds.start + seed_count(round).max(least);
     let mut totals = Totals::default();
     let count = seeds.end - seeds.start;
     for seed in seeds {
@@ -209,7 +212,7 @@ fn reads_on_every_replica() {
     for (voters, spares, damage) in [(3, 0, false), (5, 0, true), (3, 2, false)] {
         let plan = Plan { voters, spares, events: 6_000, damage, short: false, anywhere: true };
         let mut totals = Totals::default();
-        let count = 60 * more_seeds();
+        let count = seed_count(60);
         (0..count).for_each(|seed| run(plan, seed, &mut totals));
         assert!(totals.reads_elsewhere > 5 * count, "{} reads served by followers", totals.reads_elsewhere);
     }

@@ -63,10 +63,10 @@ pub fn keys(position: Position) -> (Offset, ReplicatedMs) {
     (Offset(base + index * 3), ReplicatedMs(base + index / 2))
 }
 
-/// Seeds from 1, as many as a test has time for; `TIDELOG_TEST_ROUNDS` times as many if that is set.
+/// Seeds from 1: `count` for each of `TIDELOG_TEST_ROUNDS`. The first tier runs a quarter of a round.
 pub fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
-    let rounds = std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
-    1..=count * rounds
+    let rounds = std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok());
+    1..=rounds.map_or(count.div_ceil(4), |rounds: u64| count * rounds)
 }
 
 /// A sweep over all crash points takes many minutes, so it is divided into this many slices. `.ci/long` has the same

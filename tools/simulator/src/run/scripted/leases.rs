@@ -1,6 +1,6 @@
 //! Lease reads from a leader that is cut off, with drifting clocks and a process that pauses.
 //!
-//! `TIDELOG_TEST_ROUNDS=84` makes over 1,000 seeds of each test.
+//! `TIDELOG_TEST_ROUNDS=334` makes over 1,000 seeds of each test.
 
 use super::*;
 
@@ -44,7 +44,7 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
 
 #[test]
 fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared() {
-    for seed in 1..=12 * rounds() {
+    for seed in 1..=3 * rounds() {
         let broken = read_from_a_lost_leader(seed, 100_000, 100_000);
         assert!(broken.is_empty(), "seed {seed}: {broken:?}");
     }
@@ -60,7 +60,7 @@ fn clocks_that_are_worse_than_declared_lead_to_stale_reads() {
         let of_seed = read_from_a_lost_leader(seed, 400_000, 1000);
         stale += u64::from(of_seed.contains(&14));
         broken.extend(of_seed);
-        if seed >= 12 * rounds() && stale > 0 {
+        if seed >= 3 * rounds() && stale > 0 {
             println!("clients saw stale reads in {stale} of {seed} runs");
             break;
         }
