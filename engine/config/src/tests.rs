@@ -104,7 +104,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
             Kind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
             Kind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
             Kind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
-            Kind::Address(_) => {
+            Kind::Address(..) => {
                 assert!(complaint(key, "\"db\"").problem.contains("host:port"));
                 vec![]
             }
