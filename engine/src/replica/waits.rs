@@ -76,10 +76,10 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         Some(damage) if damage.generation_before.is_none() && local.replica.is_alone() => (
             "backup",
             format!(
-                "the bytes of the committed entry {}, which only a backup of the data directory has",
+                "the bytes of the committed entry {}, which only a backup has",
                 damage.index
             ),
-            "tidelog node adopt DIR --lift-bar".into(),
+            "tidelog restore --from PLACE --log NAME --as NEW".into(),
         ),
         Some(damage) => {
             ("entry", format!("a replica that has the damaged entry {}", damage.index), PLAN.into())
