@@ -153,9 +153,9 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
         ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, allocate_from, sync"),
         // Nothing implements this section, so accepting it would mislead.
-        ("[admin]\nlisten = \"127.0.0.1:9644\"\n", 1, 2, "there are cluster, io"),
+        ("[security]\nmode = \"tls\"\n", 1, 2, "there are admin, cluster, io"),
         ("[wall]\n", 1, 2, "is [wal] meant?"),
-        ("[whatever]\n", 1, 2, "there are cluster, io"),
+        ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
     ] {
         let found = complaints(&text(rest));
         assert_eq!(found.len(), 1, "{rest}: {found:?}");
