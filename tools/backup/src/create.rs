@@ -11,7 +11,8 @@ use crate::remote::{Entry, Remote};
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use futures_util::{TryStreamExt, stream};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,8 +128,7 @@ impl Backup<'_> {
         }
         let before: BTreeMap<_, _> =
             before.iter().flat_map(Manifest::partitions).map(|it| (&it.dir, it)).collect();
-        let status = self.client.status_from(Target::Leader, PartitionId::CORE).await;
-        let cluster_name = status.map_err(Error::of("the cluster"))?.cluster_name;
+        let cluster_name = self.cluster_name(&core).await;
         let is_served = |log: &&LogInfo| {
             !skipped.contains(&log.name) && log.state != LogState::Deleting && !log.settings.is_restoring()
         };
@@ -181,6 +181,19 @@ impl Backup<'_> {
             |error| Error::Refused(format!("{error}: take the backup with the version that the nodes run"));
         core.restore(&mut &bytes[..]).map_err(other)?;
         Ok((core, pieces[0].1.header))
+    }
+
+    /// Asks all nodes with replicas, because any may be down. The name is only for people, so a backup can do without it.
+    async fn cluster_name(&self, core: &Core) -> String {
+        let nodes = BTreeSet::from_iter(core.map().all().flat_map(|(_, held)| held.members.all()));
+        let ask = |node| self.client.status_from(Target::Node(node), PartitionId::CORE);
+        let mut answers = FuturesUnordered::from_iter(nodes.into_iter().map(ask));
+        while let Some(answer) = answers.next().await {
+            if let Some(status) = answer.ok().filter(|status| !status.cluster_name.is_empty()) {
+                return status.cluster_name;
+            }
+        }
+        String::new()
     }
 
     async fn save_keys(&self, core: &Core, cluster: &str) -> Result<File> {

@@ -147,5 +147,6 @@ fn a_skipped_log_is_left_out() {
     create(&mut old, "scratch", LogOptions::until_trimmed());
     let (client, skipped) = (old.client(), ["scratch".to_owned()]);
     let created = old.run(tidelog_backup::create(&client, &place.store, 0, None, &skipped, &place)).unwrap();
+    assert!(!created.summary.cluster_name.is_empty());
     assert_eq!((created.summary.logs, created.left_out), (vec!["default".into()], skipped.into()));
 }
