@@ -95,13 +95,13 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
         rig.counts['node killed'] += 1
         return await task
 
-    async def back_up():
-        """Returns the last ordinal of each partition that the backup must have."""
-        before, acked = store.files(), dict(clients.last_acked)
+    async def back_up(stored):
+        """The backup must use `stored` bytes again. Returns the last ordinal of each partition that it must have, and its size."""
+        acked = dict(clients.last_acked)
         (created,) = await done('backup', 'create', to=store.place, rate='32MiB')
         say(created)
-        require(created['new_bytes'] <= created['bytes'] - sum(size for name, size in before.items() if 'records-' in name), 'a record was copied twice')
-        return acked
+        require(created['new_bytes'] <= created['bytes'] - stored, 'a record was copied twice')
+        return acked, created['bytes']
 
     await rig.start(PARTITIONS, (1, 2, 1, 2, 1))
     await done('log', 'create', 'bulk', timeout='30s')
@@ -116,9 +116,10 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
     await until('a large file', lambda: any(size > 1 << 22 for size in store.files().values()))
     await kill(slow, 'backup')
     require(not any(name.endswith('.json') for name in store.files()), 'a killed backup has a manifest')
-    first = await beside_a_kill(back_up())
+    first, size = await beside_a_kill(back_up(sum(size for name, size in store.files().items() if 'records-' in name)))
     await clients.progress()
-    second = await back_up()
+    # The place may hold more than the first backup: a server can finish an upload of the killed one late.
+    second, _ = await back_up(size)
     await clients.progress(5)
     for task in clients.tasks:
         task.cancel()
