@@ -7,6 +7,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, IsTerminal, Read};
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -81,6 +82,10 @@ struct Actions {
 }
 
 static ACTIONS: Mutex<Actions> = Mutex::new(Actions { by_age: BTreeMap::new(), count: 0 });
+/// The name under which the program only removes its files.
+const SWEEP: &str = "tidelog-sweep";
+/// The directories that the actions have named for [`sweep`].
+static LITTERED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 fn actions() -> MutexGuard<'static, Actions> {
     ACTIONS.lock().unwrap_or_else(PoisonError::into_inner)
@@ -108,7 +113,8 @@ pub(crate) fn undo(action: impl FnOnce() + Send + 'static) -> Result<Undo, Failu
             std::mem::take(&mut registered.by_age).into_values().rev().for_each(|action| action());
             // The lock is never released, so the command cannot begin anything that needs undoing.
             std::mem::forget(registered);
-            Exit::Failed
+            let dirs = LITTERED.lock().unwrap_or_else(PoisonError::into_inner);
+            if dirs.is_empty() { Exit::Failed } else { end_with_sweep(&dirs) }
         })?;
     }
     registered.count += 1;
@@ -145,20 +151,35 @@ fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
 
 /// As [`leave_nothing_in`], while the guard lives.
 pub(crate) fn leave_nothing_while(dir: PathBuf) -> Result<Undo, Failure> {
-    undo(move || {
-        // The measurement runs until the process ends and may be creating a file right now, so scan twice.
-        for look in 0..2 {
-            if look > 0 {
-                std::thread::park_timeout(STEP);
-            }
-            let names = std::fs::read_dir(&dir).into_iter().flatten().flatten();
-            for path in names.filter(|entry| is_own(&entry.file_name().to_string_lossy())).map(|e| e.path()) {
-                if let Err(error) = remove(&path) {
-                    logging::say(&format!("  next: remove {}: {error}", path.display()));
-                }
-            }
+    undo(move || LITTERED.lock().unwrap_or_else(PoisonError::into_inner).push(dir))
+}
+
+/// Replaces this process by a new start of the program, with the same id. That ends the threads of a measurement, which would otherwise create files
+/// again after their removal.
+fn end_with_sweep(dirs: &[PathBuf]) -> Exit {
+    logging::flush();
+    let error = std::process::Command::new("/proc/self/exe").arg0(SWEEP).args(dirs).exec();
+    tracing::debug!(%error, "the files are removed while the measurement runs");
+    sweep(dirs)
+}
+
+/// Does the work of a process that [`end_with_sweep`] has started, if this is one.
+pub(crate) fn sweep_if_asked() -> Option<Exit> {
+    let mut arguments = std::env::args_os();
+    arguments.next().filter(|name| name == SWEEP)?;
+    let _logging = logging::Logging::begin("warn");
+    Some(sweep(&Vec::from_iter(arguments.map(PathBuf::from))))
+}
+
+/// Removes the files in `dirs` that are named after this process.
+fn sweep(dirs: &[PathBuf]) -> Exit {
+    let names = dirs.iter().flat_map(std::fs::read_dir).flatten().flatten();
+    for path in names.filter(|entry| is_own(&entry.file_name().to_string_lossy())).map(|e| e.path()) {
+        if let Err(error) = remove(&path) {
+            logging::say(&format!("  next: remove {}: {error}", path.display()));
         }
-    })
+    }
+    Exit::Failed
 }
 
 /// Whether a file belongs to this process: a measurement names its files after its process.

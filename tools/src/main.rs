@@ -26,6 +26,9 @@ mod roll_call;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    if let Some(exit) = interrupted::sweep_if_asked() {
+        return exit.code();
+    }
     let cli = cli::Cli::of_process();
     let _logging = logging::Logging::begin(cli.command.log_level());
     let result = cli.command.run();
