@@ -3,6 +3,7 @@
 use crate::IoError;
 use crate::sys::file_error;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 fn refused(error: &io::Error, operation: &'static str, path: &Path) -> IoError {
@@ -11,7 +12,7 @@ fn refused(error: &io::Error, operation: &'static str, path: &Path) -> IoError {
 
 /// Creates a directory. An existing directory is not an error.
 pub(crate) fn create(path: &Path) -> Result<(), IoError> {
-    match std::fs::create_dir(path) {
+    match std::fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
         other => other.map_err(|error| refused(&error, "create directory", path)),
     }

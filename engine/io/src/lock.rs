@@ -64,6 +64,8 @@ impl LockError {
 /// records the holder's process id and stays after the unlock. If somebody removes it as a leftover, the lock on the
 /// directory still holds. (With the file alone, two processes could lock two files of the same name.)
 ///
+/// An empty directory becomes private (0700), like one that this crate creates.
+///
 /// # Errors
 /// If the lock is held, or the file cannot be created.
 pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
@@ -78,6 +80,10 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
         }
         Err(errno) => return Err(refuse(errno)),
     };
+    if crate::directory::list(path).is_ok_and(|names| names.iter().all(|name| name == "lost+found")) {
+        // Only its owner can change it. The files in it are private in any case.
+        let _ = std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    }
     let raw = c_path("lock", &lock)?;
     let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT).map_err(refuse)?;
     let mut file = std::fs::File::from(fd);

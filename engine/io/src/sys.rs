@@ -431,7 +431,7 @@ pub(crate) fn open(path: &CString, flags: libc::c_int) -> Result<OwnedFd, Errno>
 }
 
 /// Permissions of new files, less the umask.
-pub(crate) const FILE_MODE: libc::mode_t = 0o640;
+pub(crate) const FILE_MODE: libc::mode_t = 0o600;
 
 /// A page-aligned, zeroed mapping of `bytes` bytes.
 pub(crate) fn map_anonymous(bytes: usize) -> Result<*mut u8, Errno> {

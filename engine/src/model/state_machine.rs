@@ -16,6 +16,7 @@ use std::any::Any;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -387,14 +388,19 @@ impl Read for Files {
 /// # Errors
 /// If the snapshot is of another format, or a file cannot be written.
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(dir)?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut name_bytes = [0];
     while snapshot.read(&mut name_bytes)? > 0 {
         let (mut name, mut bytes) = (vec![0; name_bytes[0].into()], [0; 8]);
         snapshot.read_exact(&mut name)?;
         snapshot.read_exact(&mut bytes)?;
         let name = String::from_utf8(name).ok().filter(|name| !name.contains('/'));
-        let file = File::create(dir.join(name.ok_or(io::ErrorKind::InvalidFilename)?))?;
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(dir.join(name.ok_or(io::ErrorKind::InvalidFilename)?))?;
         let (mut file, bytes) = (io::BufWriter::with_capacity(1 << 20, file), u64::from_le_bytes(bytes));
         if io::copy(&mut snapshot.take(bytes), &mut file)? < bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -11,6 +11,7 @@ use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -186,6 +187,6 @@ fn sync(dir: &Path) -> std::io::Result<()> {
 
 fn create_durably(dir: &Path) -> std::io::Result<()> {
     let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
-    std::fs::create_dir_all(dir)?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     dir.ancestors().skip(1).take(missing).try_for_each(sync)
 }
