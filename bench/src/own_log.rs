@@ -20,7 +20,7 @@ const RECORD_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 #[derive(Clone, Debug)]
 pub struct OwnLog {
     name: String,
-    addresses: Vec<Address>,
+    pub(crate) options: ClientOptions,
     client: Client,
     cluster: Cluster,
     /// Locked during a creation, so that no creation overtakes the deletion.
@@ -38,11 +38,11 @@ impl OwnLog {
     ///
     /// # Errors
     /// If nothing listens at any of the addresses within five seconds.
-    pub fn connect(addresses: Vec<Address>) -> Result<OwnLog, BenchError> {
-        someone_listens(&addresses)?;
+    pub fn connect(options: ClientOptions) -> Result<OwnLog, BenchError> {
+        someone_listens(&options.addresses)?;
         let name = format!("bench-{}-{:x}", std::process::id(), clock::wall().as_micros());
-        let client = connect(&addresses)?;
-        Ok(OwnLog { name, cluster: client.cluster(), client, addresses, state: Arc::default() })
+        let client = connect(&options)?;
+        Ok(OwnLog { name, cluster: client.cluster(), client, options, state: Arc::default() })
     }
 
     /// Returns the log's name.
@@ -52,7 +52,7 @@ impl OwnLog {
 
     /// Returns the addresses of the cluster.
     pub fn addresses(&self) -> &[Address] {
-        &self.addresses
+        &self.options.addresses
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -103,8 +103,8 @@ impl OwnLog {
 }
 
 /// Starts a client that has room for every load.
-pub(crate) fn connect(addresses: &[Address]) -> Result<Client, BenchError> {
-    let options = ClientOptions::at(addresses.to_vec()).timeout(TIMEOUT);
+pub(crate) fn connect(options: &ClientOptions) -> Result<Client, BenchError> {
+    let options = options.clone().timeout(TIMEOUT);
     Ok(Client::connect(options.in_flight_max(1 << 17).in_flight_bytes_max(1 << 30))?)
 }
 

@@ -14,6 +14,7 @@ use tidelog::internal::Options;
 use tidelog::internal::space::Need;
 use tidelog::{Cluster, Engine, LogOptions, Partition};
 use tidelog_net::Client;
+use tidelog_net::ClientOptions;
 use tidelog_types::{Address, NodeId, PartitionId};
 
 /// The least that a partition keeps. With less, the trimming would be the load.
@@ -148,7 +149,7 @@ impl<'a> Site<'a> {
                 Subject {
                     cluster: engine.cluster(),
                     partitions: ids.map(|id| engine.partition_by_id(id)).collect(),
-                    addresses: Vec::new(),
+                    options: ClientOptions::at(Vec::new()),
                     replicas: None,
                     servers: Vec::new(),
                     client: None,
@@ -160,7 +161,10 @@ impl<'a> Site<'a> {
             Site::Processes { config, nodes, launcher } => {
                 let (workplace, config) = prepare(config, nodes, needs)?;
                 let processes = launcher.launch(&config, nodes)?;
-                let subject = Subject::on(&OwnLog::connect(processes.addresses())?, options.replicas(nodes))?;
+                let subject = Subject::on(
+                    &OwnLog::connect(ClientOptions::at(processes.addresses()))?,
+                    options.replicas(nodes),
+                )?;
                 Subject { processes: Some(processes), _workplace: Some(workplace), ..subject }
             }
             Site::Cluster { log, servers, .. } => {
@@ -205,7 +209,7 @@ pub(crate) struct Subject {
     pub(crate) cluster: Cluster,
     pub(crate) partitions: Vec<Partition>,
     /// Empty for a node in this process.
-    pub(crate) addresses: Vec<Address>,
+    pub(crate) options: ClientOptions,
     /// The replicas of each partition, or `None` for a node in this process.
     pub(crate) replicas: Option<u32>,
     servers: Vec<u32>,
@@ -221,7 +225,7 @@ impl Subject {
         Ok(Subject {
             cluster: own.cluster().clone(),
             partitions: log.partitions().collect(),
-            addresses: own.addresses().to_vec(),
+            options: own.options.clone(),
             replicas: Some(log.info().replicas),
             servers: Vec::new(),
             client: Some(own.client().clone()),

@@ -56,6 +56,11 @@ pub mod openings {
     pub use crate::model::openings::*;
 }
 
+/// The members that may connect over TLS.
+pub mod roster {
+    pub use crate::model::roster::*;
+}
+
 /// The retention settings of a node.
 pub mod keep {
     pub use crate::model::keep::*;

@@ -4,15 +4,15 @@
 //! work that is the same for every owner: the sends at the end of a turn, and the delivery of a refusal before a close.
 //! It does not know the meaning of frames. Only the owner of a connection may end it.
 
-use crate::options::LayerFactory;
+use crate::audit::Audit;
+use crate::options::Tls;
 use crate::wire::{self, FrameKind, RefusalCode, WireError};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use tidelog::internal::transport::{Event, REFUSED_CONNECTIONS_MAX};
-use tidelog_connection::{Inbound, Key, Pipe, Slab};
+use tidelog_connection::{Inbound, Key, Pipe, Proven, Slab};
 use tidelog_io::{ConnId, Io, Pieces};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
@@ -53,6 +53,8 @@ pub(crate) enum Role {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) pipe: Pipe,
+    /// Whether its TLS handshake has begun as that of a node does.
+    pub(crate) claims_node: bool,
     remote: SocketAddr,
     role: Role,
     since: Monotonic,
@@ -69,6 +71,11 @@ impl Connection {
 
     pub(crate) fn remote(&self) -> SocketAddr {
         self.remote
+    }
+
+    /// Whether this is an accepted connection whose TLS handshake has begun and not ended.
+    pub(crate) fn is_in_handshake(&self) -> bool {
+        self.role == Role::Unidentified && self.pipe.is_layered() && self.pipe.proven().is_none()
     }
 
     /// The time since the connection was made, or since the last pause of this process.
@@ -111,7 +118,8 @@ impl Connection {
 #[derive(Debug)]
 pub(crate) struct Connections {
     table: Slab<Connection>,
-    layers: Option<Arc<dyn LayerFactory>>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) audit: Audit,
     /// Connections that have something to send, in the order in which they got it.
     dirty: Vec<Key>,
     /// Lingering connections, oldest first. Those that are closed already are skipped.
@@ -124,12 +132,13 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(layers: Option<Arc<dyn LayerFactory>>) -> Connections {
+    pub(crate) fn new(tls: Option<Tls>) -> Connections {
         let mut keepalive = Vec::new();
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
         Connections {
             table: Slab::new(),
-            layers,
+            tls,
+            audit: Audit::default(),
             dirty: Vec::new(),
             lingering: VecDeque::new(),
             shard: 0,
@@ -168,14 +177,19 @@ impl Connections {
         let now = io.clock().now;
         let (min, max) = if role == Role::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
         let pipe = Pipe::new(conn, Key(0), Inbound::new(io.buffers(), min, max), now);
-        let key =
-            self.table.insert(Connection { pipe, remote, role, since: now, dirty: false, farewell: None });
+        let key = self.table.insert(Connection {
+            pipe,
+            claims_node: false,
+            remote,
+            role,
+            since: now,
+            dirty: false,
+            farewell: None,
+        });
         if let Some(connection) = self.table.get_mut(key) {
             connection.pipe.name(key);
-            if let Some(layers) = &self.layers {
-                connection
-                    .pipe
-                    .set_layer(io, if role == Role::Peer { layers.dialled() } else { layers.accepted() });
+            if let Some(tls) = self.tls.as_ref().filter(|tls| tls.dials && role == Role::Peer) {
+                connection.pipe.set_layer(io, tls.layers.dialled());
             }
             connection.pipe.receive(io);
         }
@@ -252,6 +266,24 @@ impl Connections {
         let mut farewell = Vec::new();
         wire::put_refusal(&mut farewell, code, u64::from(self.shard), reason);
         self.linger(io, key, farewell)
+    }
+
+    /// The identity that the other end has proven, or `None` without TLS.
+    pub(crate) fn proven(&self, key: Key) -> Option<&Proven> {
+        self.get(key)?.pipe.proven()
+    }
+
+    /// Writes the audit line for a refusal of the other end.
+    pub(crate) fn audit(&mut self, key: Key, why: &str) {
+        if let Some(connection) = self.table.get(key) {
+            self.audit.refused(connection.pipe.proven(), connection.remote, why);
+        }
+    }
+
+    /// Ends a connection whose other end may not connect. Returns as [`Self::close`] does.
+    pub(crate) fn deny(&mut self, io: &mut dyn Io, key: Key, why: &str) -> Option<u64> {
+        self.audit(key, why);
+        self.refuse(io, key, RefusalCode::Denied, why)
     }
 
     /// Ends a connection on which `sender` has violated the format. Returns as [`Self::close`] does.

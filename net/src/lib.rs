@@ -14,10 +14,13 @@
 //!
 //! The client is in `tidelog-client`, which needs nothing of this crate. It is exported here as well.
 
+mod access;
+mod audit;
 mod clients;
 mod connections;
 mod descriptors;
 mod front_end;
+mod handshakes;
 mod listener;
 mod open;
 mod options;
@@ -32,8 +35,8 @@ mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::front_end::{FrontEnd, TagClass};
-    pub use crate::open::refusals;
-    pub use crate::options::{LayerFactory, Limits, NetOptions};
+    pub use crate::open::{credentials, refusals};
+    pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::transport::NetTransport;
 
     /// The format of the connections between nodes, and of those to clients.

@@ -1,9 +1,11 @@
 //! The listening socket of a shard, and the accepted connections that have not identified themselves yet.
 //!
 //! Peers and clients use the same port. The listener tells them apart by the first frame, and gives the connection up.
+//! If the first bytes begin a TLS handshake instead, that comes before.
 //! It does not judge the content of a hello. The number of unidentified connections and their age are bounded.
 
 use crate::connections::{Connection, Connections, Context, Role};
+use crate::handshakes::{Handshakes, Step};
 use crate::options::Limits;
 use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
 use core::time::Duration;
@@ -11,7 +13,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use tidelog::EngineError;
 use tidelog::internal::transport::Queue;
-use tidelog_connection::{Inbound, Key, NetOp, io_tag};
+use tidelog_connection::{Inbound, Key, NODE_PROTOCOL, NetOp, begins_handshake, io_tag};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
 use tidelog_types::{Address, Monotonic};
 
@@ -38,6 +40,7 @@ pub(crate) struct Listener {
     unidentified: usize,
     unidentified_max: usize,
     first_frame_timeout: Duration,
+    pub(crate) handshakes: Handshakes,
 }
 
 impl Listener {
@@ -49,6 +52,7 @@ impl Listener {
             unidentified: 0,
             unidentified_max: limits.fresh_connections_max,
             first_frame_timeout: limits.first_frame_timeout,
+            handshakes: Handshakes::default(),
         }
     }
 
@@ -101,7 +105,11 @@ impl Listener {
                     "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
                 );
                 self.unidentified -= 1;
-                cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason);
+                match cx.connections.tls {
+                    // A refusal without TLS would mislead the other end, and one with TLS needs the handshake.
+                    Some(_) => cx.connections.close(cx.io, key),
+                    None => cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason),
+                };
                 return;
             }
         }
@@ -110,13 +118,53 @@ impl Listener {
     /// Takes the first frame of a connection if it is complete, and otherwise receives more. With the frame, the caller
     /// takes over the connection, and must pass it to an owner.
     pub(crate) fn identify(&mut self, cx: &mut Context<'_>, key: Key) -> Option<FirstFrame> {
-        let pipe = &mut cx.connections.get_mut(key)?.pipe;
+        let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
+        let connection = cx.connections.get_mut(key)?;
+        let pipe = &mut connection.pipe;
         let Some(first) = take_first_frame(&mut pipe.inbound).transpose() else {
             pipe.receive(cx.io);
             return None;
         };
+        let bytes = pipe.inbound.first_bytes();
+        let is_handshake = matches!(first, Err(WireError::Magic)) && begins_handshake(bytes);
+        let denial = match (is_handshake, requires_tls) {
+            _ if pipe.is_layered() => None,
+            (true, Some(_)) => {
+                connection.claims_node = bytes.windows(NODE_PROTOCOL.len()).any(|it| it == NODE_PROTOCOL);
+                self.handshakes.push(Step { key, received: None }, connection.claims_node);
+                return None;
+            }
+            (true, None) => Some("the other end speaks TLS, and this node has no certificate"),
+            (false, Some(true)) => Some(
+                "this node accepts only TLS: a client needs --tls-ca, --tls-cert and --tls-key, and a node needs security.mode = \"tls\"",
+            ),
+            (false, _) => None,
+        };
+        if let Some(why) = denial {
+            self.deny(cx, key, why);
+            return None;
+        }
         self.unidentified -= 1;
         first.inspect_err(|error| _ = cx.connections.refuse_invalid(cx.io, key, "connection", error)).ok()
+    }
+
+    /// Runs the first step of a handshake.
+    pub(crate) fn begin_handshake(&mut self, cx: &mut Context<'_>, key: Key) {
+        let tls = cx.connections.tls.as_ref().filter(|_| is_unidentified(cx.connections, key));
+        let Some((layer, connection)) = tls.map(|tls| tls.layers.accepted()).zip(cx.connections.get_mut(key))
+        else {
+            return;
+        };
+        match connection.pipe.accept_layer(cx.io, layer) {
+            Ok(()) => connection.pipe.receive(cx.io),
+            Err(error) => self.deny(cx, key, &error.message),
+        }
+    }
+
+    /// Refuses an unidentified connection. After a failed handshake, the other end gets only the alert of TLS.
+    pub(crate) fn deny(&mut self, cx: &mut Context<'_>, key: Key, why: &str) {
+        self.unidentified -= 1;
+        cx.connections.deny(cx.io, key, why);
     }
 
     /// Returns the reason if an unidentified connection has to end.

@@ -1,14 +1,16 @@
 //! Opening a node of a cluster: the engine over this crate's transport.
 
 use crate::descriptors;
-use crate::options::{Limits, NetOptions};
+use crate::options::{Limits, NetOptions, Security, Tls};
 use crate::transport::NetTransport;
+use std::sync::Arc;
 use tidelog::MachineFactory;
-use tidelog::config::Config;
+use tidelog::config::{Config, SecurityMode};
 use tidelog::internal::engine::MakeTransport;
 use tidelog::no_machines;
 use tidelog::{Engine, EngineError, Error, Opening, UnstartedShard};
 use tidelog_client::{Client, ClientOptions};
+use tidelog_connection::LayerFactory;
 use tidelog_io::descriptor_limit;
 
 /// The urgent messages of one partition that may be queued to one peer. The queue must have room for as many as can exist:
@@ -24,8 +26,9 @@ const MESSAGES_OF_A_PARTITION: usize = 4;
 /// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
 ///
 /// # Errors
-/// If the directory cannot be used, the WAL cannot be recovered, the address is not free, or the process may not have
-/// as many descriptors as the WAL, the peers and the configured connections need.
+/// If the directory or the certificates cannot be used, the WAL cannot be recovered, the address is not free or not
+/// allowed by `security.mode`, or the process may not have as many
+/// descriptors as the WAL, the peers and the configured connections need.
 ///
 /// # Examples
 /// ```no_run
@@ -79,19 +82,32 @@ pub fn hosted(
 ) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
     descriptors::check(&config, descriptor_limit())?;
     let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
+    let security = security(&config)?;
+    let tls = security.tls.clone().filter(|tls| tls.dials);
+    if security.loopback_only {
+        tracing::info!(
+            "the node is open, without TLS, so it listens only on loopback. Every user of this host has all rights"
+        );
+    } else if config.security.accepts_plain() {
+        tracing::warn!(
+            "the node is open: it accepts connections without TLS, and anybody who reaches its ports has all rights"
+        );
+    }
     Engine::prepare(
         &config,
-        transport(&config),
+        transport(&config, security),
         machines,
-        Box::new(move |engine| forward(engine, began_alone)),
+        Box::new(move |engine| forward(engine, tls.as_ref(), began_alone)),
     )
 }
 
-/// Makes the handles of a node forward the requests that it cannot serve.
-fn forward(engine: &Engine, began_alone: bool) {
+/// Makes the handles of a node forward the requests that it cannot serve. They travel under the certificate of the node.
+fn forward(engine: &Engine, tls: Option<&Tls>, began_alone: bool) {
     let Some(own) = engine.ready().address else { return };
     // The node's own hello names the other nodes.
-    let connect = move || match Client::connect(ClientOptions::new(vec![own])) {
+    let mut options = ClientOptions::new(vec![own]);
+    options.tls = tls.map(|tls| Arc::clone(&tls.layers));
+    let connect = move || match Client::connect(options.clone()) {
         Ok(client) => Ok(client.cluster()),
         Err(error) => {
             Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
@@ -103,11 +119,48 @@ fn forward(engine: &Engine, began_alone: bool) {
 /// Returns every reason for which [`open`] would refuse this configuration now. Nothing on the disk changes, and the
 /// WAL is not read.
 pub fn refusals(config: &Config) -> Vec<EngineError> {
-    let of_engine = tidelog::internal::engine::refusals(config, &transport(config));
-    descriptors::check(config, descriptor_limit()).err().into_iter().chain(of_engine).collect()
+    let security = security(config);
+    let of_engine =
+        tidelog::internal::engine::refusals(config, &transport(config, security.clone().unwrap_or_default()));
+    descriptors::check(config, descriptor_limit())
+        .err()
+        .into_iter()
+        .chain(security.err())
+        .chain(of_engine)
+        .collect()
 }
 
-fn transport(config: &Config) -> MakeTransport {
+/// Reads the node's certificates, if it has any.
+///
+/// # Errors
+/// If they cannot be used.
+pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, EngineError> {
+    let section = config.security.clone();
+    let loaded = match (section.ca, section.certificate, section.key) {
+        (None, None, None) if !config.security.dials_tls() => Ok(None),
+        #[cfg(feature = "tls")]
+        (Some(ca), Some(certificate), Some(key)) => {
+            use tidelog_client::tls::{Credentials, Files};
+            let loaded = Credentials::load_node(Files { ca, certificate, key }, config.node.id);
+            loaded.map(|credentials| Some(credentials as _)).map_err(|error| error.to_string())
+        }
+        _ => Err("TLS needs security.ca, security.certificate and security.key, and the feature `tls` of tidelog-net".into()),
+    };
+    loaded.map_err(|why| EngineError::Host { why })
+}
+
+fn security(config: &Config) -> Result<Security, EngineError> {
+    let tls = credentials(config)?.map(|layers| Tls {
+        layers,
+        data_dir: config.node.data_dir.clone(),
+        dials: config.security.dials_tls(),
+        is_required: !config.security.accepts_plain(),
+        admins: config.security.admins.clone(),
+    });
+    Ok(Security { loopback_only: tls.is_none() && config.security.mode != SecurityMode::Open, tls })
+}
+
+fn transport(config: &Config, security: Security) -> MakeTransport {
     let defaults = Limits::default();
     let partitions = usize::try_from(tidelog_types::limits::PARTITIONS_MAX).unwrap_or(usize::MAX);
     let limits = Limits {
@@ -128,6 +181,7 @@ fn transport(config: &Config) -> MakeTransport {
         let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
         Ok(Box::new(NetTransport::new(NetOptions {
             listen,
+            security: security.clone(),
             seeds: options.seeds.clone(),
             channel_timeout,
             election_timeout: options.election_timeout,

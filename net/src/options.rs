@@ -1,10 +1,10 @@
 //! The settings of a node's network.
 
-use core::fmt::Debug;
 use core::time::Duration;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tidelog::internal::Options;
-use tidelog_connection::ByteLayer;
+use tidelog_connection::LayerFactory;
 use tidelog_types::{Address, NodeId};
 
 /// Bounds of one shard's network.
@@ -85,12 +85,28 @@ impl Default for Limits {
     }
 }
 
-/// A source of one [`ByteLayer`] for each connection of a shard.
-pub trait LayerFactory: Debug + Send + Sync {
-    /// The layer of an accepted connection, which may come from a peer or from a client.
-    fn accepted(&self) -> Box<dyn ByteLayer>;
-    /// The layer of a connection that this node has made to another node.
-    fn dialled(&self) -> Box<dyn ByteLayer>;
+/// The connections that a node makes and accepts.
+#[derive(Clone, Debug, Default)]
+pub struct Security {
+    /// With `None`, frames travel as they are.
+    pub tls: Option<Tls>,
+    /// Whether the node refuses to listen on other addresses than those of loopback.
+    pub loopback_only: bool,
+}
+
+/// The settings of a node that accepts TLS.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// The node's credentials.
+    pub layers: Arc<dyn LayerFactory>,
+    /// The data directory, which has the key of the node.
+    pub data_dir: PathBuf,
+    /// Whether the node dials with TLS.
+    pub dials: bool,
+    /// Whether it refuses connections without TLS.
+    pub is_required: bool,
+    /// The clients that have all rights without a grant.
+    pub admins: Vec<String>,
 }
 
 /// Settings of a [`NetTransport`](crate::internal::NetTransport).
@@ -113,8 +129,8 @@ pub struct NetOptions {
     pub election_timeout: Duration,
     /// Bounds of its queues and connections.
     pub limits: Limits,
-    /// The source of the connections' byte layers. With `None`, frames travel as they are.
-    pub layers: Option<Arc<dyn LayerFactory>>,
+    /// The use of TLS.
+    pub security: Security,
 }
 
 impl NetOptions {
@@ -135,7 +151,7 @@ impl NetOptions {
             channel_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,
             election_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,
             limits: Limits::default(),
-            layers: None,
+            security: Security::default(),
         }
     }
 }

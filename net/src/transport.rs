@@ -4,14 +4,17 @@
 //! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`]. A
 //! further [`FrontEnd`] has its own port and its own connections.
 
+use crate::access::Gate;
 use crate::clients::ClientServer;
 use crate::connections::{Connections, Context, Role};
 use crate::front_end::{FRONT_ENDS_MAX, FrontEnd, TagClass};
+use crate::handshakes::Step;
 use crate::listener::{FirstFrame, Listener, listen};
 use crate::options::NetOptions;
 use crate::peers::PeerNetwork;
 use core::time::Duration;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tidelog::EngineError;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
@@ -21,8 +24,9 @@ use tidelog::internal::transport::{
 };
 use tidelog_connection::{Key, NetOp, of_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op, Pieces};
+use tidelog_metadata::Map;
 use tidelog_protocol::{Response, Traffic};
-use tidelog_types::{Address, Monotonic, NodeId, PartitionId, filled};
+use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, filled};
 
 /// Bounds of the tick interval. The upper one also bounds the delay of a keepalive to a client.
 const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
@@ -33,6 +37,7 @@ const PAUSE_TICKS: u32 = 6;
 pub struct NetTransport {
     /// The address on which the shard listens.
     address: Address,
+    loopback_only: bool,
     connections: Connections,
     listener: Listener,
     peers: PeerNetwork,
@@ -46,11 +51,13 @@ pub struct NetTransport {
 impl NetTransport {
     /// A transport that is not listening yet.
     pub fn new(options: NetOptions) -> NetTransport {
+        let admins = options.security.tls.iter().flat_map(|tls| tls.admins.clone()).collect();
         NetTransport {
             address: options.listen.clone(),
-            connections: Connections::new(options.layers.clone()),
+            loopback_only: options.security.loopback_only,
+            connections: Connections::new(options.security.tls.clone()),
             listener: Listener::new(&options.limits),
-            clients: ClientServer::new(options.limits.clone()),
+            clients: ClientServer::new(options.limits.clone(), Gate::new(admins)),
             front_ends: Vec::new(),
             peer_sent_bytes: 0,
             peer_received_bytes: 0,
@@ -79,6 +86,27 @@ impl NetTransport {
         self.clients.bytes()
     }
 
+    /// Runs the handshakes' share of a turn.
+    #[cold]
+    fn shake_hands(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
+        let mut may_work = true;
+        loop {
+            let handshakes = &mut self.listener.handshakes;
+            let ended = handshakes.pop_ended(|key| self.connections.role(key) != Some(Role::Unidentified));
+            let step =
+                ended.or_else(|| std::mem::take(&mut may_work).then(|| handshakes.pop(io.clock().now))?);
+            let Some(Step { key, received }) = step else { return };
+            match received {
+                Some(completion) => self.received(io, key, completion, events),
+                None => self
+                    .listener
+                    .begin_handshake(&mut Context { io, connections: &mut self.connections, events }, key),
+            }
+            self.connections.remove_if_gone(key);
+        }
+    }
+
+    #[inline]
     fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
         let Some(connection) = self.connections.get_mut(key) else { return };
         let bytes = match connection.pipe.received(io, completion) {
@@ -131,10 +159,14 @@ impl NetTransport {
 
     /// Handles a connection that the other end closed, or that broke.
     fn lost(&mut self, io: &mut dyn Io, key: Key, error: Option<&IoError>, events: &mut Vec<Event>) {
-        if self.connections.role(key) == Some(Role::Peer) {
-            self.peers.lost(&mut Context { io, connections: &mut self.connections, events }, key, error);
-        } else {
-            self.close(io, key, events);
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let Some(connection) = cx.connections.get(key) else { return };
+        match (connection.role(), error) {
+            (Role::Peer, _) => self.peers.lost(cx, key, error),
+            (Role::Unidentified, Some(error)) if connection.pipe.has_failed() => {
+                self.listener.deny(cx, key, &error.message)
+            }
+            _ => self.close(io, key, events),
         }
     }
 
@@ -186,15 +218,21 @@ impl Transport for NetTransport {
         for address in
             std::iter::once(self.address.clone()).chain(self.front_ends.iter().map(|f| f.address()))
         {
-            let (listener, _) = listen(io, &address)?;
+            let (listener, bound) = listen(io, &address)?;
             let mut foreground = Foreground::new(io);
             foreground.run(Op::CloseListener { listener })?;
             drop(foreground.finish());
+            if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
+                let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
+                return Err(EngineError::Listen { address: address.to_string(), why: why.into() });
+            }
         }
         Ok(())
     }
 
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, EngineError> {
+        let key = self.connections.tls.as_ref().map(|tls| tls.layers.open_directory(&tls.data_dir));
+        self.clients.gate.own_key = key.transpose().map_err(|why| EngineError::Host { why })?;
         let (socket, address) = listen(io, &self.address)?;
         // Listening waits on the ring, so all sockets listen before the first one accepts.
         let sockets: Vec<_> =
@@ -227,7 +265,17 @@ impl Transport for NetTransport {
 
     fn traffic(&self) -> Traffic {
         let NetTransport { peer_sent_bytes, peer_received_bytes, .. } = *self;
-        filled!(Traffic { peer_sent_bytes, peer_received_bytes, ..self.clients.tally.traffic() })
+        filled!(Traffic {
+            peer_sent_bytes,
+            peer_received_bytes,
+            denials: self.connections.audit.refusals,
+            certificate_expiry_ms: self
+                .connections
+                .tls
+                .as_ref()
+                .and_then(|tls| Some(tls.layers.expiry()?.get())),
+            ..self.clients.tally.traffic()
+        })
     }
 
     fn note_durable(&mut self, epoch: u64, batch: u64) {
@@ -244,6 +292,15 @@ impl Transport for NetTransport {
 
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
         self.peers.follow(io, &mut self.connections, book);
+        self.clients.gate.follow_roster(book.roster());
+    }
+
+    fn follow_map(&mut self, map: &Arc<Map>) {
+        self.clients.gate.follow_map(map);
+    }
+
+    fn directory_key(&self) -> Option<DirectoryKey> {
+        self.clients.gate.own_key
     }
 
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
@@ -261,6 +318,14 @@ impl Transport for NetTransport {
         };
         let cx = &mut Context { io, connections: &mut self.connections, events };
         match op {
+            NetOp::Recv
+                if cx.connections.tls.is_some()
+                    && let Some(connection) = cx.connections.get(key).filter(|it| it.is_in_handshake()) =>
+            {
+                self.listener
+                    .handshakes
+                    .push(Step { key, received: Some(completion) }, connection.claims_node);
+            }
             NetOp::Recv => self.received(io, key, completion, events),
             NetOp::Send => self.sent(io, key, completion, events),
             NetOp::Close => {
@@ -279,6 +344,12 @@ impl Transport for NetTransport {
         self.peers.take_deferred(events);
         self.front_ends.iter_mut().for_each(|front_end| front_end.tick(io, events));
         let now = io.clock().now;
+        if self.connections.tls.is_some() {
+            self.clients.enforce(&mut Context { io, connections: &mut self.connections, events });
+            if self.listener.handshakes.deadline().is_some() {
+                self.shake_hands(io, events);
+            }
+        }
         if !self.ticker.is_due(now) {
             return;
         }
@@ -287,6 +358,8 @@ impl Transport for NetTransport {
         let cx = &mut Context { io, connections: &mut self.connections, events };
         self.clients.resume_waiting(cx);
         cx.connections.tick();
+        cx.connections.audit.tick(now);
+        self.clients.gate.tick(now);
         self.listener.tick(cx);
         self.peers.tick(cx);
         self.ticker.set_relaxed(self.peers.is_fully_connected());
@@ -294,7 +367,14 @@ impl Transport for NetTransport {
 
     fn deadline(&self) -> Option<Monotonic> {
         self.peers.hello()?;
-        let own = if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() };
+        let mut own = if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() };
+        if self.connections.tls.is_some() {
+            own = Monotonic::earliest([
+                Some(own),
+                self.listener.handshakes.deadline(),
+                self.clients.deadline(),
+            ])?;
+        }
         Some(self.front_ends.iter().filter_map(|front_end| front_end.deadline()).fold(own, Monotonic::min))
     }
 

@@ -6,6 +6,7 @@
 pub(crate) mod http;
 mod metrics;
 mod probes;
+mod secured;
 
 use crate::failure::Failure;
 use crate::logging;
@@ -17,6 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tidelog::Engine;
 use tidelog::config::Config;
+use tidelog_types::Principal;
 
 /// The longest wait for the status, which the metrics of logs need.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,7 +39,8 @@ impl AdminPort {
             Arc::new(AdminPort { config: config.clone(), engine: OnceLock::new(), pulse: Mutex::default() });
         let Some(listener) = listen(config).map_err(Failure::failed)? else { return Ok((port, None)) };
         let (address, served) = (listener.local_addr().ok(), Arc::clone(&port));
-        spawn("admin", move || http::serve(&listener, &|path| served.page(path)))?;
+        let tls = tidelog_net::internal::credentials(config).map_err(Failure::failed)?;
+        spawn("admin", move || http::serve(&listener, tls.as_deref(), &|path, who| served.page(path, who)))?;
         Ok((port, address))
     }
 
@@ -59,7 +62,23 @@ impl AdminPort {
         self.pulse.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn page(&self, path: &str) -> Response {
+    /// The reason why a caller may not see a page. The port works without the consistent core, so it knows no grants.
+    fn denial(&self, path: &str, who: Option<&Principal>) -> Option<&'static str> {
+        let Config { security, admin, .. } = &self.config;
+        match (path, who) {
+            ("/" | "/livez" | "/readyz", _) | ("/metrics" | "/metrics/logs", Some(_)) => None,
+            (_, None) if admin.tls => Some("This page needs HTTPS and a certificate of the cluster.\n"),
+            ("/metrics" | "/metrics/logs", None) => None,
+            (_, Some(Principal::Client(name))) if security.admins.contains(name) => None,
+            _ if security.accepts_plain() => None,
+            _ => Some("This page needs HTTPS and the certificate of a client in security.admins.\n"),
+        }
+    }
+
+    fn page(&self, path: &str, who: Option<&Principal>) -> Response {
+        if let Some(why) = self.denial(path, who) {
+            return Response::text(403, why);
+        }
         let engine = self.engine.get();
         let (reports, live) = (engine.map(Engine::reports).unwrap_or_default(), self.pulse().check());
         let ready = probes::readiness(&reports, live.clone(), engine.and_then(why_waiting));

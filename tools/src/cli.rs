@@ -1,8 +1,8 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader, leases,
-    log, manual, member, node, read, serve, sim, snapshot, status, tail, top, tune, wal,
+    access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader,
+    leases, log, manual, member, node, pki, read, serve, sim, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -124,6 +124,15 @@ pub(crate) enum Command {
     /// Write, check, show and explain the configuration of a node
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::Command),
+    /// Create a certificate authority, and certificates for nodes and clients
+    #[command(subcommand, after_help = pki::EXAMPLES)]
+    Pki(pki::Command),
+    /// Grant, revoke and list the rights of clients
+    #[command(subcommand, after_help = access::ACL_EXAMPLES)]
+    Acl(access::AclCommand),
+    /// Limit the connections, the traffic and the durable state of clients
+    #[command(subcommand, after_help = access::QUOTA_EXAMPLES)]
+    Quota(access::QuotaCommand),
     /// Measure throughput and latency
     #[command(subcommand, after_help = bench::EXAMPLES)]
     Bench(bench::Command),
@@ -186,6 +195,9 @@ impl Command {
             Command::Restore(args) => backup::restore(args),
             Command::Wal(command) => wal::run(command),
             Command::Config(command) => config::run(command),
+            Command::Pki(command) => pki::run(command),
+            Command::Acl(command) => access::run_acl(command),
+            Command::Quota(command) => access::run_quota(command),
             Command::Bench(command) => bench::run(command),
             Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),

@@ -110,6 +110,18 @@ pub(crate) fn seeds(text: &str) -> Result<Range<u64>, String> {
     }
 }
 
+/// A number, or `none`.
+pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
+    let number =
+        (text != "none").then(|| text.parse().map_err(|_| "give a whole number, or none".to_owned()));
+    number.transpose().map(Limit)
+}
+
+/// A name in a certificate.
+pub(crate) fn principal(text: &str) -> Result<String, String> {
+    tidelog_types::Principal::check_name(text).map(|()| text.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

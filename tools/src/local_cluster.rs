@@ -9,15 +9,21 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
+use crate::commands::pki;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tidelog_bench::clock;
+use tidelog_tls::{Authority, Files, TlsError};
+use tidelog_types::{NodeId, Principal};
 
 /// How long a node may take to say that it is ready, recovery included.
 const READY_MAX: Duration = Duration::from_secs(120);
 
 /// The distance from a node's port to that of its metrics: from 7101 to 7180.
 pub(crate) const ADMIN_PORT_OFFSET: u16 = 79;
+
+/// The directory of the certificates, in that of the cluster.
+const PKI: &str = "pki";
 
 /// The settings of a local cluster.
 #[derive(Clone, Debug)]
@@ -34,6 +40,8 @@ pub(crate) struct Shape {
     pub(crate) profiles: Vec<String>,
     /// More lines of configuration, appended to the generated ones.
     pub(crate) extra: String,
+    /// Whether the nodes use TLS, with an authority of their own.
+    pub(crate) tls: bool,
 }
 
 /// Node processes, numbered from 1. Dropping it kills what still runs.
@@ -102,10 +110,16 @@ pub(crate) type Readiness = mpsc::Receiver<String>;
 pub(crate) enum ClusterError {
     #[error("{0}: {1}")]
     Io(String, std::io::Error),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     #[error("node {node} did not become ready: {why}; its log is {}", .log.display())]
     NotReady { node: u64, why: String, log: PathBuf },
     #[error("node {node} ended with {status}; its log is {}", .log.display())]
     Ended { node: u64, status: String, log: PathBuf },
+}
+
+fn admin() -> Principal {
+    Principal::Client("admin".into())
 }
 
 fn io_error(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> ClusterError {
@@ -138,10 +152,14 @@ impl LocalCluster {
             shape: shape.clone(),
             joined: BTreeSet::new(),
         };
-        for node in cluster.nodes() {
-            let path = cluster.config_path(node);
-            std::fs::write(&path, cluster.config(node)).map_err(io_error(path.display().to_string()))?;
+        if shape.tls {
+            Authority::create(&dir.join(PKI), pki::CLUSTER)?.issue(
+                &admin(),
+                &[],
+                pki::from_now(pki::YEAR),
+            )?;
         }
+        cluster.nodes().try_for_each(|node| cluster.configure(node))?;
         cluster.start_stopped()?;
         Ok(cluster)
     }
@@ -185,6 +203,11 @@ impl LocalCluster {
         SocketAddr::new(own.ip(), own.port() + ADMIN_PORT_OFFSET)
     }
 
+    /// The files of a client with all rights, if the nodes use TLS.
+    pub(crate) fn admin_files(&self) -> Option<Files> {
+        self.shape.tls.then(|| Authority::files(&self.dir.join(PKI), &admin()))
+    }
+
     /// Shards of each node.
     pub(crate) fn shards(&self) -> u32 {
         self.shape.shards
@@ -226,8 +249,7 @@ impl LocalCluster {
         self.addresses.extend(more);
         self.running.push(None);
         let node = self.addresses.len() as u64;
-        let path = self.config_path(node);
-        std::fs::write(&path, self.config(node)).map_err(io_error(path.display().to_string()))?;
+        self.configure(node)?;
         self.joined.insert(node);
         self.spawn(node).map(|_| node)
     }
@@ -284,6 +306,22 @@ impl LocalCluster {
 
     fn log_path(&self, node: u64) -> PathBuf {
         self.dir.join(format!("n{node}.log"))
+    }
+
+    /// Writes the configuration of a node, and its certificate.
+    fn configure(&self, node: u64) -> Result<(), ClusterError> {
+        let (path, mut text) = (self.config_path(node), self.config(node));
+        if self.shape.tls {
+            let Files { ca, certificate, key } = Authority::open(&self.dir.join(PKI))?.issue(
+                &Principal::Node(NodeId(node)),
+                &[],
+                pki::from_now(pki::YEAR),
+            )?;
+            text += &format!(
+                "\n[security]\nmode = \"tls\"\nca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n"
+            );
+        }
+        std::fs::write(&path, text).map_err(io_error(path.display().to_string()))
     }
 
     fn config(&self, node: u64) -> String {

@@ -50,6 +50,13 @@ impl Logging {
     pub(crate) fn begin(default: &str) -> Logging {
         let filter = tracing_subscriber::EnvFilter::try_from_env("TIDELOG_LOG")
             .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
+        // A node keeps its audit lines at every level.
+        let is_node = default == "info";
+        let filter = "audit=info"
+            .parse()
+            .into_iter()
+            .filter(|_| is_node)
+            .fold(filter, |all, audit| all.add_directive(audit));
         let stderr = std::io::stderr();
         let terminal = std::io::IsTerminal::is_terminal(&stderr);
         // Duplicate the descriptor, because the lock of std's stderr must stay free for a panic while a write is stuck.

@@ -4,6 +4,7 @@
 
 use crate::failure::Failure;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::{NodeStatus, PartitionStatus};
@@ -173,17 +174,22 @@ fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<V
 /// Like [`ask_all`], without the nodes that have left the cluster. The other nodes' configurations name initial members for ever.
 pub(crate) fn members(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<Line>, Failure> {
     let mut lines = ask_within(client, given, timeout)?;
-    let cores = lines.iter().flat_map(Line::partitions).filter(|p| p.partition == PartitionId::CORE);
-    let Some(core) = cores.max_by_key(|core| (core.last_generation, core.last)).cloned() else {
-        return Ok(lines);
-    };
-    let is_member =
-        |node: NodeId| [&core.voters, &core.outgoing, &core.learners].iter().any(|of| of.contains(&node));
+    let Some(members) = of_core(&lines) else { return Ok(lines) };
     let is_given = |line: &Line| given.iter().any(|address| address.to_string() == line.status.address);
     lines.retain(|line| {
-        line.reachable || line.status.node == NodeId(0) || is_member(line.status.node) || is_given(line)
+        line.reachable
+            || line.status.node == NodeId(0)
+            || members.contains(&line.status.node)
+            || is_given(line)
     });
     Ok(lines)
+}
+
+/// The members of the consistent core, which are all nodes, according to its newest replica that has answered.
+pub(crate) fn of_core(lines: &[Line]) -> Option<BTreeSet<NodeId>> {
+    let cores = lines.iter().flat_map(Line::partitions).filter(|p| p.partition == PartitionId::CORE);
+    let core = cores.max_by_key(|core| (core.last_generation, core.last))?;
+    Some([&core.voters, &core.outgoing, &core.learners].into_iter().flatten().copied().collect())
 }
 
 /// Fails if no node has answered.

@@ -9,7 +9,7 @@ use core::time::Duration;
 use tidelog_io::{BackEnd, Completion, Io, IoClass, IoOptions, Wait, open_back_end};
 use tidelog_net::ClientOptions;
 use tidelog_net::client::wire::{self, ClientCore, ClientRequest};
-use tidelog_types::{Address, PartitionId, filled};
+use tidelog_types::{PartitionId, filled};
 
 /// Most connections to one node.
 const CONNECTIONS_MAX: u32 = 4096;
@@ -19,8 +19,8 @@ const SOCKETS_MAX: usize = 16_000;
 /// The options for reaching a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Addresses of the cluster's nodes.
-    pub addresses: Vec<Address>,
+    /// Addresses of the cluster's nodes, and credentials.
+    pub client: ClientOptions,
     /// Connections to each node. With one per writer, each has one record in flight. With fewer, records are pipelined.
     pub connections: u32,
     /// Partitions written to.
@@ -51,7 +51,7 @@ impl ClusterTarget {
     /// If the options are out of bounds or the back-end cannot be opened.
     pub fn open(options: &ClusterOptions) -> Result<ClusterTarget, BenchError> {
         let wrong = |what: String| Err(BenchError::Options(what));
-        if options.addresses.is_empty() {
+        if options.client.addresses.is_empty() {
             return wrong("a cluster needs at least one address".into());
         }
         if !(1..=CONNECTIONS_MAX).contains(&options.connections) {
@@ -61,7 +61,7 @@ impl ClusterTarget {
             ));
         }
         // Room for the connections to the shard that leads each partition, and to the shards that redirect to it.
-        let shards = options.addresses.len().max(3) + 2 * options.partitions.len();
+        let shards = options.client.addresses.len().max(3) + 2 * options.partitions.len();
         let sockets = (options.connections as usize).saturating_mul(shards);
         let io_options = filled!(IoOptions {
             connections_max: (sockets + 16).min(SOCKETS_MAX) as u16,
@@ -70,7 +70,9 @@ impl ClusterTarget {
         let io = open_back_end(BackEnd::best(), &io_options)?;
         let in_flight = options.in_flight_max as usize;
         let core = ClientCore::new(
-            ClientOptions::at(options.addresses.clone())
+            options
+                .client
+                .clone()
                 .connections_per_node(options.connections)
                 .timeout(options.timeout)
                 .in_flight_max(in_flight)

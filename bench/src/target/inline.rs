@@ -114,6 +114,7 @@ impl Target for InlineTarget {
             conditions: None,
             batch: payload.into(),
             payload_crc,
+            by: tidelog_types::PrincipalId::NONE,
         };
         self.mailbox.borrow_mut().requests.push((tag, request));
     }

@@ -180,7 +180,7 @@ impl Append {
             Way::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
             _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions)),
             _ => Box::new(ClusterTarget::open(&ClusterOptions {
-                addresses: subject.addresses.clone(),
+                client: subject.options.clone(),
                 connections: self.connections(),
                 partitions: partitions.iter().map(Partition::id).collect(),
                 in_flight_max,

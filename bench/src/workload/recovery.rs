@@ -58,7 +58,7 @@ impl Recovery {
             nodes.restart()?;
             span.figure("open_ms", clock::now().since(began).as_secs_f64() * 1e3);
             // The old client would add its pause between attempts to connect.
-            partition = connect(&subject.addresses)?.cluster().partition_by_id(partition.id());
+            partition = connect(&subject.options)?.cluster().partition_by_id(partition.id());
             let first = partition.append(payloads.make(Stamp { writer: 0, sequence: 0 })).wait();
             let first = first.map_err(cannot("append after the restart"))?.offsets.start;
             span.figure("first_ack_ms", clock::now().since(began).as_secs_f64() * 1e3);

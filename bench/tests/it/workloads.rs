@@ -126,7 +126,7 @@ fn a_running_cluster_gets_a_log_of_the_run_s_own_and_loses_it_again() {
     let (_dir, config) = small();
     let node = tidelog_net::open(config).unwrap();
     let logs = || Vec::from_iter(node.cluster().list_logs().wait().unwrap().into_iter().map(|log| log.name));
-    let log = OwnLog::connect(vec![node.ready().address.unwrap().into()]).unwrap();
+    let log = OwnLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
     let run = short(Site::Cluster { log: &log, servers: &[], dir: None });
     for (connections, used) in [(None, 8), (Some(2), 2)] {
         let report = measure(run, |run| Append { connections, ..CLOSED }.run(run));

@@ -1,7 +1,7 @@
 //! One configuration key: its type and bounds, and how its value is read into a [`Config`] and written back.
 
 use super::unit;
-use super::{BackEnd, Config, InitialMember, PlaceCheck, Switch, SyncMethod};
+use super::{BackEnd, Config, InitialMember, PlaceCheck, SecurityMode, Switch, SyncMethod};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -98,6 +98,10 @@ pub(super) enum Kind {
     Address(Field<Option<Address>>, &'static str),
     Zone(Field<String>),
     Path(Field<PathBuf>),
+    /// A path, or "none".
+    File(Field<Option<PathBuf>>),
+    Clients(Field<Vec<String>>),
+    Security(Field<SecurityMode>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
     Place(Field<PlaceCheck>),
@@ -124,6 +128,8 @@ const BACK_ENDS: [(&str, BackEnd); 3] =
     [("auto", BackEnd::Auto), ("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
 const PLACES: [(&str, PlaceCheck); 2] =
     [("checked", PlaceCheck::Checked), ("unchecked", PlaceCheck::Unchecked)];
+const MODES: [(&str, SecurityMode); 3] =
+    [("auto", SecurityMode::Auto), ("tls", SecurityMode::Tls), ("open", SecurityMode::Open)];
 const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)];
 const SYNCS: [(&str, SyncMethod); 3] =
     [("auto", SyncMethod::Auto), ("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
@@ -155,8 +161,12 @@ impl Key {
             Kind::Address(..) => "IP:port or host:port, or \"none\"",
             Kind::Zone(_) => "a name, or \"none\"",
             Kind::Path(_) => "a path",
+            Kind::File(_) => "a path, or \"none\"",
+            Kind::Clients(_) => "names in one text, separated by commas",
             Kind::Flag(_) => "true or false",
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) | Kind::Security(_) => {
+                "a word"
+            }
             Kind::InitialMembers(_) => {
                 "a list of { id, address } or { id, addresses = [one for each shard] }"
             }
@@ -180,7 +190,9 @@ impl Key {
             Kind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
             Kind::Address(..) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
             Kind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
-            Kind::Path(_) => "not empty".into(),
+            Kind::Path(_) | Kind::File(_) => "not empty".into(),
+            Kind::Clients(_) => "any number".into(),
+            Kind::Security(_) => words(&MODES),
             Kind::BackEnd(_) => words(&BACK_ENDS),
             Kind::Sync(_) => words(&SYNCS),
             Kind::Place(_) => words(&PLACES),
@@ -238,6 +250,11 @@ impl Key {
                 zone => quoted(zone),
             },
             Kind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
+            Kind::File(field) => {
+                quoted(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
+            }
+            Kind::Clients(field) => quoted(&(field.get)(config).join(",")),
+            Kind::Security(field) => quoted(word(&MODES, (field.get)(config))),
             Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
             Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
             Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
@@ -355,12 +372,20 @@ impl Key {
                 }
                 *(field.set)(config) = if text == NO_ZONE { String::new() } else { text.into() };
             }
-            Kind::Path(field) => {
-                if text.is_empty() || text.contains('\0') {
-                    return Err("must be a path that is not empty and has no NUL in it".into());
-                }
-                *(field.set)(config) = text.into();
+            Kind::Path(_) | Kind::File(_) if text.is_empty() || text.contains('\0') => {
+                return Err("must be a path that is not empty and has no NUL in it".into());
             }
+            Kind::Path(field) => *(field.set)(config) = text.into(),
+            Kind::File(field) => *(field.set)(config) = (text != "none").then(|| text.into()),
+            Kind::Clients(field) => {
+                let names = text.split_terminator(',').map(str::trim);
+                let names =
+                    names.map(|name| tidelog_types::Principal::check_name(name).map(|()| name.to_owned()));
+                *(field.set)(config) = names
+                    .collect::<Result<_, _>>()
+                    .map_err(|why| format!("must be {}: {why}", self.unit()))?;
+            }
+            Kind::Security(field) => *(field.set)(config) = chosen(&MODES, text)?,
             Kind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
             Kind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
             Kind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,

@@ -76,6 +76,8 @@ pub struct Config {
     pub scrub: ScrubSection,
     /// `[admin]`.
     pub admin: AdminSection,
+    /// `[security]`.
+    pub security: SecuritySection,
     /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
     /// because it applies to one start only.
     pub joins: bool,
@@ -355,6 +357,51 @@ pub struct AdminSection {
     pub slow_write: Duration,
     /// The bytes of one partition from which a cursor counts as behind.
     pub cursor_bytes: u64,
+    /// Whether the metrics need TLS and a certificate.
+    pub tls: bool,
+}
+
+/// Who may talk to the node. `docs/security.md` describes the modes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct SecuritySection {
+    /// The mode as it is configured. See [`Self::dials_tls`] and [`Self::accepts_plain`].
+    pub mode: SecurityMode,
+    /// The PEM file of the trusted authorities.
+    pub ca: Option<PathBuf>,
+    /// The PEM file of the node's certificate.
+    pub certificate: Option<PathBuf>,
+    /// The PEM file of its private key.
+    pub key: Option<PathBuf>,
+    /// The clients that have all rights without a grant.
+    pub admins: Vec<String>,
+    /// Whether a node that dials TLS still accepts connections without it.
+    pub accept_plain: bool,
+}
+
+impl SecuritySection {
+    /// Whether the node's own connections use TLS.
+    pub fn dials_tls(&self) -> bool {
+        self.mode == SecurityMode::Tls || self.mode == SecurityMode::Auto && self.certificate.is_some()
+    }
+
+    /// Whether anybody who reaches a port has all rights.
+    pub fn accepts_plain(&self) -> bool {
+        self.accept_plain || !self.dials_tls()
+    }
+}
+
+/// The value of `security.mode`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum SecurityMode {
+    /// [`Self::Tls`] if there is a certificate. Otherwise [`Self::Open`], but only on a loopback address.
+    #[default]
+    Auto,
+    /// TLS 1.3 with certificates on both sides.
+    Tls,
+    /// No authentication and no encryption, for a trusted network.
+    Open,
 }
 
 /// The origin of a value.
@@ -684,7 +731,8 @@ impl Config {
                 removed_age: Duration::ZERO,
             },
             scrub: ScrubSection { rate: 0, every: Duration::ZERO },
-            admin: AdminSection { listen: None, slow_write: Duration::ZERO, cursor_bytes: 0 },
+            admin: AdminSection { listen: None, slow_write: Duration::ZERO, cursor_bytes: 0, tls: false },
+            security: SecuritySection::default(),
             joins: false,
             seeds: Vec::new(),
             origins: BTreeMap::new(),

@@ -124,6 +124,17 @@ pub(super) static RELATIONS: &[Relation] = &[
         },
     },
     Relation {
+        rule: "security.ca, security.certificate and security.key are set together, and TLS needs them",
+        keys: &["security.certificate", "security.ca", "security.key", "security.mode", "admin.tls"],
+        warning: false,
+        check: |c| {
+            let set = [&c.security.ca, &c.security.certificate, &c.security.key].map(Option::is_some);
+            (set.contains(&false) && (set.contains(&true) || c.security.dials_tls() || c.admin.tls)).then(|| {
+                "is one of three files that TLS needs: set security.ca, security.certificate and security.key (`tidelog pki` makes them)".into()
+            })
+        },
+    },
+    Relation {
         rule: "cluster.replication is at most the number of cluster.nodes",
         keys: &["cluster.replication", "cluster.nodes", "node.id"],
         warning: false,

@@ -108,11 +108,15 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                 assert!(complaint(key, "\"db\"").problem.contains("host:port"));
                 vec![]
             }
-            Kind::Path(_) => {
+            Kind::Clients(_) => {
+                assert!(complaint(key, "\"a,b c\"").problem.contains("letters"));
+                vec![]
+            }
+            Kind::Path(_) | Kind::File(_) => {
                 assert!(complaint(key, "\"\"").problem.contains("not empty"));
                 vec![]
             }
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => {
+            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) | Kind::Security(_) => {
                 vec!["\"magic\"".into()]
             }
             Kind::Flag(_) => vec!["\"yes\"".into()],
@@ -153,7 +157,7 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
         ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, allocate_from, sync"),
         // Nothing implements this section, so accepting it would mislead.
-        ("[security]\nmode = \"tls\"\n", 1, 2, "there are admin, cluster, io"),
+        ("[trust]\nmode = \"tls\"\n", 1, 2, "there are admin, cluster, io"),
         ("[wall]\n", 1, 2, "is [wal] meant?"),
         ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
     ] {

@@ -8,7 +8,7 @@ use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use tidelog_types::{LogId, LogName, LogSettings};
+use tidelog_types::{LogId, LogName, LogSettings, PrincipalId};
 
 /// The name of the log with which a cluster begins.
 pub const DEFAULT_LOG: &str = LogName::DEFAULT;
@@ -76,6 +76,8 @@ pub struct LogInfo {
     pub partitions: PartitionIds,
     /// The number of partitions that have not reported these settings, or their deletion.
     pub pending: u32,
+    /// The client that has created it, whose quota it counts for.
+    pub owner: PrincipalId,
 }
 
 impl LogInfo {

@@ -2,15 +2,16 @@
 //!
 //! The order of the variants is part of the format: new ones come last.
 
+use crate::access::AccountChange;
 use crate::catalog::{Goal, LogRefusal, LogSpec};
 use crate::groups::Assignment;
-use crate::map::Members;
+use crate::map::{Map, Members};
 use crate::plan::{Planned, Site};
 use crate::query::LogView;
 use crate::register::Stated;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, ResourceId};
+use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, PrincipalId, ResourceId};
 
 /// The most items of a command's list that are applied. A longer [`Command::Keep`] is refused. The nodes' own commands
 /// are cut short instead: their senders check the state and resend what is missing.
@@ -165,6 +166,13 @@ pub enum Command {
     },
     /// Reports the settings or the deletion that partitions have committed. Only nodes send it.
     Attained(Vec<(PartitionId, Goal)>),
+    /// Changes the rights or the quotas of a client.
+    Account {
+        /// The name in its certificate.
+        name: String,
+        /// The change.
+        change: AccountChange,
+    },
 }
 
 impl Command {
@@ -211,6 +219,29 @@ impl Command {
         )
     }
 
+    /// Returns the part of a report that the node `from` may make: about itself, and about partitions that it can lead.
+    /// The map may be older than the sender's leadership, so a report of members counts if these include the sender.
+    pub fn reported_by(mut self, from: NodeId, map: &Map) -> Option<Command> {
+        let has_replica = |partition: PartitionId| {
+            map.held(partition).is_some_and(|held| held.members.has(from))
+                || map.order(partition).is_some_and(|order| order.names(from))
+        };
+        fn any_left<T>(items: &mut Vec<T>, keeps: impl Fn(&T) -> bool) -> bool {
+            items.retain(keeps);
+            !items.is_empty()
+        }
+        let counts = match &mut self {
+            Command::ReportDisk { node, .. } => *node == from,
+            Command::Report(items) => {
+                any_left(items, |(id, members)| members.voters.contains(&from) || has_replica(*id))
+            }
+            Command::Confirm(items) => any_left(items, |(id, _)| has_replica(*id)),
+            Command::Attained(items) => any_left(items, |(id, _)| has_replica(*id)),
+            _ => false,
+        };
+        counts.then_some(self)
+    }
+
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
     pub fn skipped_by(payload: &[u8]) -> Option<Index> {
         // A skip's two numbers take at most 20 bytes, so longer commands need not be decoded.
@@ -243,12 +274,25 @@ impl Command {
         postcard::to_allocvec(self).expect("commands are made of numbers, texts and lists")
     }
 
-    /// Decodes the payload of a record. Returns `None` if the bytes are not a command that this version knows.
+    /// Decodes a command as a client sends it. Returns `None` if the bytes are not a command that this version knows.
     pub fn decode(payload: &[u8]) -> Option<Command> {
-        postcard::take_from_bytes(payload)
-            .ok()
-            .filter(|(_, rest)| rest.is_empty())
+        Command::decode_authored(payload)
+            .filter(|(_, by)| *by == PrincipalId::NONE)
             .map(|(command, _)| command)
+    }
+
+    /// Appends the author to an encoded command. The node that has the client's connection does this.
+    pub fn with_author(encoded: &[u8], by: PrincipalId) -> Vec<u8> {
+        if by == PrincipalId::NONE { encoded.to_vec() } else { [encoded, &by.get().to_le_bytes()].concat() }
+    }
+
+    /// Decodes the payload of a record: a command and its author.
+    pub fn decode_authored(payload: &[u8]) -> Option<(Command, PrincipalId)> {
+        match postcard::take_from_bytes(payload).ok()? {
+            (command, []) => Some((command, PrincipalId::NONE)),
+            (_, [0, 0, 0, 0]) => None,
+            (command, by) => Some((command, PrincipalId(u32::from_le_bytes(by.try_into().ok()?)))),
+        }
     }
 }
 
@@ -287,6 +331,9 @@ pub enum Outcome {
     Log(LogView),
     /// Nothing has changed: the command for a log was refused.
     LogRefused(LogRefusal),
+    /// Nothing has changed: the command exceeds a quota of its author, or uses what belongs to another principal. The
+    /// client gets this as an error.
+    Denied(String),
 }
 
 impl Outcome {

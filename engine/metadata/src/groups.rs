@@ -68,7 +68,7 @@ impl Leases {
         at: Position,
         name: String,
         tasks: u32,
-        holder: String,
+        (holder, owner): (String, tidelog_types::PrincipalId),
         time_ms: u32,
     ) -> Outcome {
         if let Some(refused) = unusable("group", &name).or_else(|| untimely(time_ms)) {
@@ -98,7 +98,7 @@ impl Leases {
             }
             None => (tasks.into(), None),
         };
-        let id = match self.add(at, claim.clone(), holder, time_ms, new) {
+        let id = match self.add(at, claim.clone(), (holder, owner), time_ms, new) {
             Ok(id) => id,
             Err(refused) => return refused,
         };
@@ -220,7 +220,7 @@ mod tests {
     }
 
     fn join(leases: &mut Leases, index: u64, holder: &str) -> u64 {
-        match leases.join(at(index), "jobs".into(), 7, holder.into(), 1000) {
+        match leases.join(at(index), "jobs".into(), 7, (holder.into(), Default::default()), 1000) {
             Outcome::Granted { lease, .. } => lease,
             other => panic!("{other:?}"),
         }
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn tasks_are_spread_over_those_who_are_there() {
         let mut leases = Leases::default();
-        let refused = leases.join(at(1), "jobs".into(), 0, "a".into(), 1000);
+        let refused = leases.join(at(1), "jobs".into(), 0, ("a".into(), Default::default()), 1000);
         assert!(matches!(refused, Outcome::Refused(why) if why.contains("no such group")));
         let one = join(&mut leases, 2, "a");
         assert_eq!(settle(&mut leases, 10), (vec![one; 7], 0));
@@ -272,7 +272,7 @@ mod tests {
         assert!(leases.end(at(60), two, Some(kept)).is_some());
         let (held, asked) = settle(&mut leases, 70);
         assert!(!held.contains(&two) && !held.contains(&0) && asked == 0, "{held:?}");
-        let refused = leases.join(at(80), "jobs".into(), 8, "d".into(), 1000);
+        let refused = leases.join(at(80), "jobs".into(), 8, ("d".into(), Default::default()), 1000);
         assert!(matches!(refused, Outcome::Refused(why) if why.contains("has 7 tasks")));
     }
 

@@ -4,11 +4,13 @@
 //! the higher version was written later. A change may name the version that the key must have, and is refused
 //! otherwise: two programs that change the same key notice each other.
 
+use crate::access::Owned;
 use crate::command::Outcome;
 use crate::history::{Change, History};
 use crate::pages::{Page, Pages};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tidelog_types::PrincipalId;
 
 /// Most bytes of a key.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -26,6 +28,8 @@ pub(crate) struct Value {
     pub(crate) bytes: Vec<u8>,
     /// The lease that the key is attached to, or 0 for none.
     pub(crate) lease: u64,
+    /// The client that has written the value, whose quota it counts for.
+    pub(crate) owner: PrincipalId,
 }
 
 /// The key space.
@@ -35,6 +39,7 @@ pub(crate) struct Keys {
     pub(crate) version: u64,
     pub(crate) values: Pages<Value>,
     pub(crate) history: History,
+    pub(crate) owned: Owned,
     /// The total size of all entries.
     bytes: u64,
 }
@@ -50,7 +55,14 @@ impl Keys {
 
     /// Sets a key. `expected` is the version that it must have, where 0 means that it must not exist. `lease` is the
     /// lease to attach it to, or 0 for none.
-    pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>, expected: Option<u64>, lease: u64) -> Outcome {
+    pub(crate) fn put(
+        &mut self,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        expected: Option<u64>,
+        lease: u64,
+        owner: PrincipalId,
+    ) -> Outcome {
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Outcome::Refused(format!(
                 "a key has 1 to {KEY_BYTES_MAX} bytes, and this one has {}",
@@ -74,10 +86,12 @@ impl Keys {
                 "the key space is full: all keys and values have at most {SPACE_BYTES_MAX} bytes together. Delete some"
             ));
         }
+        before.inspect(|before| self.owned.count(before.owner, -1));
+        self.owned.count(owner, 1);
         self.version += 1;
         self.bytes = bytes;
         self.history.add(Change { version: self.version, key: key.clone(), value: Some(value.clone()) });
-        self.values.insert(key, Value { version: self.version, bytes: value, lease });
+        self.values.insert(key, Value { version: self.version, bytes: value, lease, owner });
         Outcome::Done { version: self.version }
     }
 
@@ -97,6 +111,7 @@ impl Keys {
         for key in keys {
             if let Some(before) = self.values.remove(key) {
                 self.bytes -= size(key, &before.1.bytes);
+                self.owned.count(before.1.owner, -1);
                 self.version = version;
                 self.history.add(Change { version, key: key.clone(), value: None });
             }
@@ -126,6 +141,7 @@ impl Keys {
     /// Adds a page of a snapshot. Returns false if the page is invalid.
     pub(crate) fn restore(&mut self, page: Page<Value>) -> bool {
         self.bytes += page.iter().map(|entry| size(&entry.0, &entry.1.bytes)).sum::<u64>();
+        page.iter().for_each(|entry| self.owned.count(entry.1.owner, 1));
         let known = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
         known && self.values.append(page)
     }
@@ -142,7 +158,7 @@ mod tests {
     use super::*;
 
     fn put(keys: &mut Keys, key: &str, value: &str, expected: Option<u64>) -> Outcome {
-        keys.put(key.into(), value.into(), expected, 0)
+        keys.put(key.into(), value.into(), expected, 0, Default::default())
     }
 
     #[test]
@@ -166,24 +182,33 @@ mod tests {
             Outcome::Refused(why) => assert!(why.contains(expected), "{why}"),
             other => panic!("{other:?}"),
         };
-        refused(keys.put(vec![], vec![], None, 0), "a key has 1 to 1024 bytes, and this one has 0");
-        refused(keys.put(vec![1; 1025], vec![], None, 0), "this one has 1025");
-        refused(keys.put(vec![1], vec![0; VALUE_BYTES_MAX + 1], None, 0), "a value has at most 24576 bytes");
+        refused(
+            keys.put(vec![], vec![], None, 0, Default::default()),
+            "a key has 1 to 1024 bytes, and this one has 0",
+        );
+        refused(keys.put(vec![1; 1025], vec![], None, 0, Default::default()), "this one has 1025");
+        refused(
+            keys.put(vec![1], vec![0; VALUE_BYTES_MAX + 1], None, 0, Default::default()),
+            "a value has at most 24576 bytes",
+        );
         let mut last = 0u32;
         while let Outcome::Done { .. } =
-            keys.put(last.to_be_bytes().to_vec(), vec![0; VALUE_BYTES_MAX], None, 0)
+            keys.put(last.to_be_bytes().to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default())
         {
             last += 1;
         }
         assert!(
             u64::from(last) * VALUE_BYTES_MAX as u64 > SPACE_BYTES_MAX - (64 << 10) - u64::from(last) * 68
         );
-        refused(keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0), "the key space is full");
-        let smaller = keys.put(0u32.to_be_bytes().to_vec(), vec![], None, 0);
+        refused(
+            keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default()),
+            "the key space is full",
+        );
+        let smaller = keys.put(0u32.to_be_bytes().to_vec(), vec![], None, 0, Default::default());
         assert!(matches!(smaller, Outcome::Done { .. }), "who makes a value smaller is not refused");
         assert!(matches!(keys.delete(&1u32.to_be_bytes(), None), Outcome::Done { .. }));
         assert!(matches!(
-            keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0),
+            keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default()),
             Outcome::Done { .. }
         ));
     }

@@ -10,6 +10,7 @@
 //! refuses a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its
 //! lease has ended cannot write after the next holder.
 
+use crate::access::Owned;
 use crate::command::{ITEMS_MAX, Outcome};
 use crate::groups::Group;
 use crate::pages::Pages;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_types::{Generation, Position, ResourceId};
+use tidelog_types::{Generation, Position, PrincipalId, ResourceId};
 
 /// The shortest and longest duration of a lease, in milliseconds.
 pub const LEASE_TIME_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
@@ -47,6 +48,8 @@ pub enum Claim {
 pub(crate) struct Lease {
     pub(crate) claim: Claim,
     pub(crate) holder: String,
+    /// The client that alone may renew, use and end the lease.
+    pub(crate) owner: PrincipalId,
     pub(crate) time_ms: u32,
     /// The number of renewals.
     pub(crate) kept: u64,
@@ -156,6 +159,7 @@ pub(crate) struct Leases {
     /// The number of leases. `numbers` is the number of resources.
     pub(crate) count: u64,
     pub(crate) numbers: u64,
+    pub(crate) owned: Owned,
 }
 
 /// Returns a resource's number in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
@@ -261,15 +265,26 @@ impl Leases {
 
     /// Returns the invalidated lease that `holder` has for `claim`, if any.
     pub(crate) fn over_of(&self, claim: &Claim, holder: &str) -> Option<u64> {
+        self.held_by(claim, holder).filter(|id| self.is_over(*id))
+    }
+
+    /// Returns the lease that `holder` has for `claim`, if any.
+    pub(crate) fn held_by(&self, claim: &Claim, holder: &str) -> Option<u64> {
         let id = match claim {
             Claim::Resource(name) => self.resources.get(name.as_bytes())?.lease,
             Claim::Group(name) => *self.members.get(&member(name, holder))?,
         };
-        self.leases.get(&key(id)).filter(|lease| self.is_over(id) && lease.holder == holder).map(|_| id)
+        self.leases.get(&key(id)).filter(|lease| lease.holder == holder).map(|_| id)
     }
 
     /// Grants a resource to a holder. A repeated request gets the same lease.
-    pub(crate) fn grant(&mut self, at: Position, resource: String, holder: String, time_ms: u32) -> Outcome {
+    pub(crate) fn grant(
+        &mut self,
+        at: Position,
+        resource: String,
+        (holder, owner): (String, PrincipalId),
+        time_ms: u32,
+    ) -> Outcome {
         if let Some(refused) = untimely(time_ms) {
             return refused;
         }
@@ -289,7 +304,7 @@ impl Leases {
             return Outcome::Granted { lease: id, resource: number };
         }
         let claim = Claim::Resource(resource.clone());
-        let id = match self.add(at, claim.clone(), holder, time_ms, known.is_none().into()) {
+        let id = match self.add(at, claim.clone(), (holder, owner), time_ms, known.is_none().into()) {
             Ok(id) => id,
             Err(refused) => return refused,
         };
@@ -342,7 +357,7 @@ impl Leases {
         &mut self,
         at: Position,
         claim: Claim,
-        holder: String,
+        (holder, owner): (String, PrincipalId),
         time_ms: u32,
         new: u64,
     ) -> Result<u64, Outcome> {
@@ -355,9 +370,18 @@ impl Leases {
         self.make_room(new)?;
         let id = token(at);
         self.count += 1;
+        self.owned.count(owner, 1);
         self.leases.insert(
             key(id),
-            Lease { claim, holder, time_ms, kept: 0, kept_at: self.seconds.count, keys: Arc::default() },
+            Lease {
+                claim,
+                holder,
+                owner,
+                time_ms,
+                kept: 0,
+                kept_at: self.seconds.count,
+                keys: Arc::default(),
+            },
         );
         Ok(id)
     }
@@ -366,6 +390,7 @@ impl Leases {
     pub(crate) fn derive(&mut self) {
         for (id, lease) in self.leases.from(b"") {
             self.count += 1;
+            self.owned.count(lease.owner, 1);
             if let Claim::Group(group) = &lease.claim {
                 self.members.insert(member(group, &lease.holder), number(id));
             }
@@ -411,6 +436,7 @@ impl Leases {
         }
         let (_, lease) = Arc::unwrap_or_clone(self.leases.remove(&key(id))?);
         self.count -= 1;
+        self.owned.count(lease.owner, -1);
         tidelog_types::Branch::LeaseExpired.mark_if(kept.is_some());
         tidelog_types::Branch::LeaseEndsWithKeys.mark_if(lease.keys.len() > 1);
         let changed = token(at);

@@ -5,6 +5,7 @@
 //!
 //! | Module | Content |
 //! |---|---|
+//! | `access` | the rights and quotas of clients |
 //! | `catalog` | the logs: names, settings and partitions |
 //! | `ids` | the ids of partitions, and the meaning of an absent one |
 //! | `map`, `table` | the partition map: the current and the desired members of each partition |
@@ -30,6 +31,7 @@
     reason = "a refusal is an `Outcome`, and each command returns one anyway"
 )]
 
+mod access;
 mod catalog;
 mod command;
 mod forecast;
@@ -49,6 +51,7 @@ mod strays;
 mod table;
 mod voters;
 
+pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
 pub use catalog::{
     DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name,
 };
@@ -79,10 +82,10 @@ use keys::Keys;
 use leases::Leases;
 use pages::{Key, Pages};
 use std::io::{self, Cursor, Read};
-use tidelog_types::{Generation, Index, LogSettings, NodeId, Position};
+use tidelog_types::{Generation, Index, LogSettings, NodeId, Position, PrincipalId};
 
 /// The version of a snapshot's format.
-const SNAPSHOT_VERSION: u8 = 2;
+const SNAPSHOT_VERSION: u8 = 3;
 
 /// The state of the core.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -176,9 +179,15 @@ impl Core {
         self.map.rise_above(floor);
         self.keys.rise_above(floor);
         self.leases.rise_above(floor);
-        match Command::decode(command).map(Command::bounded) {
-            Some(Command::Put { key, value, expected, lease }) => self.put(key, value, expected, lease),
-            Some(Command::Delete { key, expected }) => {
+        let Some((command, by)) = Command::decode_authored(command) else {
+            return Outcome::Refused("this program does not know the command".into());
+        };
+        if let Err(why) = access::check(self, by, &command) {
+            return Outcome::Denied(why);
+        }
+        match command.bounded() {
+            Command::Put { key, value, expected, lease } => self.put(key, value, expected, lease, by),
+            Command::Delete { key, expected } => {
                 let before = self.keys.lease_of(&key);
                 let outcome = self.keys.delete(&key, expected);
                 if matches!(outcome, Outcome::Done { .. }) {
@@ -186,42 +195,48 @@ impl Core {
                 }
                 outcome
             }
-            Some(Command::Grant { resource, holder, time_ms }) => {
+            Command::Grant { resource, holder, time_ms } => {
                 self.end_over(at, &Claim::Resource(resource.clone()), &holder);
-                self.leases.grant(at, resource, holder, time_ms)
+                self.leases.grant(at, resource, (holder, by), time_ms)
             }
-            Some(Command::Join { group, tasks, holder, time_ms }) => {
+            Command::Join { group, tasks, holder, time_ms } => {
                 self.end_over(at, &Claim::Group(group.clone()), &holder);
-                self.leases.join(at, group, tasks, holder, time_ms)
+                self.leases.join(at, group, tasks, (holder, by), time_ms)
             }
-            Some(Command::Keep(ids)) => self.leases.keep(&ids),
-            Some(Command::Revoke(id)) => {
+            Command::Keep(ids) => self.leases.keep(&ids),
+            Command::Revoke(id) => {
                 self.end_lease(at, id, None);
                 Outcome::Done { version: self.keys.version }
             }
-            Some(Command::GiveBack { group, task, token }) => self.leases.give_back(at, &group, task, token),
-            Some(Command::Expire(over)) => {
+            Command::GiveBack { group, task, token } => self.leases.give_back(at, &group, task, token),
+            Command::Expire(over) => {
                 self.expire(at, &over);
                 Outcome::Done { version: self.keys.version }
             }
-            Some(Command::Skip(_)) => {
+            Command::Skip(_) => {
                 self.map.pass_skipped();
                 Outcome::Done { version: self.keys.version }
             }
-            Some(Command::Tick) => {
+            Command::Tick => {
                 self.leases.seconds.tick(at);
                 Outcome::Done { version: self.keys.version }
             }
-            Some(Command::Assign(decided)) => {
+            Command::Assign(decided) => {
                 self.leases.assign(at, &decided);
                 Outcome::Done { version: self.keys.version }
             }
-            Some(command) => self.map.apply(command),
-            None => Outcome::Refused("this program does not know the command".into()),
+            command => self.map.apply_as(by, command),
         }
     }
 
-    fn put(&mut self, key: Vec<u8>, value: Vec<u8>, expected: Option<u64>, lease: u64) -> Outcome {
+    fn put(
+        &mut self,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        expected: Option<u64>,
+        lease: u64,
+        by: PrincipalId,
+    ) -> Outcome {
         let before = self.keys.lease_of(&key);
         let name = if lease == before { Vec::new() } else { key.clone() };
         if lease != before
@@ -230,7 +245,7 @@ impl Core {
         {
             return refused;
         }
-        let outcome = self.keys.put(key, value, expected, lease);
+        let outcome = self.keys.put(key, value, expected, lease, by);
         if lease != before {
             let goes = if matches!(outcome, Outcome::Done { .. }) { before } else { lease };
             self.leases.detach(goes, &name);

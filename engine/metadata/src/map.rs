@@ -8,6 +8,7 @@
 
 mod logs;
 
+use crate::access::Access;
 use crate::catalog::{Catalog, DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
@@ -21,7 +22,7 @@ use crate::table::{Held, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
-use tidelog_types::{Incarnation, LogId, LogSettings, NodeId, PartitionId, Position};
+use tidelog_types::{Incarnation, LogId, LogSettings, NodeId, PartitionId, Position, PrincipalId};
 
 /// The number of versions and of ids that are left out behind skipped entries.
 const SKIPPED_GAP: u64 = 1 << 32;
@@ -136,6 +137,7 @@ pub struct Map {
     frozen: bool,
     /// Nodes whose disks are full, as these have reported it.
     full: BTreeSet<NodeId>,
+    access: Access,
 }
 
 impl Map {
@@ -164,6 +166,7 @@ impl Map {
                 replicas: replication,
                 partitions,
                 pending: 0,
+                owner: PrincipalId::NONE,
             });
         }
         Map {
@@ -179,6 +182,7 @@ impl Map {
             gone: BTreeSet::new(),
             frozen: false,
             full: BTreeSet::new(),
+            access: Access::default(),
         }
     }
 
@@ -347,6 +351,11 @@ impl Map {
         self.register.directory(node)
     }
 
+    /// The rights and quotas of clients.
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
     /// The data directories and addresses of the nodes.
     pub fn register(&self) -> &Register {
         &self.register
@@ -354,9 +363,9 @@ impl Map {
 
     /// The statement of a node, as it is recorded.
     pub fn statement(&self, node: NodeId) -> Option<Statement> {
-        let Registered { number, address, .. } = self.register.get(node)?;
+        let Registered { number, address, key, .. } = self.register.get(node)?;
         let zone = self.marks(node).map(|marks| marks.zone.clone()).unwrap_or_default();
-        Some(Statement { number: *number, address: address.clone(), zone })
+        Some(Statement { number: *number, address: address.clone(), zone, key: *key })
     }
 
     /// Returns the statement that [`Command::Record`] would store, or `None` if it would change nothing.
@@ -421,6 +430,11 @@ impl Map {
 
     /// Carries out a command.
     pub(crate) fn apply(&mut self, command: Command) -> Outcome {
+        self.apply_as(PrincipalId::NONE, command)
+    }
+
+    /// Carries out the command of a client.
+    pub(crate) fn apply_as(&mut self, by: PrincipalId, command: Command) -> Outcome {
         let changed = match command {
             Command::Report(reports) => {
                 let mut changed = false;
@@ -437,7 +451,7 @@ impl Map {
                 changed
             }
             Command::CreateLog { log, name, spec, sites } => {
-                let created = self.create_log(log, name, spec, &sites);
+                let created = self.create_log(log, by, name, spec, &sites);
                 return self.outcome(created);
             }
             Command::AlterLog { log, expected, spec, sites } => {
@@ -455,6 +469,10 @@ impl Map {
                 }
                 changed
             }
+            Command::Account { name, change } => match self.access.change(name, change, self.version + 1) {
+                Ok(()) => true,
+                Err(why) => return Outcome::Refused(why),
+            },
             Command::Left(node) => self.leave(node),
             Command::Joined(node) => self.joining.remove(&node),
             Command::Admit { stated, replaces } => match self.admit(stated, replaces) {
@@ -651,7 +669,7 @@ impl Map {
 
     /// Stores a node's data directory and statement.
     fn record(&mut self, Stated { node, incarnation, joined, statement }: Stated) -> Result<(), Outcome> {
-        let Statement { number, address, zone } = statement;
+        let Statement { number, address, zone, key } = statement;
         if zone.len() > ZONE_BYTES_MAX {
             return Err(Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes")));
         }
@@ -659,7 +677,7 @@ impl Map {
             return Err(Outcome::Refused("the register of nodes is full".into()));
         }
         self.mark(node, |marks| marks.zone = zone)?;
-        self.register.put(node, Registered { incarnation, joined, left: false, number, address });
+        self.register.put(node, Registered { incarnation, joined, left: false, number, address, key });
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Queries of the core's state. Every node answers them from its own copy.
 
+use crate::access::Account;
 use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
 use crate::groups::Task;
@@ -11,7 +12,7 @@ use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{LogId, NodeId, PartitionId, ResourceId};
+use tidelog_types::{LogId, NodeId, PartitionId, PrincipalId, ResourceId};
 
 /// Most bytes of an answer.
 pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
@@ -71,6 +72,8 @@ pub enum Query {
     },
     /// The fates of these partitions, of at most [`ITEMS_MAX`].
     Fates(Vec<PartitionId>),
+    /// The accounts of clients, from this id on.
+    Accounts(PrincipalId),
 }
 
 /// The answer to a [`Query`].
@@ -148,6 +151,13 @@ pub enum Answer {
     },
     /// The fates of partitions, in the order of the query.
     Fates(Vec<Fate>),
+    /// Some accounts.
+    Accounts {
+        /// The accounts, in the order of their ids.
+        accounts: Vec<Account>,
+        /// The first id of the next answer.
+        next: Option<PrincipalId>,
+    },
 }
 
 /// A log in an answer.
@@ -383,6 +393,10 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
             Answer::Logs { logs, more: rest.is_some() }
         }
         Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.fate(*id)).collect()),
+        &Query::Accounts(first) => {
+            let (accounts, next) = fitting(map.access().from(first).cloned());
+            Answer::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
+        }
         Query::FullNodes => Answer::FullNodes(map.full().collect()),
         &Query::Partitions(first) => {
             let views = map.from(first).map(|(partition, held)| PartitionView {
@@ -419,7 +433,7 @@ mod tests {
     fn keys_are_listed_by_their_first_bytes() {
         let mut space = Keys::default();
         for number in 0..40u8 {
-            space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0);
+            space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0, Default::default());
         }
         let (mut behind, mut seen, mut answers) = (None, Vec::new(), 0);
         loop {

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_types::{Address, Incarnation, NodeId};
+use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId};
 
 /// Most nodes in the register. Nodes that have left make room for others.
 const NODES_MAX: usize = 1024;
@@ -23,6 +23,8 @@ pub struct Statement {
     pub address: Address,
     /// The node's zone. If it is empty, the node shares no zone.
     pub zone: String,
+    /// The key with which its data directory proves itself over TLS, or `None` if the node has no certificate.
+    pub key: Option<DirectoryKey>,
 }
 
 impl Statement {
@@ -57,6 +59,8 @@ pub struct Registered {
     pub number: u64,
     /// The address of its statement.
     pub address: Address,
+    /// The key of its statement.
+    pub key: Option<DirectoryKey>,
 }
 
 /// The register of nodes, with the directories that were replaced.
@@ -149,7 +153,7 @@ pub(crate) mod tests {
 
     fn stated(incarnation: u64, number: u64, port: u16) -> Stated {
         let statement =
-            Statement { number, address: format!("db:{port}").parse().unwrap(), zone: "a".into() };
+            Statement { number, address: format!("db:{port}").parse().unwrap(), zone: "a".into(), key: None };
         Stated { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
     }
 

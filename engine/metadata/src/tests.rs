@@ -454,8 +454,12 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
             (node(), [extreme(), extreme(), extreme()], any::<[bool; 2]>()).prop_map(
                 |(node, numbers, [joined, admits])| {
                     let [incarnation, replaces, _] = numbers.map(tidelog_types::Incarnation);
-                    let statement =
-                        Statement { number: numbers[2], address: "db:1".parse().unwrap(), zone: "a".into() };
+                    let statement = Statement {
+                        number: numbers[2],
+                        address: "db:1".parse().unwrap(),
+                        zone: "a".into(),
+                        key: None,
+                    };
                     let stated = Stated { node, incarnation, joined, statement };
                     match admits {
                         true => Command::Admit { stated, replaces: Some(replaces).filter(|it| it.0 != 0) },

@@ -204,6 +204,12 @@ pub enum RequestError {
         /// The reason in words, and advice.
         why: String,
     },
+    /// The client lacks the right, has reached a quota, or has named the session or the lease of another principal.
+    #[error("denied: {why}")]
+    Denied {
+        /// The reason in words, and advice.
+        why: String,
+    },
     /// The request itself is wrong.
     #[error("invalid request: {why}")]
     Invalid {
@@ -293,6 +299,7 @@ impl RequestError {
             | E::Ahead { .. }
             | E::NotTransferred { .. }
             | E::Unavailable { .. }
+            | E::Denied { .. }
             | E::Invalid { .. }
             | E::MembersUnchanged { .. } => Outcome::NotDone,
         }

@@ -151,6 +151,10 @@ pub struct Traffic {
     pub peer_sent_bytes: u64,
     /// Bytes from peers.
     pub peer_received_bytes: u64,
+    /// Connections and requests that were refused for lack of a certificate, a right or a quota.
+    pub denials: u64,
+    /// The time at which the node's certificate expires, in milliseconds since 1970, if it has one.
+    pub certificate_expiry_ms: Option<u64>,
 }
 
 /// The replicas of a shard, including that of the consistent core. A shard counts 4,000 of them in a second.
@@ -226,6 +230,8 @@ pub enum SymptomKind {
     PartitionStuck,
     /// A cursor holds many bytes back.
     CursorBehind,
+    /// The node's certificate expires within two weeks, or has expired.
+    CertificateExpires,
     /// A kind that only a later version knows.
     #[default]
     #[serde(other)]
@@ -234,7 +240,7 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 10] = [
+    pub const NAMES: [(SymptomKind, &str); 11] = [
         (SymptomKind::DiskFull, "disk_full"),
         (SymptomKind::NodeSlow, "node_slow"),
         (SymptomKind::DiskSlow, "disk_slow"),
@@ -245,6 +251,7 @@ impl SymptomKind {
         (SymptomKind::MoveStuck, "move_stuck"),
         (SymptomKind::PartitionStuck, "partition_stuck"),
         (SymptomKind::CursorBehind, "cursor_behind"),
+        (SymptomKind::CertificateExpires, "certificate_expires"),
     ];
 
     /// Its name.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
-    Address, AppendOptions, At, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
+    Address, AppendOptions, At, Fence, Generation, Index, NodeId, Offset, PartitionId, Position, PrincipalId,
     ReplicatedMs, SessionKey, SessionRef,
 };
 
@@ -157,6 +157,8 @@ pub enum Request {
         batch: Batch,
         /// CRC32C of the batch's payload, computed by the client.
         payload_crc: u32,
+        /// The client that sends it. This is not on the wire: the node that has the connection sets it.
+        by: PrincipalId,
     },
     /// Open a session, or find the one that is open under the same key.
     OpenSession {
@@ -332,7 +334,7 @@ impl Request {
         let conditional = expected.is_some() || fence.is_some();
         let conditions = conditional.then_some(Conditions { expected, fence });
         let payload_crc = tidelog_types::checksum(batch.payload());
-        Request::Append { partition, session, conditions, batch, payload_crc }
+        Request::Append { partition, session, conditions, batch, payload_crc, by: PrincipalId::NONE }
     }
 
     /// The bytes of the records or of the command that the request writes.

@@ -53,7 +53,7 @@ pub struct NodeStatus {
     /// The id of the consistent core. It is the same in every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub core_partition: Option<PartitionId>,
-    /// The version of the node's copy of the partition map, if it has one.
+    /// The version of the partition map that all shards of the node have, if they have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<u64>,
     /// Peers to which the node has an established connection.

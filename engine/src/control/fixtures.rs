@@ -31,7 +31,7 @@ pub(super) fn address(node: u64) -> Address {
 
 /// The statement of an initial member.
 pub(super) fn stated(node: u64) -> Stated {
-    let statement = Statement { number: 1, address: address(node), zone: String::new() };
+    let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
     Stated { node: NodeId(node), incarnation: Incarnation(node), joined: false, statement }
 }
 

@@ -15,11 +15,12 @@ pub use file::{put_statement, read_statement};
 pub use tidelog_metadata::{Stated, Statement};
 
 use crate::model::bootstrap::Hello;
+use crate::model::roster::Roster;
 use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{Map, Register};
-use tidelog_types::{Address, Incarnation, NodeId, PartitionId, ShardId};
+use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId, PartitionId, ShardId};
 
 /// The maximum number of joined nodes, whose data directories entered the cluster after its bootstrap.
 pub const JOINED_NODES_MAX: usize = 64;
@@ -66,6 +67,8 @@ pub struct AddressBook {
     leads: BTreeMap<NodeId, Vec<Address>>,
     /// The shards of each node. A node that is not listed is assumed to have one shard.
     hosts: BTreeMap<NodeId, Host>,
+    /// Only a node with a certificate keeps it.
+    roster: Roster,
 }
 
 impl AddressBook {
@@ -76,19 +79,25 @@ impl AddressBook {
 
     // --- changes: each returns whether the book changed --------------------------------------------------
 
-    /// Sets this node's address and zone. The statement's number rises if they differ from the previous ones.
+    /// Sets this node's address, zone and key. The statement's number rises if they differ from the previous ones.
     pub fn state(
         &mut self,
         (incarnation, joined): (Incarnation, bool),
         address: Address,
         zone: &str,
+        key: Option<DirectoryKey>,
     ) -> bool {
         let before = self.statement(self.own, incarnation);
-        if before.is_some_and(|before| before.address == address && before.zone == zone) {
+        if before.is_some_and(|before| before.address == address && before.zone == zone && before.key == key)
+        {
             return false;
         }
         let number = before.map_or(0, |before| before.number).saturating_add(1);
-        let statement = Statement { number, address, zone: zone.to_owned() };
+        let statement = Statement { number, address, zone: zone.to_owned(), key };
+        // Nobody would keep it up to date.
+        if key.is_none() {
+            self.roster = Roster::default();
+        }
         self.statements.insert(self.own, Stated { node: self.own, incarnation, joined, statement });
         true
     }
@@ -150,6 +159,11 @@ impl AddressBook {
         true
     }
 
+    /// Takes a roster if it is newer.
+    pub fn take_roster(&mut self, roster: Roster) -> bool {
+        roster.replaces(&self.roster).then(|| self.roster = roster).is_some()
+    }
+
     /// Records a node's shard count and ports from its hello. A first report of one shard is no change.
     pub fn hears(&mut self, hello: &Hello) -> bool {
         let host = Host::of(hello);
@@ -157,6 +171,11 @@ impl AddressBook {
     }
 
     // --- queries -----------------------------------------------------------------------------------------
+
+    /// The newest roster that this node knows.
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
 
     /// Returns the statement that [`Self::adopt`] would keep, or `None` if it would change nothing.
     pub fn news(&self, stated: &Stated) -> Option<Statement> {
@@ -305,7 +324,7 @@ mod tests {
     }
 
     pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> Stated {
-        let statement = Statement { number, address: at(port), zone: "a".into() };
+        let statement = Statement { number, address: at(port), zone: "a".into(), key: None };
         Stated { node: NodeId(node), incarnation: Incarnation(incarnation), joined: node > 3, statement }
     }
 
@@ -367,7 +386,11 @@ mod tests {
     fn a_node_s_number_rises_above_those_that_others_hold() {
         let (mut book, own) = (book(), (Incarnation(7), false));
         let number = |book: &AddressBook| book.statement(NodeId(1), own.0).unwrap().number;
-        assert!(book.state(own, at(1), "") && !book.state(own, at(1), "") && book.state(own, at(1), "a"));
+        assert!(
+            book.state(own, at(1), "", None)
+                && !book.state(own, at(1), "", None)
+                && book.state(own, at(1), "a", None)
+        );
         assert!(!book.outdo(2) && book.outdo(5));
         assert_eq!(number(&book), 6);
         book.follow(&admitted(&[stated(1, 7, 20, 30)]));

@@ -135,6 +135,14 @@ pub enum HelloRefused {
         /// The refused node.
         node: NodeId,
     },
+    /// The node has a valid certificate, but its data directory is not on the roster.
+    #[error(
+        "node {node} has a valid certificate, but is no member as far as this node knows: it was removed or replaced, or lacks the file directory.key of its data directory. `tidelog member add` or `tidelog member replace` admits it"
+    )]
+    NoMember {
+        /// The refused node.
+        node: NodeId,
+    },
     /// The node should join a cluster, but waits for a bootstrap.
     #[error(
         "node {node} was started without --join, so it waits until a new cluster is bootstrapped. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
@@ -410,7 +418,7 @@ mod tests {
     fn book(node: u64, incarnations: &[u64]) -> AddressBook {
         let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
-            let statement = Statement { number: 1, address: address(node), zone: String::new() };
+            let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
             let stated = Stated { node: NodeId(node), incarnation, joined: true, statement };
             core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
             replaces = Some(incarnation);

@@ -12,6 +12,7 @@ pub(crate) mod keep;
 pub(crate) mod openings;
 pub(crate) mod options;
 pub(crate) mod partition_name;
+pub(crate) mod roster;
 pub(crate) mod router;
 pub(crate) mod seed;
 pub(crate) mod snapshot_format;

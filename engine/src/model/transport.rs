@@ -7,13 +7,16 @@ use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated, Statemen
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
+use crate::model::roster::Roster;
 pub use crate::model::router::{PeerShard, owner, share_partition};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Disk, Message, Repair};
 use tidelog_io::{Completion, Io};
+use tidelog_metadata::Map;
 use tidelog_types::{
-    Address, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
+    Address, DirectoryKey, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
 };
 
 use crate::request::{Request, Response, Traffic};
@@ -173,6 +176,8 @@ pub enum Learned {
     Leads(Vec<(NodeId, Address)>),
     /// A peer holds a statement of this node with this number.
     Held(u64),
+    /// A member has a newer roster.
+    Roster(Roster),
 }
 
 /// Why no node was found that can be admitted.
@@ -296,6 +301,12 @@ pub trait Transport {
     fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
     /// Applies a new address book. Connections of directories that were replaced are closed.
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook);
+    /// Applies a new partition map, which has the rights of clients.
+    fn follow_map(&mut self, _: &Arc<Map>) {}
+    /// The key with which the data directory proves itself, from the start on. `None` without TLS.
+    fn directory_key(&self) -> Option<DirectoryKey> {
+        None
+    }
     /// Connects to an address, where a node waits to be admitted, and finds out its data directory.
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
     /// Handles a completion of one of this transport's operations.

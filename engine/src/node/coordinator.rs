@@ -15,6 +15,7 @@ use crate::model::error::Error;
 use crate::model::feature_level;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
+use crate::model::roster::Roster;
 use crate::model::transport::{Learned, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::shard::{MachineFactory, Shard, peer_memory};
@@ -186,7 +187,9 @@ impl Coordinator {
             }
             ShardEvent::Learned(learned) => self.learn(io, shard, learned),
             ShardEvent::Map(map) => {
-                let changed = self.book.follow(&map);
+                let cluster = shard.directory_key().and(self.record.identity.bootstrapped.as_ref());
+                let changed = self.book.follow(&map)
+                    | cluster.is_some_and(|it| self.book.take_roster(Roster::of(&map, it)));
                 self.publish(shard, |view| view.map = Some(map));
                 if changed {
                     self.share_book(io, shard);
@@ -213,7 +216,7 @@ impl Coordinator {
     fn state(&mut self, io: &mut dyn Io, shard: &mut Shard) {
         let Identity { incarnation, joined, .. } = self.record.identity;
         if let Some(address) = self.advertised() {
-            self.book.state((incarnation, joined), address, &self.options.zone);
+            self.book.state((incarnation, joined), address, &self.options.zone, shard.directory_key());
             self.share_book(io, shard);
         }
     }
@@ -223,6 +226,10 @@ impl Coordinator {
             Learned::Statement(stated) => self.book.adopt(&stated),
             Learned::Leads(leads) => leads.iter().filter(|(node, at)| self.book.lead(*node, at)).count() > 0,
             Learned::Held(number) => self.book.outdo(number),
+            Learned::Roster(roster) => {
+                self.view.map.as_ref().is_none_or(|map| map.version() < roster.version)
+                    && self.book.take_roster(roster)
+            }
         };
         if changed {
             self.share_book(io, shard);
@@ -236,8 +243,9 @@ impl Coordinator {
         shard.introduce(io, &self.record.identity);
         shard.meet(io);
         let file = self.book.encode();
-        // A node without peers does not need the file.
-        let is_needed = self.record.identity.bootstrapped.is_some() && self.book.peers().next().is_some();
+        // A node without peers and without a roster does not need the file.
+        let is_needed = self.record.identity.bootstrapped.is_some()
+            && (self.book.peers().next().is_some() || shard.directory_key().is_some());
         if is_needed && file != self.stored_book {
             self.stored_book.clone_from(&file);
             shard.store_book(io, file);

@@ -69,7 +69,7 @@ impl PartitionReplica {
             return true;
         }
         if message.message == PeerBody::Command {
-            self.hear_command(cx, message.records.pop().unwrap_or_default());
+            self.hear_command(cx, from, &message.records.pop().unwrap_or_default());
             return true;
         }
         self.replica.environment_mut().disk = cx.disk;
@@ -231,14 +231,15 @@ impl PartitionReplica {
     }
 
     /// Handles a command that another node has forwarded to the leader.
-    fn hear_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
-        let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
-        if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
+    fn hear_command(&mut self, cx: &mut Context<'_>, from: NodeId, command: &[u8]) {
+        let report =
+            Command::decode(command).and_then(|command| command.reported_by(from, self.core()?.map()));
+        if let Some(report) = report.filter(|it| self.refusal_of(it).is_none() && self.replica.is_leader()) {
             // If there is no room, the sender retries.
             drop(self.request(
                 cx,
                 Origin::Node,
-                &Request::append(self.id, AppendOptions::new(), command.into()),
+                &Request::append(self.id, AppendOptions::new(), report.encode().into()),
             ));
         }
     }

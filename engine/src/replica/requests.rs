@@ -91,14 +91,14 @@ impl PartitionReplica {
             {
                 self.turn_to_leader(cx, origin);
             }
-            Request::Append { session, conditions, ref batch, payload_crc, .. } => {
+            Request::Append { session, conditions, ref batch, payload_crc, by, .. } => {
                 if self.writer.is_blocked() || batch.payload().len() > cx.wal.room() {
                     return Err(origin);
                 } else if let Some(refusal) = self.applier.refusal(self.id, &self.replica) {
                     cx.respond(origin, Err(refusal));
                     return Ok(());
                 }
-                self.append(cx, origin, (session, conditions.unwrap_or_default()), batch, payload_crc);
+                self.append(cx, origin, (by, session, conditions.unwrap_or_default()), batch, payload_crc);
             }
             Request::OpenSession { key, .. } => {
                 if self.writer.is_blocked() || cx.wal.room() == 0 {

@@ -18,12 +18,12 @@ use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_metadata::Goal;
+use tidelog_metadata::{Goal, Quota};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
-    Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, RecordKind, SessionKey,
-    SessionRef,
+    Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId, RecordKind,
+    SessionKey, SessionRef,
 };
 use tidelog_wal::Seek;
 
@@ -56,7 +56,7 @@ impl PartitionReplica {
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
-        (session, Conditions { expected: expect, fence }): (Option<SessionRef>, Conditions),
+        (by, session, Conditions { expected: expect, fence }): (PrincipalId, Option<SessionRef>, Conditions),
         batch: &Batch,
         payload_crc: u32,
     ) {
@@ -72,6 +72,12 @@ impl PartitionReplica {
         };
         let session = session.map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
         let (log, state) = (self.replica.log(), self.replica.log().newest_state());
+        if by != PrincipalId::NONE
+            && session.and_then(|of| log.session_owner(of.session)).is_some_and(|it| it != by)
+        {
+            let why = "the session belongs to another principal: open a new one".into();
+            return cx.respond(origin, Err(RequestError::Denied { why }));
+        }
         let limit = u64::from(state.settings().record_bytes_max);
         // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.
         let is_new = || session.is_none_or(|request| log.is_next(request));
@@ -105,6 +111,9 @@ impl PartitionReplica {
     }
 
     pub(super) fn open_session(&mut self, cx: &mut Context<'_>, origin: Origin, key: SessionKey) {
+        if let Some(error) = self.refusal_of_session(cx, key) {
+            return cx.respond(origin, Err(error));
+        }
         match self.replica.propose(cx.clock, Proposal::OpenSession { key }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
@@ -118,6 +127,15 @@ impl PartitionReplica {
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }
+    }
+
+    /// Checks a new session against the quota of its client.
+    fn refusal_of_session(&mut self, cx: &Context<'_>, key: SessionKey) -> Option<RequestError> {
+        let (access, owner) = (cx.catalog?.access(), PrincipalId::of_session(key));
+        // Without an account, the key is a node's or an admin's.
+        let limit = access.limit(owner, Quota::Sessions).filter(|_| access.knows(owner))?;
+        let why = Quota::Sessions.reached(limit);
+        self.replica.exceeds_sessions(cx.clock, key, limit).then_some(RequestError::Denied { why })
     }
 
     /// Writes an admitted entry if it is new, and keeps the request until the entry is committed and applied.
@@ -249,7 +267,7 @@ impl PartitionReplica {
     }
 
     /// Returns the refusal of a change for reasons that the protocol does not know.
-    fn refusal_of_operation(&self, cx: &Context<'_>, operation: &Operation) -> Option<RequestError> {
+    fn refusal_of_operation(&mut self, cx: &Context<'_>, operation: &Operation) -> Option<RequestError> {
         if self.id == PartitionId::CORE {
             let why = "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
             return Some(RequestError::invalid(InvalidReason::NotPermitted, why));
@@ -266,6 +284,7 @@ impl PartitionReplica {
         let first = self.bounds().start;
         match *operation {
             Operation::Trim { fence, .. } | Operation::Seal { fence } => self.refusal_of_grant(cx, fence),
+            Operation::TakeOver { key, .. } => self.refusal_of_session(cx, key),
             // A snapshot has removed records above the log start.
             Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
                 Some(RequestError::Truncated { first })

@@ -31,7 +31,7 @@ impl Shard {
             Request::Drain { drained } => Ok(Reply::Drained { leads: self.set_drained(drained) }),
             Request::Raise => self.raise().map(|level| Reply::Raised { level }),
             Request::Command { command } => {
-                if !Command::decode(&command).is_some_and(|command| command.is_for_clients()) {
+                if !Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
                     return self.pass_command(io, command);
                 }
                 let command = self.complete_command(command);
@@ -79,13 +79,15 @@ impl Shard {
             | Request::Operate { partition: PartitionId::CORE, .. } => {
                 "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
             }
-            Request::Command { command } => match Command::decode(command) {
-                None => "not a command that the consistent core of this version knows",
-                Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
-                    "only nodes send this command"
+            Request::Command { command } => {
+                match Command::decode_authored(command).map(|(command, _)| command) {
+                    None => "not a command that the consistent core of this version knows",
+                    Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
+                        "only nodes send this command"
+                    }
+                    Some(command) => return self.core_replica()?.refusal_of(&command),
                 }
-                Some(command) => return self.core_replica()?.refusal_of(&command),
-            },
+            }
             _ => return None,
         };
         Some(RequestError::invalid(InvalidReason::NotPermitted, why))

@@ -43,6 +43,7 @@ impl Shard {
         if version(before) == version(&self.node) {
             return;
         }
+        self.node.map.iter().for_each(|map| self.transport.follow_map(map));
         self.controller.hasten(self.clock.now);
         if let (Some(open), Some(map)) = (self.state.open(), &self.node.map) {
             let changed = map.changes_since(before.map.as_deref()).into_iter();
@@ -175,13 +176,14 @@ impl Shard {
 
     /// Adds the nodes of the cluster to a client's command that may place partitions.
     pub(super) fn complete_command(&self, command: Bytes) -> Bytes {
-        let (Some(core), Some(mut decoded)) = (self.core_replica(), Command::decode(&command)) else {
+        let (Some(core), Some((mut decoded, by))) = (self.core_replica(), Command::decode_authored(&command))
+        else {
             return command;
         };
         let Some(known) = decoded.sites_mut() else { return command };
         let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
         *known = sites(core, self.node.map.as_deref(), nodes);
-        decoded.encode().into()
+        Command::with_author(&decoded.encode(), by).into()
     }
 
     /// Takes the next step of each order for a partition that this shard leads.

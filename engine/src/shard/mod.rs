@@ -318,6 +318,11 @@ impl Shard {
         self.transport.follow(io, &self.addresses);
     }
 
+    /// See [`Transport::directory_key`].
+    pub(crate) fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
+        self.transport.directory_key()
+    }
+
     /// Begins to write the file `addresses`.
     pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
         self.address_file.store(io, file);

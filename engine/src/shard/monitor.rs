@@ -29,6 +29,8 @@ const SKEW_MS_MAX: u64 = 1000;
 /// The time for which repaired damage stays a symptom.
 const DAMAGE_SHOWN: Duration = Duration::from_secs(600);
 const MOVE_STANDS_MAX: Duration = Duration::from_secs(10);
+/// The hours before its expiry from which a certificate is a symptom.
+const RENEW_HOURS: u64 = 14 * 24;
 
 /// The parts of the shard that are judged beside its report.
 pub(super) struct Scene<'a> {
@@ -141,6 +143,7 @@ impl Monitor {
                 self.census.last.stuck.map(|(id, why)| format!("partition {id} is stuck: {why}")),
             ),
             (SymptomKind::CursorBehind, self.cursor(scene)),
+            (SymptomKind::CertificateExpires, expiring(&report, scene.steady)),
         ];
         let own = own.into_iter().filter_map(|(kind, text)| Some(filled!(Symptom { kind, text: text? })));
         let peers =
@@ -306,4 +309,12 @@ fn wrong_clock(report: &ShardReport, steady: &SteadyClock) -> Option<String> {
     let (seconds, side) =
         (lead_ms.unsigned_abs() as f64 / 1e3, if lead_ms > 0 { "ahead of" } else { "behind" });
     (lead_ms.unsigned_abs() > SKEW_MS_MAX).then(|| format!("the clock is {seconds:.1} s {side} {reference}"))
+}
+
+fn expiring(report: &ShardReport, steady: &SteadyClock) -> Option<String> {
+    match report.traffic.certificate_expiry_ms?.saturating_sub(steady.wall().get()).div_ceil(3_600_000) {
+        0 => Some("the certificate has expired, so new connections fail: issue a new one".into()),
+        hours @ 1..=RENEW_HOURS => Some(format!("the certificate expires within {hours} h: issue a new one")),
+        _ => None,
+    }
 }

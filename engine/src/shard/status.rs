@@ -345,6 +345,7 @@ impl Shard {
     ) -> Response {
         if let Request::Status { first, partitions_max } = request {
             let mut status = self.status_of(*first, *partitions_max);
+            status.map_version.take_if(|_| missing > 0 || parts.iter().any(Result::is_err));
             for part in parts {
                 if let Ok(Reply::Status(part)) = part {
                     add_status(&mut status, *part);
@@ -443,6 +444,7 @@ fn add_bounds(all: &mut Vec<BoundStatus>, part: Vec<BoundStatus>) {
 /// Adds another shard's status to that of the node.
 fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     all.partitions.extend(part.partitions);
+    all.map_version = all.map_version.min(part.map_version);
     all.next_partition = all.next_partition.into_iter().chain(part.next_partition).min();
     all.connected.extend(part.connected);
     all.connected.sort_unstable();

@@ -21,6 +21,7 @@ mod log;
 pub mod memory;
 mod offset;
 mod position;
+mod principal;
 pub mod record;
 mod slots;
 
@@ -39,5 +40,6 @@ pub use little_endian::{u32_at, u64_at};
 pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, Suspended};
 pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
+pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
 pub use slots::Slots;

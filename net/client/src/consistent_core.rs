@@ -3,9 +3,11 @@
 use crate::handle::appended;
 use crate::{Client, ClientRequest, Error, Pending, Target};
 use core::time::Duration;
-use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query};
+use tidelog_metadata::{
+    Account, AccountChange, Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query,
+};
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog_types::{Index, NodeId, PartitionId, PrincipalId};
 
 /// The most attempts for a command whose outcome is unknown. Such commands must be safe to apply twice.
 const TRIES: usize = 4;
@@ -50,6 +52,20 @@ impl ConsistentCore {
             Answer::Fates(fates) => Some((fates, None)),
             _ => None,
         })
+    }
+
+    /// The rights and quotas of all clients, in no particular order. This needs the right `admin`.
+    pub fn accounts(&self) -> Pending<Vec<Account>> {
+        self.all(Query::Accounts(PrincipalId::NONE), |answer| match answer {
+            Answer::Accounts { accounts, next } => Some((accounts, next.map(Query::Accounts))),
+            _ => None,
+        })
+    }
+
+    /// Changes the rights or the quotas of a client. A node enforces the change once the `map_version` of its status has
+    /// reached the returned version.
+    pub fn change_account(&self, name: &str, change: AccountChange) -> Pending<u64> {
+        self.command(Command::Account { name: name.into(), change })
     }
 
     fn partitions_at(&self, level: Level, target: Target) -> Pending<Vec<PartitionView>> {

@@ -79,7 +79,9 @@ pub use options::ClientOptions;
 pub use tidelog_api::public::*;
 pub use tidelog_io::{BackEnd, BackEndError};
 pub use tidelog_metadata::{
-    Change, Claim, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView,
-    Reason, Task,
+    Account, AccountChange, Change, Claim, EVERY_CLIENT, Grant, GroupView, KeyView, LeaseView, Members,
+    NodeProgress, NodeView, Order, PartitionView, Quota, Reason, Right, Task,
 };
+#[cfg(feature = "tls")]
+pub use tidelog_tls as tls;
 pub use watch::{Watch, WatchError};

@@ -2,6 +2,8 @@
 
 use core::time::Duration;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use tidelog_connection::LayerFactory;
 use tidelog_types::Address;
 
 /// Settings of a client.
@@ -40,6 +42,8 @@ pub struct ClientOptions {
     pub link_timeout: Duration,
     /// The idle time after which a connection sends a keepalive.
     pub keepalive: Duration,
+    /// The credentials with which every connection uses TLS. See [`Self::tls`].
+    pub tls: Option<Arc<dyn LayerFactory>>,
 }
 
 impl ClientOptions {
@@ -67,7 +71,24 @@ impl ClientOptions {
             back_off: (Duration::from_millis(5), Duration::from_millis(200)),
             link_timeout: Duration::from_secs(3),
             keepalive: Duration::from_secs(5),
+            tls: None,
         }
+    }
+
+    /// Uses TLS on every connection, without a fall-back. Each node must prove its id with a certificate of the cluster.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use tidelog_client::tls::{Credentials, Files};
+    /// use tidelog_client::{Client, ClientOptions};
+    /// let files = Files { ca: "ca.pem".into(), certificate: "client-shop.pem".into(), key: "client-shop.key".into() };
+    /// let options = ClientOptions::at(vec!["db1:7101".parse()?]).tls(Credentials::load(files)?);
+    /// let cluster = Client::connect(options)?.cluster();
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn tls(self, credentials: Arc<dyn LayerFactory>) -> ClientOptions {
+        ClientOptions { tls: Some(credentials), ..self }
     }
 
     /// The name of the cluster: nodes of another one are refused.

@@ -311,12 +311,23 @@ impl Inbound {
         (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);
     }
 
-    /// Takes the lent buffers back, and appends the bytes that a layer has decoded. They may be more than the buffers
-    /// have room for, because a layer releases a whole record when its last byte arrives.
-    pub(crate) fn give_back_decoded(&mut self, mut buffer: RecvBuffer, decoded: &[u8]) {
-        let taken = buffer.put(decoded);
-        buffer.bytes.extend_from_slice(&decoded[taken..]);
+    /// Appends bytes that a layer has decoded. They may be more than the buffers have room for, because a layer releases
+    /// a whole record when its last byte arrives.
+    pub(crate) fn push(&mut self, decoded: &[u8]) {
+        let mut large = RecvBuffer { aligned: self.aligned.take(), bytes: BytesMut::new(), room: 0 };
+        self.bytes.extend_from_slice(&decoded[large.put(decoded)..]);
+        self.aligned = large.aligned;
+    }
+
+    /// Makes room for [`Self::push`], as [`Self::lend`] does for a receive.
+    pub(crate) fn prepare(&mut self) {
+        let buffer = self.lend();
         (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);
+    }
+
+    /// The bytes that have arrived before the header of the first frame is complete and valid.
+    pub fn first_bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// Adapts the size of the next buffers to a receive of `bytes`, which may have filled its buffer.
@@ -387,42 +398,43 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn frames_come_out_whole_however_the_stream_is_cut(
-            sizes in prop::collection::vec(
-                (prop_oneof![0usize..300, 0usize..40_000], prop_oneof![0usize..2, 0usize..20_000, 16_000usize..90_000]),
-                1..12,
-            ),
-            cuts in prop::collection::vec((prop_oneof![1usize..200, 1usize..90_000], 0u8..8), 1..50),
-        ) {
-            let frames: Vec<Frame> = sizes.into_iter().map(|(meta, payload)| frame(meta, payload)).collect();
-            let (mut inbound, bytes) = (inbound(32 << 10), stream(&frames));
-            let (mut rest, mut cuts, mut got) = (&bytes[..], cuts.iter().cycle(), Vec::new());
-            while !rest.is_empty() {
-                match *cuts.next().unwrap() {
-                    (most, 0) => {
-                        let buffer = inbound.lend();
-                        inbound.give_back_decoded(buffer, rest.split_off(..most.min(rest.len())).unwrap());
+            #[test]
+            fn frames_come_out_whole_however_the_stream_is_cut(
+                sizes in prop::collection::vec(
+                    (prop_oneof![0usize..300, 0usize..40_000], prop_oneof![0usize..2, 0usize..20_000, 16_000usize..90_000]),
+                    1..12,
+                ),
+                cuts in prop::collection::vec((prop_oneof![1usize..200, 1usize..90_000], 0u8..8), 1..50),
+            ) {
+                let frames: Vec<Frame> = sizes.into_iter().map(|(meta, payload)| frame(meta, payload)).collect();
+                let (mut inbound, bytes) = (inbound(32 << 10), stream(&frames));
+                let (mut rest, mut cuts, mut got) = (&bytes[..], cuts.iter().cycle(), Vec::new());
+                while !rest.is_empty() {
+                    match *cuts.next().unwrap() {
+                        (most, 0) => {
+                            inbound.prepare();
+    let decoded = rest.split_off(..most.min(rest.len())).unwrap();
+    decoded.chunks(16 << 10).for_each(|record| inbound.push(record));
+                        }
+                        (most, _) => receive(&mut inbound, &mut rest, most),
                     }
-                    (most, _) => receive(&mut inbound, &mut rest, most),
+                    got.extend(complete_frames(&mut inbound));
                 }
-                got.extend(complete_frames(&mut inbound));
+                prop_assert!(got.len() == frames.len() && !inbound.is_partial());
+                // Later receives have left the payloads alone.
+                for ((meta, payload), sent) in got.iter().zip(&frames) {
+                    prop_assert!(*meta == sent.0 && *payload == sent.1);
+                    prop_assert!(payload.len() < LARGE_PAYLOAD_BYTES || payload.as_ptr().addr() % PAGE_BYTES == 0);
+                }
             }
-            prop_assert!(got.len() == frames.len() && !inbound.is_partial());
-            // Later receives have left the payloads alone.
-            for ((meta, payload), sent) in got.iter().zip(&frames) {
-                prop_assert!(*meta == sent.0 && *payload == sent.1);
-                prop_assert!(payload.len() < LARGE_PAYLOAD_BYTES || payload.as_ptr().addr() % PAGE_BYTES == 0);
-            }
-        }
 
-        #[test]
-        fn garbage_is_an_error_and_nothing_else(bytes in prop::collection::vec(any::<u8>(), 64..400)) {
-            let mut inbound = inbound(4096);
-            receive(&mut inbound, &mut &bytes[..], usize::MAX);
-            prop_assert!(inbound.frame().is_err());
+            #[test]
+            fn garbage_is_an_error_and_nothing_else(bytes in prop::collection::vec(any::<u8>(), 64..400)) {
+                let mut inbound = inbound(4096);
+                receive(&mut inbound, &mut &bytes[..], usize::MAX);
+                prop_assert!(inbound.frame().is_err());
+            }
         }
-    }
 
     #[test]
     fn large_payloads_after_the_first_stay_where_they_were_received() {

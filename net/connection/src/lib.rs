@@ -40,7 +40,7 @@ mod pipe;
 mod slab;
 
 pub use back_off::jittered;
-pub use byte_layer::ByteLayer;
+pub use byte_layer::{ByteLayer, LayerFactory, NODE_PROTOCOL, Proven, begins_handshake};
 pub use gather::Gather;
 pub use inbound::{GROWTH, Inbound};
 pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, io_tag, of_tag};

@@ -3,8 +3,8 @@
 //! At most one receive and one send are in flight. A pipe is gone ([`Pipe::is_gone`]) only when none of its
 //! operations is in flight, so its key is not used again too early.
 
-use crate::{ByteLayer, Inbound, KEY_BITS, Key};
-use bytes::Bytes;
+use crate::{ByteLayer, Inbound, KEY_BITS, Key, Proven};
+use bytes::{Bytes, BytesMut};
 use tidelog_io::{Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, Pieces, RecvBuffer};
 use tidelog_types::Monotonic;
 
@@ -12,6 +12,8 @@ use tidelog_types::Monotonic;
 pub const SEND_BYTES_MAX: usize = 512 << 10;
 /// Most pieces of one send.
 pub const SEND_PIECES_MAX: usize = 512;
+/// Most bytes that a layer gets from one receive.
+const LAYER_BUFFER_MAX: usize = 256 << 10;
 
 /// The kind of a network operation. It is part of the token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,11 +83,13 @@ pub struct Pipe {
 struct Layered {
     layer: Box<dyn ByteLayer>,
     /// The owner's frames, while they wait for the handshake or for a send of the layer's own bytes.
-    waiting: Vec<Bytes>,
+    waiting: Pieces,
     /// Whether a send is in flight on the socket.
     writing: bool,
-    /// The frame buffer, while the socket receives into a buffer of its own.
-    lent: Option<RecvBuffer>,
+    /// The buffer of the socket, between two receives.
+    spare: BytesMut,
+    /// Whether the layer has failed. It gets no more bytes then, but may still tell the other end the reason.
+    failed: bool,
 }
 
 impl Pipe {
@@ -111,16 +115,39 @@ impl Pipe {
         self.key = key;
     }
 
-    /// Passes all bytes of the connection through `layer`, and starts its handshake. Call it after [`Self::name`], before
-    /// the first receive or send.
+    /// Passes all bytes of a dialled connection through `layer`, and starts its handshake. Call it after [`Self::name`],
+    /// before the first receive or send.
     pub fn set_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) {
-        self.layered = Some(Box::new(Layered { layer, waiting: Vec::new(), writing: false, lent: None }));
+        let (waiting, spare) = Default::default();
+        self.layered = Some(Box::new(Layered { layer, waiting, writing: false, spare, failed: false }));
         self.send_layered(io);
     }
 
-    /// The name that the other end has proven to the layer, if any.
-    pub fn peer_name(&self) -> Option<&str> {
-        self.layered.as_ref()?.layer.peer_name()
+    /// Passes all bytes of an accepted connection through `layer`, beginning with [`Inbound::first_bytes`]. No receive
+    /// may be in flight.
+    ///
+    /// # Errors
+    /// If the layer fails.
+    pub fn accept_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) -> Result<(), IoError> {
+        let first = BytesMut::from(self.inbound.first_bytes());
+        self.inbound.discard();
+        self.set_layer(io, layer);
+        self.received_layered(io, first)
+    }
+
+    /// Whether the connection has a layer.
+    pub fn is_layered(&self) -> bool {
+        self.layered.is_some()
+    }
+
+    /// Whether its layer has failed.
+    pub fn has_failed(&self) -> bool {
+        self.layered.as_ref().is_some_and(|layered| layered.failed)
+    }
+
+    /// The identity that the other end has proven. A pipe with a layer has one before its first frame.
+    pub fn proven(&self) -> Option<&Proven> {
+        self.layered.as_ref()?.layer.proven()
     }
 
     /// Whether the frames of the last [`Self::send`] have not left yet.
@@ -148,11 +175,16 @@ impl Pipe {
         if self.receiving || self.closing {
             return;
         }
-        let mut buffer = self.inbound.lend();
-        if let Some(layered) = &mut self.layered {
-            // The rest of the frame buffer may be a few bytes, while the layer needs a whole record.
-            layered.lent = Some(std::mem::replace(&mut buffer, RecvBuffer::new(self.inbound.holds())));
-        }
+        let buffer = match &mut self.layered {
+            None => self.inbound.lend(),
+            Some(layered) => {
+                self.inbound.prepare();
+                let (bytes, room) =
+                    (std::mem::take(&mut layered.spare), self.inbound.holds().min(LAYER_BUFFER_MAX));
+                let fits = (room..=2 * room).contains(&bytes.capacity());
+                if fits { RecvBuffer { aligned: None, bytes, room } } else { RecvBuffer::new(room) }
+            }
+        };
         self.receiving = true;
         io.submit(io_tag(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer });
     }
@@ -171,23 +203,26 @@ impl Pipe {
         match &mut self.layered {
             None => io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
             Some(layered) => {
-                layered.waiting = data.into_vec();
+                layered.waiting = data;
                 self.send_layered(io);
             }
         }
     }
 
-    /// Sends the layer's own bytes, and the waiting frames if the layer is established, unless the socket is busy.
+    /// Sends the layer's own bytes, and the waiting frames if the other end is proven, unless the socket is busy.
     fn send_layered(&mut self, io: &mut dyn Io) {
         let Some(layered) = self.layered.as_mut().filter(|layered| !layered.writing && !self.closing) else {
             return;
         };
-        let frames =
-            if layered.layer.is_established() { std::mem::take(&mut layered.waiting) } else { Vec::new() };
-        let data = Pieces::from(layered.layer.encode(frames));
+        let takes_frames = layered.layer.proven().is_some() && !layered.failed;
+        let frames = if takes_frames { std::mem::take(&mut layered.waiting) } else { Pieces::new() };
+        let data = layered.layer.encode(&frames);
         if !data.is_empty() {
             layered.writing = true;
-            io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
+            io.submit(
+                io_tag(NetOp::Send, self.key),
+                Op::Send { conn: self.conn, data: [Bytes::from(data)].into() },
+            );
         }
     }
 
@@ -214,7 +249,8 @@ impl Pipe {
                 if self.layered.is_none() {
                     self.inbound.give_back(buffer, bytes);
                 } else {
-                    self.received_layered(io, &buffer)?;
+                    self.inbound.adapt(bytes, buffer.free() == 0);
+                    self.received_layered(io, buffer.bytes)?;
                 }
                 if self.closing {
                     self.inbound.discard();
@@ -225,19 +261,15 @@ impl Pipe {
         }
     }
 
-    /// Decodes the bytes of `buffer` into the frame buffer, and sends the layer's answer.
+    /// Decodes received bytes into the frame buffer, and sends the layer's answer.
     #[inline(never)] // the plain path does not pay for its stack frame
-    fn received_layered(&mut self, io: &mut dyn Io, buffer: &RecvBuffer) -> Result<(), IoError> {
-        let Some(layered) = &mut self.layered else { return Ok(()) };
-        let lent = layered.lent.take().expect("each receive sets the frame buffer aside");
-        let mut frames = Vec::new();
-        let decoded = layered.layer.decode(&buffer.bytes, &mut frames);
-        self.inbound.adapt(buffer.bytes.len(), buffer.free() == 0);
-        self.inbound.give_back_decoded(lent, &frames);
-        if decoded.is_err() {
-            // A failed layer gets no frames. It may still tell the other end the reason.
-            layered.waiting.clear();
-        }
+    fn received_layered(&mut self, io: &mut dyn Io, mut bytes: BytesMut) -> Result<(), IoError> {
+        let Some(layered) = self.layered.as_mut().filter(|it| !it.failed && !self.closing) else {
+            return Ok(());
+        };
+        let decoded = layered.layer.decode(&bytes, &mut |frames| self.inbound.push(frames));
+        bytes.clear();
+        (layered.spare, layered.failed) = (bytes, decoded.is_err());
         self.send_layered(io);
         decoded.map_err(|message| IoError {
             kind: IoErrorKind::Other,

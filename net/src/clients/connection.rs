@@ -29,6 +29,7 @@ struct Asked {
     charge: usize,
     reads: bool,
     may_wait: bool,
+    is_command: bool,
     arrived: Monotonic,
 }
 
@@ -203,11 +204,24 @@ impl ClientConnection {
             &call.request,
             Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero()
         );
-        let key = self.asked.insert(Asked { number: call.number, charge, reads, may_wait, arrived: now });
+        let is_command = matches!(call.request, Request::Command { .. });
+        let key = self.asked.insert(Asked {
+            number: call.number,
+            charge,
+            reads,
+            may_wait,
+            is_command,
+            arrived: now,
+        });
         if may_wait {
             self.waiting.insert(call.number, key);
         }
         key.0
+    }
+
+    /// Whether a request in flight is a command of the consistent core.
+    pub(crate) fn is_command(&self, request: u64) -> bool {
+        self.asked.get(Key(request)).is_some_and(|asked| asked.is_command)
     }
 
     /// Returns this node's number of the read that the client cancels, unless it is answered or cancelled.
@@ -219,8 +233,14 @@ impl ClientConnection {
     pub(crate) fn put_aside(&mut self, call: ClientCall, now: Monotonic) {
         self.asked_bytes += ANSWER_BYTES;
         self.asked_at = now;
-        let asked =
-            Asked { number: call.number, charge: ANSWER_BYTES, reads: false, may_wait: false, arrived: now };
+        let asked = Asked {
+            number: call.number,
+            charge: ANSWER_BYTES,
+            reads: false,
+            may_wait: false,
+            is_command: false,
+            arrived: now,
+        };
         let key = self.asked.insert(asked);
         self.aside.push_back((key, call.request));
     }
@@ -351,11 +371,12 @@ impl ClientConnection {
         if gather.bytes() > KEPT_BYTES_MAX { std::mem::take(gather).finish() } else { gather.finish() }
     }
 
-    /// Releases the answers of the completed send.
-    pub(crate) fn sent(&mut self) {
+    /// Releases the answers of the completed send, and returns their bytes.
+    pub(crate) fn sent(&mut self) -> usize {
         self.answers -= std::mem::take(&mut self.sending);
-        self.answer_bytes -= std::mem::take(&mut self.sending_bytes);
+        self.answer_bytes -= self.sending_bytes;
         self.read_bytes -= std::mem::take(&mut self.sending_read_bytes);
+        std::mem::take(&mut self.sending_bytes)
     }
 }
 

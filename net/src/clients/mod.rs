@@ -3,25 +3,27 @@
 //! - **Guarantees.** The number of clients and their memory are bounded, for each client and in total. A client that
 //!   waits for memory is not read from, and clients resume in the order in which they began to wait. A client that
 //!   sends invalid frames loses its connection and nothing else.
-//! - **Not known here.** Peers, partitions, and the meaning of requests.
+//! - **Not known here.** Peers, partitions, and the meaning of requests. The [`Gate`] judges their rights.
 
 mod budget;
 mod connection;
 mod tally;
 
+use crate::access::{Caller, Gate};
 use crate::connections::{CLIENT_BUFFER, Connections, Context};
 use crate::options::Limits;
 use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
 use budget::{Budget, Held, Share, cost};
 use bytes::Bytes;
 use connection::ClientConnection;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tally::Tally;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
 use tidelog_io::Pieces;
+use tidelog_metadata::Outcome;
 use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope};
 use tidelog_types::{Address, Monotonic};
 
@@ -41,12 +43,16 @@ pub(crate) struct ClientServer {
     uploads: BTreeMap<u64, Key>,
     uploads_begun: u64,
     pub(crate) tally: Tally,
+    pub(crate) gate: Gate,
+    /// Clients that are over their rate of bytes, by the end of their pause.
+    paused: BTreeSet<(Monotonic, Key)>,
 }
 
 /// A client's requests, and its place in the competition for memory.
 #[derive(Debug)]
 struct Client {
     requests: ClientConnection,
+    caller: Caller,
     hold: Hold,
     /// Whether the client is in `waiting_reads`.
     reads_wait: bool,
@@ -66,6 +72,8 @@ enum Hold {
     Waits(usize),
     /// There is no memory for a larger buffer for the request that is arriving.
     Upload,
+    /// The client is over its rate of bytes, until this time.
+    Paused(Monotonic),
 }
 
 impl Client {
@@ -86,7 +94,7 @@ impl Client {
 }
 
 impl ClientServer {
-    pub(crate) fn new(limits: Limits) -> ClientServer {
+    pub(crate) fn new(limits: Limits, gate: Gate) -> ClientServer {
         ClientServer {
             budget: Budget::new(limits.client_bytes_max),
             limits,
@@ -97,6 +105,8 @@ impl ClientServer {
             uploads: BTreeMap::new(),
             uploads_begun: 0,
             tally: Tally::default(),
+            gate,
+            paused: BTreeSet::new(),
         }
     }
 
@@ -133,7 +143,16 @@ impl ClientServer {
             cx.connections.refuse(cx.io, key, RefusalCode::ClusterName, &reason);
             return;
         }
+        let Some(connection) = cx.connections.get(key) else { return };
+        let caller = match self.gate.enter(connection.pipe.proven().cloned(), connection.remote()) {
+            Ok(caller) => caller,
+            Err(why) => {
+                cx.connections.deny(cx.io, key, &why);
+                return;
+            }
+        };
         if self.clients.len() >= self.limits.client_connections_max && !self.evict_idle(cx) {
+            self.gate.leave(&caller);
             let reason = format!(
                 "node {} has reached its limit of {} client connections, and none of them is idle",
                 own.node,
@@ -149,10 +168,21 @@ impl ClientServer {
         // This is the first send of the connection.
         connection.pipe.send(cx.io, [Bytes::from(answer)].into());
         let requests = ClientConnection::new(cx.io.clock().now);
-        let client =
-            Client { requests, hold: Hold::No, reads_wait: false, charged: Held::default(), upload: None };
+        // A new connection does not end a pause.
+        let pause = self.gate.charge(&caller, 0, cx.io.clock().now);
+        let client = Client {
+            requests,
+            caller,
+            hold: Hold::No,
+            reads_wait: false,
+            charged: Held::default(),
+            upload: None,
+        };
         self.clients.insert(key, client);
-        self.read(cx, key);
+        match pause {
+            Some(until) => self.pause(key, until),
+            None => self.read(cx, key),
+        }
     }
 
     fn server_hello(&self, own: &Hello, book: &AddressBook) -> ServerHello {
@@ -203,10 +233,49 @@ impl ClientServer {
     fn remove(&mut self, cx: &mut Context<'_>, key: Key) {
         let Some(client) = self.clients.remove(key) else { return };
         self.budget.change(client.charged, Held::default());
+        self.gate.leave(&client.caller);
+        if let Hold::Paused(until) = client.hold {
+            self.paused.remove(&(until, key));
+        }
         if let Some(upload) = client.upload {
             self.uploads.remove(&upload);
         }
         cx.events.push(Event::ClientGone { connection: key.0 });
+    }
+
+    // --- rights and quotas -------------------------------------------------------------------------------
+
+    fn pause(&mut self, key: Key, until: Monotonic) {
+        if let Some(client) = self.clients.get_mut(key) {
+            client.hold = Hold::Paused(until);
+            self.paused.insert((until, key));
+        }
+    }
+
+    /// Applies changed rights to the open connections, and resumes the clients whose pause is over.
+    pub(crate) fn enforce(&mut self, cx: &mut Context<'_>) {
+        let mut until = cx.io.clock().now;
+        if self.gate.has_news() {
+            until = Monotonic(u64::MAX);
+            self.gate.begin_review();
+            for key in self.clients.keys() {
+                if let Some(Err(why)) =
+                    self.clients.get_mut(key).map(|client| self.gate.review(&mut client.caller))
+                {
+                    cx.connections.deny(cx.io, key, &why);
+                    self.remove(cx, key);
+                }
+            }
+        }
+        for (_, key) in Vec::from_iter(self.paused.extract_if(..=(until, Key(u64::MAX)), |_| true)) {
+            self.clients.get_mut(key).into_iter().for_each(|client| client.hold = Hold::No);
+            self.read(cx, key);
+        }
+    }
+
+    /// The time at which [`Self::enforce`] has work.
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        if self.gate.has_news() { Some(Monotonic(0)) } else { self.paused.first().map(|(until, _)| *until) }
     }
 
     // --- requests ----------------------------------------------------------------------------------------
@@ -221,8 +290,14 @@ impl ClientServer {
 
     fn take_frames(&mut self, cx: &mut Context<'_>, key: Key) -> Result<(), WireError> {
         let now = cx.io.clock().now;
+        // No request is judged by outdated rights.
+        let mut pause = self.gate.has_news().then_some(now);
         while let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         {
+            if let Some(until) = pause {
+                self.pause(key, until);
+                break;
+            }
             let pipe = &mut connection.pipe;
             if client.requests.in_flight() >= self.limits.requests_in_flight_max
                 || client.requests.in_flight_bytes() >= self.limits.request_bytes_in_flight_max
@@ -240,21 +315,16 @@ impl ClientServer {
                 self.uploads.remove(&upload);
             }
             client.charge(&mut self.budget, pipe);
-            match cost(&header) {
-                // The read is put aside and the connection goes on, so that later appends do not wait for the read.
-                (Share::Reads, bytes) if client.read_waits(&self.budget, bytes) => {
-                    self.tally.asked(header.kind);
-                    client.requests.put_aside(take_request(&header, pipe)?, now);
-                    self.queue_reader(cx, key);
-                    continue;
-                }
+            let waits = match cost(&header) {
+                (Share::Reads, bytes) => client.read_waits(&self.budget, bytes),
                 (Share::Others, bytes) if !self.budget.takes(Share::Others, bytes) => {
                     client.hold = Hold::Waits(bytes);
                     self.waiting_others.push_back(key);
                     break;
                 }
-                _ => {}
-            }
+                _ => false,
+            };
+            pause = self.gate.charge(&client.caller, header.frame_bytes(), now);
             if header.kind == FrameKind::Keepalive {
                 pipe.inbound.advance();
                 continue;
@@ -273,7 +343,18 @@ impl ClientServer {
                 return Err(WireError::Unexpected(header.kind));
             }
             self.tally.asked(header.kind);
-            let call = take_request(&header, pipe)?;
+            let mut call = take_request(&header, pipe)?;
+            if let Err(error) = self.gate.pass(&mut client.caller, &mut call.request) {
+                let request = client.requests.ask(&call, now);
+                self.respond(cx.connections, ClientRef { connection: key.0, request }, Err(error));
+                continue;
+            }
+            // The read is put aside and the connection goes on, so that later appends do not wait for the read.
+            if waits {
+                client.requests.put_aside(call, now);
+                self.queue_reader(cx, key);
+                continue;
+            }
             let request = client.requests.ask(&call, now);
             if let Request::OpenSession { partition, key: name }
             | Request::Operate { partition, operation: Operation::TakeOver { key: name, .. } } =
@@ -329,8 +410,11 @@ impl ClientServer {
     // --- answers -----------------------------------------------------------------------------------------
 
     /// Queues an answer, unless its client is gone.
-    pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, response: Response) {
+    pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, mut response: Response) {
         let key = Key(to.connection);
+        if connections.tls.is_some() {
+            self.note_denial(connections, to, &mut response);
+        }
         if let (Some(client), Some(connection)) = (self.clients.get_mut(key), connections.get(key)) {
             let is_append = matches!(
                 response.as_ref().inspect_err(|error| self.tally.refused(error)),
@@ -345,6 +429,20 @@ impl ClientServer {
         }
     }
 
+    /// Audits an answer that is a denial. That of the consistent core becomes an error like the others.
+    fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
+        let key = Key(to.connection);
+        if let Ok(Reply::Appended { result: Some(result), .. }) = response
+            && self.clients.get(key).is_some_and(|client| client.requests.is_command(to.request))
+            && let Some(Outcome::Denied(why)) = Outcome::decode(result)
+        {
+            *response = Err(RequestError::Denied { why });
+        }
+        if let Err(RequestError::Denied { why }) = response {
+            connections.audit(key, why);
+        }
+    }
+
     /// Takes the frames of a client's next send.
     pub(crate) fn take_outgoing(&mut self, key: Key) -> Pieces {
         self.clients.get_mut(key).map_or_else(Pieces::new, |client| client.requests.take())
@@ -353,7 +451,8 @@ impl ClientServer {
     /// Releases the answers of a completed send, and resumes the client if it waited for that.
     pub(crate) fn sent(&mut self, cx: &mut Context<'_>, key: Key) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        client.requests.sent();
+        let bytes = client.requests.sent();
+        let pause = self.gate.charge(&client.caller, bytes, cx.io.clock().now);
         if client.requests.has_answers() {
             cx.connections.mark(key);
         }
@@ -362,8 +461,10 @@ impl ClientServer {
             client.hold = Hold::No;
         }
         self.queue_reader(cx, key);
-        if resumes {
-            self.read(cx, key);
+        match pause {
+            _ if !resumes => {}
+            Some(until) => self.pause(key, until),
+            None => self.read(cx, key),
         }
     }
 
@@ -547,7 +648,8 @@ mod tests {
     #[test]
     fn a_client_at_its_limit_resumes_when_an_answer_has_left() {
         let mut rig = Rig::new();
-        let mut server = ClientServer::new(Limits { requests_in_flight_max: 2, ..Limits::default() });
+        let mut server =
+            ClientServer::new(Limits { requests_in_flight_max: 2, ..Limits::default() }, Default::default());
         let (key, _) = connect(&mut rig, &mut server);
         ask(&mut rig, &mut server, key, 3);
         let taken = requests(&mut rig);
@@ -562,7 +664,8 @@ mod tests {
     #[test]
     fn the_memory_of_a_closed_client_goes_to_the_one_that_waited_longest() {
         let mut rig = Rig::new();
-        let mut server = ClientServer::new(Limits { client_bytes_max: 1, ..Limits::default() });
+        let mut server =
+            ClientServer::new(Limits { client_bytes_max: 1, ..Limits::default() }, Default::default());
         let keys = [(); 3].map(|()| connect(&mut rig, &mut server).0);
         for key in [keys[0], keys[2], keys[1]] {
             ask(&mut rig, &mut server, key, 1);
@@ -578,7 +681,7 @@ mod tests {
     #[test]
     fn a_new_client_replaces_only_an_idle_one() {
         let limits = Limits { client_connections_max: 2, ..Limits::default() };
-        let (mut rig, mut server) = (Rig::new(), ClientServer::new(limits.clone()));
+        let (mut rig, mut server) = (Rig::new(), ClientServer::new(limits.clone(), Default::default()));
         let [busy, idle] = [(); 2].map(|()| connect(&mut rig, &mut server).0);
         ask(&mut rig, &mut server, busy, 1);
         assert_eq!(connect(&mut rig, &mut server).1, FrameKind::Refused);

@@ -9,6 +9,7 @@
 mod lanes;
 mod peer;
 mod searches;
+mod trust;
 
 use crate::connections::{Connection, Connections, Context, Role};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
@@ -21,13 +22,15 @@ use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_joined_node};
 use tidelog::internal::openings::PeerOpenings;
+use tidelog::internal::roster::Roster;
 use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
     share_partition,
 };
-use tidelog_connection::{Key, KeyMap, NetOp, close_stray, io_tag};
+use tidelog_connection::{Key, KeyMap, NetOp, Proven, close_stray, io_tag};
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output, Pieces};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
+use trust::Trust;
 
 /// Most shards of other nodes that a shard knows.
 const PEERS_MAX: usize = 4 * NODES_MAX;
@@ -54,6 +57,7 @@ pub(crate) struct PeerNetwork {
     /// The connects to peers that are in flight, by attempt number.
     dials: BTreeMap<u64, At>,
     searches: Searches,
+    trust: Trust,
     /// The number of the last connect, to a peer or for a search.
     attempts: u64,
     /// Events that the shard gets with the next completion or tick.
@@ -72,6 +76,7 @@ impl PeerNetwork {
             channels: KeyMap::default(),
             dials: BTreeMap::new(),
             searches: Searches::default(),
+            trust: Trust::default(),
             attempts: 0,
             deferred: Vec::new(),
         }
@@ -317,8 +322,9 @@ impl PeerNetwork {
 
     /// Applies an address book, and dials the peers that are missing.
     pub(crate) fn follow(&mut self, io: &mut dyn Io, connections: &mut Connections, book: &AddressBook) {
-        // Tell the peers of new addresses, because they may have no other way to learn them.
-        let says = self.hello.as_ref().is_some_and(|own| own.shard == 0) && !self.book.iter().eq(book.iter());
+        // Tell the peers of new addresses and members, because they may have no other way to learn them.
+        let says = self.hello.as_ref().is_some_and(|own| own.shard == 0)
+            && !(self.book.iter().eq(book.iter()) && self.book.roster() == book.roster());
         self.book = book.clone();
         // The hellos on this shard's own channels may be newer than those that the node has heard.
         for (_, channel) in self.channels.iter() {
@@ -351,7 +357,13 @@ impl PeerNetwork {
             }
             if let Some(theirs) = &channel.hello {
                 let node = theirs.node;
-                match judge_all(own, &self.book, &self.openings, theirs) {
+                match judge_all(
+                    own,
+                    &self.book,
+                    &self.openings,
+                    theirs,
+                    (&self.trust, cx.connections.proven(key)),
+                ) {
                     Ok(_) if !channel.present => {}
                     Ok(verdict) => self.judged(cx, key, node, &verdict),
                     // This verdict makes the peer exclude itself permanently, so only a fresh hello may lead to it.
@@ -516,6 +528,11 @@ impl PeerNetwork {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
         let node = heard.hello.node;
+        if let Some(proven) = cx.connections.proven(key).filter(|proven| proven.node() != Some(node)) {
+            let why = format!("the certificate names {}, and the hello node {node}", proven.principal);
+            let jitter = cx.connections.deny(cx.io, key, &why);
+            return self.remove(cx, key, jitter);
+        }
         if channel.search.is_some() {
             return self.end_search(cx, key, Ok(heard));
         }
@@ -528,7 +545,13 @@ impl PeerNetwork {
                 "node {other} is looked for at {remote}, but node {node} answers there. If this lasts, correct [cluster] nodes"
             );
             // The nodes may have got each other's addresses.
-            if heard.hello.shard == 0 && heard.hello.cluster_name == own.cluster_name {
+            if heard.hello.shard == 0
+                && heard.hello.cluster_name == own.cluster_name
+                && cx
+                    .connections
+                    .proven(key)
+                    .is_none_or(|proven| self.trust.believes(self.book.roster(), proven))
+            {
                 let lead = channel.address.clone().map(|address| (node, address));
                 self.note_leads(cx, lead.into_iter().collect());
             }
@@ -544,7 +567,13 @@ impl PeerNetwork {
             return self.refuse(cx, key, node, RefusalCode::WrongShard, &reason);
         }
         let at = (node, shard);
-        let verdict = match judge_all(own, &self.book, &self.openings, &heard.hello) {
+        let verdict = match judge_all(
+            own,
+            &self.book,
+            &self.openings,
+            &heard.hello,
+            (&self.trust, cx.connections.proven(key)),
+        ) {
             Ok(verdict) => verdict,
             Err(refused) => {
                 return self.refuse(cx, key, node, code_of(&refused), &refused.to_string());
@@ -589,6 +618,9 @@ impl PeerNetwork {
         }
         // A hello that names no process of this node may be a replay, so it must not change durable state.
         if present {
+            if dialled || verdict == Verdict::Established {
+                self.note_roster(cx, heard.roster);
+            }
             self.note_host(cx, &heard.hello);
             cx.events.push(Event::Hello { hello: Box::new(heard.hello), dialled, admitted: heard.admitted });
             self.judged(cx, key, node, &verdict);
@@ -662,8 +694,8 @@ impl PeerNetwork {
             cx.events.push(Event::Remember(self.openings.clone()));
         }
         if !std::mem::replace(&mut channel.established, true) {
-            let (remote, name) = (connection.remote(), connection.pipe.peer_name());
-            tracing::info!(%node, %remote, name, "channel up");
+            let (remote, tls) = (connection.remote(), connection.pipe.is_layered());
+            tracing::info!(%node, %remote, tls, "channel up");
             let Some(shard) = channel.peer() else { return };
             let process = channel.hello.as_ref().map_or(0, |hello| hello.process);
             let before =
@@ -684,6 +716,10 @@ impl PeerNetwork {
         let is_vouched =
             |(node, address)| channel.to_shard != ShardId(0) || self.book.vouches_for(node, address);
         let dialled = channel.expected.zip(channel.address.as_ref()).is_some_and(is_vouched);
+        // Only a member's word may lead to the exclusion of this node.
+        let is_member =
+            |proven: &Proven| proven.node() == node && self.trust.believes(self.book.roster(), proven);
+        let dialled = dialled && cx.connections.proven(key).is_none_or(is_member);
         // The peer may have learned of the newer WAL opening over another connection, and compared the earlier hello
         // with it. The next connection carries the current hello.
         let is_stale = channel.outdated && refusal.code == Some(RefusalCode::Older);
@@ -715,7 +751,10 @@ impl PeerNetwork {
         };
         if let Some(node) = node
             && (verdict.is_some()
-                || matches!(refusal.code, Some(RefusalCode::Identity | RefusalCode::Doubled)))
+                || matches!(
+                    refusal.code,
+                    Some(RefusalCode::Identity | RefusalCode::Doubled | RefusalCode::Denied)
+                ))
         {
             let reason = format!("it refuses this node: {}", refusal.reason);
             cx.events.push(Event::Refused { node, reason, verdict: verdict.filter(|_| dialled) });
@@ -732,6 +771,9 @@ impl PeerNetwork {
         let expected = self.channels.get(key).and_then(|channel| Some((channel.expected?, channel.to_shard)));
         if cx.connections.is_new_warning(format!("node {about}"), reason) {
             tracing::warn!(%remote, reason, "peer refused");
+        }
+        if expected.is_none() && cx.connections.proven(key).is_some() {
+            cx.connections.audit(key, reason);
         }
         self.end_with(cx, key, code, reason);
         if matches!(code, RefusalCode::Identity | RefusalCode::Replaced | RefusalCode::Older) {
@@ -762,6 +804,17 @@ impl PeerNetwork {
     pub(crate) fn lost(&mut self, cx: &mut Context<'_>, key: Key, error: Option<&IoError>) {
         let Some(channel) = self.channels.get(key) else { return };
         let (at, established) = (channel.at(), channel.established);
+        if let Some(error) = error.filter(|_| cx.connections.get(key).is_some_and(|it| it.pipe.has_failed()))
+        {
+            if channel.search.is_some() {
+                return self.end_search(cx, key, Err(error.message.clone()));
+            }
+            let (node, reason) = (at.unwrap_or_default().0, error.message.clone());
+            if cx.connections.is_new_warning(format!("node {node}"), &reason) {
+                tracing::warn!(%node, reason, "no connection to a peer");
+            }
+            cx.events.push(Event::Refused { node, reason, verdict: None });
+        }
         if let (Some(at), true) = (at, established) {
             let node = at.0;
             let why = error.map_or("closed by the peer".to_owned(), ToString::to_string);
@@ -848,6 +901,9 @@ impl PeerNetwork {
         // it.
         self.peers.retain(|_, peer| !peer.is_gone());
         let now = cx.io.clock().now;
+        if self.trust.tick(self.book.roster(), now) {
+            self.judge_again(cx.io, cx.connections, false);
+        }
         self.dial(cx.io, now);
         self.ask_seeds(cx.io);
         let mut from = Bound::Unbounded;
@@ -920,6 +976,12 @@ impl PeerNetwork {
         }
     }
 
+    fn note_roster(&self, cx: &mut Context<'_>, roster: Roster) {
+        if cx.connections.tls.is_some() && roster.replaces(self.book.roster()) {
+            cx.events.push(Event::Learned(Learned::Roster(roster)));
+        }
+    }
+
     /// Reports the addresses in `named` that are new to this node.
     fn note_leads(&self, cx: &mut Context<'_>, mut named: Vec<(NodeId, Address)>) {
         named.retain(|(node, address)| self.book.is_lead(*node, address));
@@ -965,7 +1027,10 @@ impl PeerNetwork {
     /// Answers a probe with this node's introduction, and ends the connection.
     fn answer_search(&mut self, cx: &mut Context<'_>, key: Key) {
         let mut answer = Vec::new();
-        self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut answer));
+        let roster = cx.connections.proven(key).map(|_| self.book.roster().clone()).unwrap_or_default();
+        if let Some(hello) = self.introduction(0, true) {
+            PeerHello { roster, ..hello }.put(&mut answer);
+        }
         let jitter = cx.connections.linger(cx.io, key, answer);
         self.remove(cx, key, jitter);
     }
@@ -974,13 +1039,29 @@ impl PeerNetwork {
     fn end_search(&mut self, cx: &mut Context<'_>, key: Key, answer: Result<PeerHello, String>) {
         let Some(channel) = self.channels.get_mut(key) else { return };
         let Some((search, address)) = channel.search.take().zip(channel.address.take()) else { return };
+        let proven = cx.connections.proven(key).cloned();
+        let stranger = proven.filter(|proven| !self.trust.believes(self.book.roster(), proven));
         self.close(cx, key);
-        let PeerHello { hello, mut known, .. } = match answer {
+        let PeerHello { hello, mut known, roster, .. } = match answer {
             Ok(answer) => answer,
             Err(why) => return not_found(cx, search, &address, &why),
         };
         match search {
-            Search::Admission { node, stated } => self.found(cx, (node, stated), &address, &hello),
+            Search::Admission { node, stated } => {
+                let is_former =
+                    !hello.joined && hello.node == node && !self.book.roster().members.contains_key(&node);
+                stranger
+                    .filter(|_| is_former)
+                    .into_iter()
+                    .for_each(|former| self.trust.invite(former, cx.io.clock().now));
+                self.found(cx, (node, stated), &address, &hello);
+            }
+            // A node that reaches no member believes its seeds: all members that it knows may have left.
+            Search::DialBack(_) | Search::Seed(_)
+                if stranger.is_some() && self.book.peers().any(|node| self.channel_of(node).is_some()) =>
+            {
+                not_found(cx, search, &address, "the node that answers there is no member");
+            }
             Search::DialBack(node) => {
                 let Some(theirs) = self.channel_of(node).and_then(|channel| channel.hello.as_ref()) else {
                     return;
@@ -996,6 +1077,11 @@ impl PeerNetwork {
                 // A node of another cluster is dialled all the same: its refusal tells the operator what is wrong.
                 if self.hello.as_ref().is_none_or(|own| own.cluster_name != hello.cluster_name) {
                     known.clear();
+                } else if stranger.is_some()
+                    && roster.members.get(&self.options.node).map(|(it, _)| *it)
+                        == self.hello.as_ref().map(|own| own.incarnation)
+                {
+                    self.note_roster(cx, roster);
                 }
                 known.extend((hello.shard == 0).then_some((hello.node, address)));
                 self.note_leads(cx, known);
@@ -1032,21 +1118,23 @@ impl PeerNetwork {
 /// The code that goes with the reason of a refusal.
 fn code_of(refused: &HelloRefused) -> RefusalCode {
     match refused {
-        HelloRefused::NotAdmitted { .. } => RefusalCode::NotAdmitted,
+        HelloRefused::NotAdmitted { .. } | HelloRefused::NoMember { .. } => RefusalCode::NotAdmitted,
         HelloRefused::Replaced { .. } => RefusalCode::Replaced,
         HelloRefused::Older { .. } => RefusalCode::Older,
         _ => RefusalCode::Identity,
     }
 }
 
-/// Checks a peer's hello against the cluster's identity and against the peer's remembered WAL openings.
+/// Checks a peer's hello against the cluster's identity, the roster, and the peer's remembered WAL openings.
 fn judge_all(
     own: &Hello,
     book: &AddressBook,
     openings: &PeerOpenings,
     peer: &Hello,
+    (trust, proven): (&Trust, Option<&Proven>),
 ) -> Result<Verdict, HelloRefused> {
     let verdict = judge(own, book, peer)?;
+    proven.map_or(Ok(()), |proven| trust.judge(book.roster(), proven, peer))?;
     openings
         .judge(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.openings)
         .map_err(|why| HelloRefused::Older { node: peer.node, why })?;

@@ -216,7 +216,8 @@ impl Channel {
         let held = theirs.and_then(|theirs| book.statement(theirs.node, theirs.incarnation));
         let holds = held.map_or(0, |held| held.number);
         let known = book.iter().filter(|_| theirs.is_some()).map(|(node, at)| (node, at.clone())).collect();
-        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false, holds, known }
+        let roster = theirs.map(|_| book.roster().clone()).unwrap_or_default();
+        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false, holds, known, roster }
             .put(self.lanes.control());
     }
 

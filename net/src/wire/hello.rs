@@ -5,6 +5,7 @@ use tidelog::internal::Seed;
 use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::{OPENINGS_MAX, Opening};
+use tidelog::internal::roster::Roster;
 use tidelog_protocol::frame::{FrameHeader, FrameKind, NODES_MAX, Reader, WireError, put_address, put_frame};
 use tidelog_types::{Address, ClusterId, Incarnation, NodeId};
 
@@ -27,6 +28,8 @@ pub struct PeerHello {
     pub holds: u64,
     /// The nodes that the sender knows, at most [`KNOWN_MAX`]. The receiver treats their addresses as unconfirmed.
     pub known: Vec<(NodeId, Address)>,
+    /// The sender's roster. It is empty without TLS.
+    pub roster: Roster,
 }
 
 /// The supported feature level is in the low half of its field, and the level in use in the high half.
@@ -95,6 +98,7 @@ impl PeerHello {
             meta.extend_from_slice(&node.0.to_le_bytes());
             put_address(&mut meta, address);
         }
+        self.roster.put(&mut meta);
         let marks = [
             (h.joined, JOINED),
             (self.admitted, ADMITTED),
@@ -207,6 +211,16 @@ impl PeerHello {
             statement,
         };
         let admitted = marks & ADMITTED != 0;
-        Ok(PeerHello { hello, attempt, to_shard, to_process, admitted, introduces, holds, known })
+        Ok(PeerHello {
+            hello,
+            attempt,
+            to_shard,
+            to_process,
+            admitted,
+            introduces,
+            holds,
+            known,
+            roster: Roster::read(&mut r)?,
+        })
     }
 }

@@ -45,6 +45,7 @@ impl FrontEnd for OneAppend {
                     conditions: None,
                     batch: payload.into(),
                     payload_crc,
+                    by: tidelog_types::PrincipalId::NONE,
                 };
                 let client = ClientRef { connection: class.connection(number), request: 0 };
                 events.push(Event::Request { client, request });

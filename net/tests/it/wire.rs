@@ -203,6 +203,7 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                     number: w[3],
                     address: format!("db{}:{}", h[2], h[3] % 60_000).parse().unwrap(),
                     zone: "z".repeat(h[3] as usize % 65),
+                    key: None,
                 }),
                 bootstrapped: bootstrapped.map(|(cluster, members)| Bootstrapped {
                     cluster: ClusterId(cluster),
@@ -221,6 +222,7 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
             known: (0..h[2] % 4)
                 .map(|n| (NodeId(n.into()), format!("[::{n}]:{n}").parse().unwrap()))
                 .collect(),
+            roster: Default::default(),
         }
     })
 }

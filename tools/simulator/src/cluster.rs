@@ -266,6 +266,11 @@ impl Cluster {
             election_timeout: options.election_timeout,
             listen: world.address(id, PORT + options.shard.get() as u16).into(),
             seeds: options.seeds.clone(),
+            security: if self.profile.certificates {
+                crate::certificate::security(options.node)
+            } else {
+                Default::default()
+            },
             ..NetOptions::new(options.node, options.nodes.clone(), options.heartbeat)
         };
         node.sent.borrow_mut().clear();

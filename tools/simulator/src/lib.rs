@@ -19,6 +19,7 @@
 //! ```
 
 mod campaign;
+mod certificate;
 mod checkers;
 mod client;
 mod cluster;

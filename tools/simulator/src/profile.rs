@@ -125,6 +125,8 @@ pub(crate) struct Profile {
     pub(crate) later_nodes: Vec<u64>,
     /// Whether the nodes of a scenario know each other by host names.
     pub(crate) host_names: bool,
+    /// Whether the nodes prove their names to each other, and so keep a roster.
+    pub(crate) certificates: bool,
     /// Whether leaderships move without a fault: when clients ask for it, and to spread them over the nodes.
     pub(crate) transfers: bool,
     /// Whether one of three or more nodes becomes a member that lies, in the end.
@@ -210,6 +212,7 @@ impl Profile {
             joined_node: None,
             later_nodes: Vec::new(),
             host_names: false,
+            certificates: false,
             transfers: false,
             leases: None,
             wild_clocks: None,

@@ -270,6 +270,12 @@ impl Transport for TapTransport {
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
         self.inner.follow(io, book);
     }
+    fn follow_map(&mut self, map: &std::sync::Arc<tidelog_metadata::Map>) {
+        self.inner.follow_map(map);
+    }
+    fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
+        self.inner.directory_key()
+    }
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::Address) {
         self.inner.seek(io, node, address);
     }

@@ -2,12 +2,15 @@
 //!
 //! The synchronous HTTP servers among the libraries bound none of these, and the others need an async runtime.
 
+use super::secured::Secured;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidelog_bench::clock::{self, Moment};
+use tidelog_connection::{LayerFactory, begins_handshake};
+use tidelog_types::Principal;
 
 /// Beyond this number, a new connection ends the oldest one. So silent connections cannot keep a probe out.
 const CONNECTIONS_MAX: usize = 16;
@@ -33,11 +36,11 @@ impl Response {
     }
 }
 
-/// Returns the page for a path.
-type Pages<'a> = &'a (dyn Fn(&str) -> Response + Sync);
+/// Returns the page for a path and a caller.
+type Pages<'a> = &'a (dyn Fn(&str, Option<&Principal>) -> Response + Sync);
 
-/// Answers requests until the process ends.
-pub(super) fn serve(listener: &TcpListener, pages: Pages<'_>) {
+/// Answers requests until the process ends. With `tls`, the caller chooses between HTTP and HTTPS.
+pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) {
     let mut open: VecDeque<Weak<TcpStream>> = VecDeque::new();
     std::thread::scope(|scope| {
         loop {
@@ -53,15 +56,16 @@ pub(super) fn serve(listener: &TcpListener, pages: Pages<'_>) {
                 .filter_map(Weak::upgrade)
                 .skip(CONNECTIONS_MAX)
                 .for_each(|old| drop(old.shutdown(Shutdown::Both)));
-            drop(
-                std::thread::Builder::new()
-                    .spawn_scoped(scope, move || answer(&mut Timed::new(&stream), pages)),
-            );
+            drop(std::thread::Builder::new().spawn_scoped(scope, move || answer(&stream, tls, pages)));
         }
     })
 }
 
-fn answer(stream: &mut (impl Read + Write), pages: Pages<'_>) -> Result<()> {
+fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) -> Result<()> {
+    let (stream, mut first) = (Timed::new(stream), [0; 2]);
+    stream.wait(|stream| stream.peek(&mut first))?;
+    let mut stream =
+        Secured::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))?;
     let (mut head, mut bytes) = ([0; HEAD_BYTES_MAX], 0);
     let (Response { code, content_type, body }, has_body) = loop {
         let read = stream.read(&mut head[bytes..])?;
@@ -74,9 +78,10 @@ fn answer(stream: &mut (impl Read + Write), pages: Pages<'_>) -> Result<()> {
             request.path,
         ) {
             (Ok(false), ..) if read > 0 && bytes < HEAD_BYTES_MAX => continue,
-            (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => {
-                (pages(path.split_once('?').map_or(path, |(path, _)| path)), method == "GET")
-            }
+            (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => (
+                pages(path.split_once('?').map_or(path, |(path, _)| path), stream.principal()),
+                method == "GET",
+            ),
             (Ok(true), ..) => (Response::text(405, "This port only answers GET and HEAD.\n"), true),
             _ => (Response::text(400, "This port takes HTTP/1 requests of at most 8 KiB.\n"), true),
         };
@@ -89,11 +94,12 @@ fn answer(stream: &mut (impl Read + Write), pages: Pages<'_>) -> Result<()> {
 }
 
 /// Fetches a page of an admin port, and returns its body, also if the code is not 200.
-pub(crate) fn get(address: &str, path: &str) -> Result<Vec<u8>> {
+pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
     let attempt =
         |before: Result<TcpStream>, at| before.or_else(|_| TcpStream::connect_timeout(&at, TIME_MAX / 4));
     let stream = address.to_socket_addrs()?.fold(Err(ErrorKind::NotFound.into()), attempt)?;
-    let (mut stream, mut page) = (Timed::new(&stream), Vec::new());
+    let (mut stream, mut page) =
+        (Secured::new(Timed::new(&stream), tls.map(LayerFactory::dialled))?, Vec::new());
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
@@ -116,17 +122,22 @@ impl Timed<'_> {
     fn left(&self) -> Result<Duration> {
         Some(self.until.since(clock::now())).filter(|left| !left.is_zero()).ok_or(ErrorKind::TimedOut.into())
     }
-}
 
-impl Read for Timed<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
+    /// Repeats a call that receives, until it has bytes or the time is up.
+    fn wait(&self, mut receive: impl FnMut(&TcpStream) -> Result<usize>) -> Result<usize> {
         loop {
             self.stream.set_read_timeout(Some(self.left()?))?;
-            match self.stream.read(buffer) {
+            match receive(self.stream) {
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
                 read => return read,
             }
         }
+    }
+}
+
+impl Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
+        self.wait(|mut stream| stream.read(buffer))
     }
 }
 
@@ -148,7 +159,7 @@ mod tests {
     fn echo_server() -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        std::thread::spawn(move || serve(&listener, &|path| Response::text(200, path)));
+        std::thread::spawn(move || serve(&listener, None, &|path, _| Response::text(200, path)));
         address
     }
 
@@ -156,7 +167,7 @@ mod tests {
     fn silent_connections_do_not_keep_a_probe_out() {
         let address = echo_server();
         let silent = Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
-        assert_eq!(get(&address, "/livez?verbose").unwrap(), b"/livez");
+        assert_eq!(get(&address, "/livez?verbose", None).unwrap(), b"/livez");
         silent[0].set_nonblocking(true).unwrap();
         assert_eq!((&silent[0]).read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
     }

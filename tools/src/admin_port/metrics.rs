@@ -18,7 +18,7 @@ use tidelog::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, Sympt
 type Row<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
-const OF_SHARDS: [Row<ShardReport>; 23] = [
+const OF_SHARDS: [Row<ShardReport>; 24] = [
     ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
     ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
     ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
@@ -30,6 +30,7 @@ const OF_SHARDS: [Row<ShardReport>; 23] = [
     ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
     ("peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
     ("peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
+    ("denials_total", Counter, "Connections and requests refused for lack of a certificate, a right or a quota.", |r| r.traffic.denials as f64),
     ("elections_won_total", Counter, "Elections won, also after a transfer.", |r| r.metrics.elections_won as f64),
     ("leadership_changes_total", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
     ("pauses_total", Counter, "Turns that began half an election time-out late.", |r| r.metrics.pauses as f64),
@@ -119,6 +120,13 @@ impl Collector for Node {
         family(out, ("build_info", Gauge, "The version of the program."), [(version, 1.0)])?;
         family(out, ("live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
         family(out, ("ready", Gauge, "1 if /readyz passes."), [(Labels::new(), self.is_ready.into())])?;
+        let expiry = self.reports.iter().find_map(|report| report.traffic.certificate_expiry_ms);
+        let about = (
+            "certificate_expiry_timestamp_seconds",
+            Gauge,
+            "The time at which the node's certificate expires.",
+        );
+        family(out, about, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         for (name, kind, help, value) in OF_SHARDS {
             family(out, (name, kind, help), self.reports.iter().map(|r| (vec![shard(r)], value(r))))?;
         }

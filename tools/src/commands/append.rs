@@ -216,7 +216,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         None => Box::new(std::io::stdin()),
     };
     let client = Client::connect(
-        args.cluster.options().timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
+        args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
     );
     let client = client.map_err(Failure::failed)?; // one extra slot is for the probe of `Silence`
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;

@@ -121,7 +121,7 @@ struct ClientArgs {
 
 impl ClientArgs {
     fn connect(&self) -> Result<Client, Failure> {
-        Client::connect(self.cluster.options().timeout(self.timeout)).map_err(Failure::failed)
+        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
     }
 }
 

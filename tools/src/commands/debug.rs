@@ -58,6 +58,8 @@ struct Bundle {
     files: Vec<(String, Vec<u8>)>,
     /// The parts that could not be fetched, each with the reason.
     missing: Vec<String>,
+    #[serde(skip)]
+    tls: Option<std::sync::Arc<dyn tidelog_connection::LayerFactory>>,
 }
 
 impl Bundle {
@@ -92,7 +94,7 @@ impl Bundle {
 
     fn add_pages(&mut self, folder: &str, port: &Address) {
         for (path, name) in PAGES {
-            match http::get(&port.to_string(), path) {
+            match http::get(&port.to_string(), path, self.tls.as_deref()) {
                 Ok(page) => self.files.push((format!("{folder}/{name}"), page)),
                 Err(error) => {
                     return self
@@ -118,11 +120,12 @@ impl Bundle {
 }
 
 pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let options = args.cluster.options()?;
+    let client = Client::connect(options.clone()).map_err(Failure::failed)?;
     let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;
     let file =
         args.out.unwrap_or_else(|| format!("tidelog-debug-{}.tar.gz", clock::wall().as_millis()).into());
-    let mut bundle = Bundle { file, ..Bundle::default() };
+    let mut bundle = Bundle { file, tls: options.tls, ..Bundle::default() };
     lines.iter().for_each(|line| bundle.add_node(line));
     args.admin.iter().for_each(|port| bundle.add_pages(&format!("admin-{port}"), port));
     if bundle.files.is_empty() {

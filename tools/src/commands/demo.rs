@@ -29,7 +29,7 @@ use tidelog_net::{Client, ClientOptions};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo
   tidelog demo --seconds 60 --rate 20000 --payload 1KiB --report report
-  tidelog demo --tour
+  tidelog demo --tour --tls
   tidelog demo --input /etc/os-release
 
 Exit code 1 if an acknowledged record is missing, changed, doubled or out of order on any node, or if less than 90 % \
@@ -73,6 +73,9 @@ pub(crate) struct Args {
     /// Profiles of the nodes: names, or files such as the one that `tidelog tune` writes
     #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "laptop,balanced")]
     pub(crate) profile: Vec<String>,
+    /// Use TLS with certificates on every connection
+    #[arg(long)]
+    pub(crate) tls: bool,
     /// Do not kill the leader half-way
     #[arg(long)]
     pub(crate) no_kill: bool,
@@ -142,21 +145,24 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         port: None,
         profiles,
         extra: String::new(),
+        tls: args.tls,
     };
     let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
     talk.say(format!(
-        "\n{}{}, the log `{LOG}` with {}, replicated to every node",
+        "\n{}{}, the log `{LOG}` with {}, replicated to every node{}",
         if shape.nodes == 1 {
             "1 node process".to_owned()
         } else {
             format!("{} node processes", shape.nodes)
         },
         if shape.shards == 1 { String::new() } else { format!(" of {} shards", shape.shards) },
-        count(partitions.into(), "partition")
+        count(partitions.into(), "partition"),
+        if args.tls { ", over TLS" } else { "" }
     ));
     let mut cluster = LocalCluster::start(&program, &dir, &shape, nodes).map_err(Failure::failed)?;
     let config = Config::load(cluster.config_path(1))?;
     let options = ClientOptions::new(cluster.addresses().to_vec()).timeout(writers::TIMEOUT);
+    let options = super::pki::secure(options, cluster.admin_files())?;
     let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
     let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
     let log = client.cluster().create_log(LOG, options).wait();

@@ -111,6 +111,7 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
         port: Some(args.port),
         profiles: vec!["laptop".into()],
         extra: String::new(),
+        tls: false,
     };
     let program =
         std::env::current_exe().map_err(|e| Failure::failed(format!("cannot find this program: {e}")))?;

@@ -99,7 +99,7 @@ pub(crate) struct CommonArgs {
 impl CommonArgs {
     pub(super) fn connect(&self) -> Result<Cluster, Failure> {
         let client =
-            Client::connect(self.cluster.options().timeout(self.timeout)).map_err(Failure::failed)?;
+            Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)?;
         Ok(client.cluster().within(self.timeout))
     }
 

@@ -214,7 +214,7 @@ pub(crate) struct Cluster<'a> {
 
 impl Cluster<'_> {
     pub(crate) fn connect(args: &ClusterArgs) -> Result<Cluster<'_>, Failure> {
-        let client = Client::connect(args.options()).map_err(Failure::failed)?;
+        let client = Client::connect(args.options()?).map_err(Failure::failed)?;
         Ok(Cluster { client, args, leaders: RefCell::default() })
     }
 

@@ -1,5 +1,6 @@
 //! The commands. Each file has the flags and the code of one command.
 
+pub(crate) mod access;
 pub(crate) mod append;
 pub(crate) mod backup;
 pub(crate) mod bench;
@@ -18,6 +19,7 @@ pub(crate) mod log;
 pub(crate) mod manual;
 pub(crate) mod member;
 pub(crate) mod node;
+pub(crate) mod pki;
 pub(crate) mod read;
 pub(crate) mod serve;
 pub(crate) mod sim;
@@ -44,6 +46,8 @@ pub(crate) struct ClusterArgs {
     /// Use only nodes of the cluster of this name
     #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
     cluster_name: Option<String>,
+    #[command(flatten)]
+    tls: pki::TlsArgs,
 }
 
 impl ClusterArgs {
@@ -53,14 +57,15 @@ impl ClusterArgs {
     }
 
     /// The settings of a client of this cluster.
-    pub(crate) fn options(&self) -> ClientOptions {
-        ClientOptions::at(self.cluster.clone()).cluster(self.cluster_name.clone().unwrap_or_default())
+    pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
+        let name = self.cluster_name.clone().unwrap_or_default();
+        pki::secure(ClientOptions::at(self.cluster.clone()).cluster(name), self.tls.files())
     }
 }
 
 /// The consistent core of a cluster.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
-    Ok(Client::connect(args.options()).map_err(Failure::failed)?.consistent_core())
+    Ok(Client::connect(args.options()?).map_err(Failure::failed)?.consistent_core())
 }
 
 /// The partition of the records, and their framing in a byte stream.

@@ -34,7 +34,7 @@ struct Skipped {
 }
 
 pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(cluster.options()?).map_err(Failure::failed)?;
     let is_past = |node: &&NodeStatus| {
         let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
         core.is_some_and(|core| core.applied >= Some(Index(*entry)))

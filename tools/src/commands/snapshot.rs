@@ -68,7 +68,7 @@ const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
-    let options = args.cluster.options();
+    let options = args.cluster.options()?;
     let client = Client::connect(options).map_err(Failure::failed)?;
     let partition = args.log.id(&client, args.partition)?;
     let mut queue = client.raw_queue();

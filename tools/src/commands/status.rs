@@ -38,7 +38,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
     add_lag(&mut lines);
     let (mut out, health) = (Printer::new(), Health::of(&lines));

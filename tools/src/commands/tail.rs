@@ -56,7 +56,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let partition = found.partition.at(target).within(args.timeout);

@@ -51,7 +51,7 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let ask = move || roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK);
     let (mut sampler, first) = (Sampler::default(), ask()?);
     roll_call::require_answer(&first)?;

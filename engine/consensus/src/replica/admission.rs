@@ -177,6 +177,14 @@ impl Replica {
         }))
     }
 
+    /// Whether this leader would give the owner of `key` more than `limit` sessions by opening one under that key.
+    pub fn exceeds_sessions(&mut self, clock: Clock, key: SessionKey, limit: u64) -> bool {
+        self.is_leader() && {
+            let (now, sessions) = (self.next_timestamp(clock), self.log.sessions());
+            sessions.by_key(key, now).is_none() && sessions.of_same_owner(key, now) as u64 >= limit
+        }
+    }
+
     /// Returns the receipt of a proposal that changes nothing. It holds once the whole log is committed.
     fn unchanged(&self) -> Receipt {
         Receipt { position: self.log.last(), offset: Rules(&self.log).end(), count: 0, token: 0 }

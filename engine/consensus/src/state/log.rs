@@ -155,6 +155,11 @@ impl Log {
         self.sessions.is_next(request)
     }
 
+    /// The client that has opened a session, if the log has that session.
+    pub fn session_owner(&self, session: tidelog_types::SessionId) -> Option<tidelog_types::PrincipalId> {
+        self.sessions.owner(session)
+    }
+
     /// Returns the highest token of a resource in the log, or 0 if there is none.
     pub fn newest_token(&self, resource: ResourceId) -> u64 {
         self.sessions.newest_token(resource)

@@ -13,7 +13,7 @@ use crate::query::LogView;
 use crate::table::Held;
 use std::collections::BTreeMap;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{Incarnation, LogId, NodeId, PartitionId};
+use tidelog_types::{Incarnation, LogId, NodeId, PartitionId, PrincipalId};
 
 /// The number of replicas of a log whose creator names none, unless the cluster began with more.
 const REPLICAS_USUAL: u32 = 3;
@@ -31,6 +31,7 @@ impl Map {
     pub(super) fn create_log(
         &mut self,
         id: LogId,
+        owner: PrincipalId,
         name: String,
         spec: LogSpec,
         sites: &Sites,
@@ -50,7 +51,7 @@ impl Map {
         let replicas = self.replication.max(REPLICAS_USUAL).min(nodes.max(1));
         let (state, settings, partitions) = (LogState::Creating, spec.settings, PartitionIds::default());
         self.shape(
-            LogInfo { id, name, state, version: 0, settings, replicas, partitions, pending: 0 },
+            LogInfo { id, name, state, version: 0, settings, replicas, partitions, pending: 0, owner },
             spec,
             sites,
         )

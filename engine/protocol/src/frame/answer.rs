@@ -98,6 +98,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
         Err(E::FenceRequired) => (47, 0, 0, &[]),
         Err(E::HeldByCursor { name, offset }) => (48, offset.0, 0, name.as_str().as_bytes()),
         Err(E::CursorsFull { limit }) => (49, *limit, 0, &[]),
+        Err(E::Denied { why }) => (50, 0, 0, reason_text(why)),
         Err(E::FencesFull { limit }) => (41, *limit, 0, &[]),
         Err(E::Truncated { first }) => (19, first.0, 0, &[]),
         Err(E::Unknown) => (20, 0, 0, &[]),
@@ -237,6 +238,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
             Err(E::HeldByCursor { name, offset: Offset(a) })
         }
         49 => Err(E::CursorsFull { limit: a }),
+        50 => Err(E::Denied { why: text(extra, "reason")? }),
         41 => Err(E::FencesFull { limit: a }),
         19 => Err(E::Truncated { first: Offset(a) }),
         20 => Err(E::Unknown),

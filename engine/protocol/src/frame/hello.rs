@@ -34,6 +34,8 @@ pub enum RefusalCode {
     Replaced = 10,
     /// The node's data directory was rolled back to an older state.
     Older = 11,
+    /// The connection needs TLS, or its principal may not connect.
+    Denied = 12,
 }
 
 /// The frame with which a node refuses a connection.
@@ -68,6 +70,7 @@ impl Refusal {
             9 => Some(RefusalCode::NotAdmitted),
             11 => Some(RefusalCode::Older),
             10 => Some(RefusalCode::Replaced),
+            12 => Some(RefusalCode::Denied),
             _ => None,
         };
         Ok(Refusal { code, shard, reason: text(meta, "reason")? })

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
     Address, At, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
-    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 /// The end of a read that has none.
@@ -28,7 +28,7 @@ pub struct ClientCall {
 /// Kind and fields of the frame that carries `request`. An append's payload follows the header.
 pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
     match request {
-        Request::Append { partition, session, conditions, batch, payload_crc } => {
+        Request::Append { partition, session, conditions, batch, payload_crc, by: _ } => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
             let BatchHead { format, count } = batch.head();
             let batch =
@@ -308,7 +308,14 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             // The truncations are intended: the field has three parts.
             let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
             let batch = Batch::from_parts(head, payload);
-            Request::Append { partition, session, conditions, batch, payload_crc: c as u32 }
+            Request::Append {
+                partition,
+                session,
+                conditions,
+                batch,
+                payload_crc: c as u32,
+                by: PrincipalId::NONE,
+            }
         }
         FrameKind::OpenSession if c == 0 => {
             Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)) }

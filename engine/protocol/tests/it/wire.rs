@@ -68,8 +68,14 @@ fn the_documented_append_request() {
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
     let call = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
     assert_eq!(call.number, 7);
-    let Request::Append { partition: PartitionId(5), session: None, conditions: None, batch, payload_crc } =
-        call.request
+    let Request::Append {
+        partition: PartitionId(5),
+        session: None,
+        conditions: None,
+        batch,
+        payload_crc,
+        ..
+    } = call.request
     else {
         panic!("{call:?}")
     };
@@ -294,6 +300,7 @@ fn request() -> impl Strategy<Value = Request> {
                 conditions: (conditions != Conditions::default()).then_some(conditions),
                 batch,
                 payload_crc,
+                by: tidelog_types::PrincipalId::NONE
             }
         ),
         (partition.clone(), any::<u128>())

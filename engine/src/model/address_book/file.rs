@@ -1,23 +1,25 @@
 //! The encoding of a statement, and of the file `addresses` (`docs/formats/identity.md`).
 
 use super::{AddressBook, Stated, Statement};
+use crate::model::roster::{Roster, put_key, read_key};
 use tidelog_protocol::frame::{Reader, WireError, put_address};
 use tidelog_types::limits::{PAGE_BYTES, ZONE_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, u32_at};
 
 const MAGIC: &[u8; 8] = b"TIDELOGA";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
-/// Appends a statement: its number, its address, the length of its zone in one byte, and the zone.
+/// Appends a statement: its number, its address, the length of its zone in one byte, the zone, and its key.
 ///
 /// # Panics
 /// If the zone is too long. The configuration and [`read_statement`] refuse such a zone.
-pub fn put_statement(out: &mut Vec<u8>, Statement { number, address, zone }: &Statement) {
+pub fn put_statement(out: &mut Vec<u8>, Statement { number, address, zone, key }: &Statement) {
     let len = u8::try_from(zone.len()).ok().filter(|len| usize::from(*len) <= ZONE_BYTES_MAX);
     out.extend(number.to_le_bytes());
     put_address(out, address);
     out.push(len.expect("a zone's name is bounded"));
     out.extend(zone.as_bytes());
+    put_key(out, *key);
 }
 
 /// Reads a statement back.
@@ -29,11 +31,11 @@ pub fn read_statement(r: &mut Reader<'_>) -> Result<Statement, WireError> {
     if len > ZONE_BYTES_MAX {
         return Err(WireError::Field("zone"));
     }
-    Ok(Statement { number, address, zone: r.text(len, "zone")? })
+    Ok(Statement { number, address, zone: r.text(len, "zone")?, key: read_key(r)? })
 }
 
 impl AddressBook {
-    /// The bytes of the file: the adopted statements, in whole pages.
+    /// The bytes of the file: the adopted statements and the roster, in whole pages.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut file = [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes()].concat();
         file.extend((self.statements.len() as u64).to_le_bytes());
@@ -42,6 +44,7 @@ impl AddressBook {
             file.push(u8::from(*joined));
             put_statement(&mut file, statement);
         }
+        self.roster.put(&mut file);
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
         let crc = crc32c::crc32c(&file[12..]);
         file[8..12].copy_from_slice(&crc.to_le_bytes());
@@ -61,6 +64,7 @@ impl AddressBook {
             let (joined, statement) = (r.u8().ok()? != 0, read_statement(&mut r).ok()?);
             book.statements.insert(node, Stated { node, incarnation, joined, statement });
         }
+        book.roster = Roster::read(&mut r).ok()?;
         Some(book)
     }
 }

@@ -2,15 +2,15 @@
 
 use super::{CHECK, ClientCore, SWEEP};
 use crate::link::State;
-use crate::route::RouteKey;
+use crate::route::{RouteKey, SiteId};
 use bytes::Bytes;
 use core::time::Duration;
 use std::num::NonZeroU64;
 use tidelog_connection::{Inbound, Key, NetOp, Pipe, close_stray, of_tag};
 use tidelog_io::{Completion, Io, IoError, Output};
 use tidelog_protocol::frame::{self, Answer, FrameHeader, FrameKind, Refusal, ServerHello, WireError};
-use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::{Monotonic, NodeId};
 
 /// Smallest and largest receive buffer.
 const BUFFER: (usize, usize) = (PAGE_BYTES, 256 << 10);
@@ -43,6 +43,7 @@ impl ClientCore {
             (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
                 let inbound = Inbound::new(io.buffers(), BUFFER.0, BUFFER.1);
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
+                self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.dialled()));
                 let mut hello = Vec::new();
                 frame::put_client_hello(&mut hello, &self.options.cluster);
                 pipe.send(io, [Bytes::from(hello)].into());
@@ -124,7 +125,22 @@ impl ClientCore {
         Ok(())
     }
 
+    /// Notes that the cluster has named `node` for an address. The given addresses may lead to any node.
+    pub(super) fn expect(&mut self, address: SiteId, node: NodeId) {
+        if self.options.tls.is_some() && !self.given().contains(&address) {
+            self.sites.entry(address).or_default().named = Some(node);
+        }
+    }
+
     fn greeted(&mut self, key: Key, hello: &ServerHello) -> Result<(), String> {
+        if let Some(link) = self.links.get(key)
+            && let Some(proven) = link.pipe.as_ref().and_then(Pipe::proven)
+            && let named = self.sites.get(&link.address).and_then(|site| site.named)
+            && let Some(node) =
+                named.into_iter().chain([hello.node]).find(|node| proven.node() != Some(*node))
+        {
+            return Err(format!("has the certificate of {}, and should be node {node}", proven.principal));
+        }
         // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
         let address = self.links.get(key).map(|link| link.address);
         if let Some(address) = address.filter(|at| self.cluster.is_none() || self.given().contains(at)) {

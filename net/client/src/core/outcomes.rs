@@ -114,6 +114,13 @@ impl ClientCore {
             let route = asked.route;
             self.leader_answered(route, address, sent_at);
         }
+        if let Err(RequestError::NotLeader { hint: Some(node), address: Some(at) }) = &answer.response
+            && self.options.tls.is_some()
+            && let Ok(at) = at.parse()
+        {
+            let at = self.met.meant(at, address);
+            self.expect(at, *node);
+        }
         let Some(asked) = self.requests.get_mut(key) else { return };
         // Only a refusal leads to a back-off, and random bits cost a system call now and then.
         let (now, random) = (io.clock().now, if answer.response.is_err() { io.random() } else { 0 });

@@ -104,6 +104,9 @@ impl ClientCore {
             routes.known().filter(|(partition, ..)| may_exist(seeded, *partition))
         {
             let (key, address) = (RouteKey::Leader(partition), self.met.meant(address, from));
+            if let Way::Replica(host) | Way::Leader(host) = way {
+                self.expect(address, routes.hosts[usize::from(host)].node);
+            }
             let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
             if in_use.contains(&key) || is_silent(&address) {
                 continue;
@@ -135,6 +138,7 @@ impl ClientCore {
 
     /// Records a node's address, as reported by another node. A known address that works is kept.
     pub(super) fn learn_node(&mut self, node: NodeId, address: SiteId) {
+        self.expect(address, node);
         let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
         let is_given = |address: &SiteId| self.options.addresses.contains(&self.met[*address]);
         let known = self.nodes.entry(node).or_insert(address);

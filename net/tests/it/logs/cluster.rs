@@ -1,57 +1,107 @@
-//! Whole nodes and one client in a simulated world.
+//! Whole nodes and their clients in a simulated world.
 
 use crate::common::{Asker, MS, PORT, SECOND};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::internal::{Commands, Node, Options, Turn};
+use tidelog_connection::LayerFactory;
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Map, Outcome, Query};
 use tidelog_net::client::wire::ClientCore;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
-use tidelog_net::internal::{NetOptions, NetTransport};
+use tidelog_net::internal::{NetOptions, NetTransport, Security};
 use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request};
 use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
-const CLIENT: u64 = 9;
+pub(crate) const CLIENT: u64 = 9;
 /// The longest wait, in simulated nanoseconds.
 const PATIENCE: u64 = 60 * SECOND;
 
-pub(super) struct Cluster {
-    pub(super) world: World,
+pub(crate) struct Cluster {
+    pub(crate) world: World,
     size: u64,
     nodes: BTreeMap<u64, (SimIo, Node)>,
-    wiped: BTreeSet<u64>,
-    client: Asker,
+    pub(crate) wiped: BTreeSet<u64>,
+    /// The settings and the seeds of the next starts.
+    pub(crate) security: BTreeMap<u64, Security>,
+    pub(crate) seeds: Vec<tidelog_types::Address>,
+    clients: BTreeMap<u64, Asker>,
+    /// The machine of the client that makes the requests.
+    client: u64,
     last_log: u128,
 }
 
 impl Cluster {
     /// Starts the nodes 1 to `size`, and waits until the core and the log `default` have leaders.
-    pub(super) fn start(seed: u64, size: u64) -> Cluster {
-        let world = World::new(seed);
-        let options = ClientOptions::new((1..=size).map(|node| world.address(node, PORT)).collect());
-        let core = ClientCore::new(options.timeout(Duration::from_nanos(PATIENCE / 2)));
-        let client = Asker { io: world.node(CLIENT), core, done: Vec::new() };
+    pub(crate) fn start(seed: u64, size: u64) -> Cluster {
+        Cluster::start_with(seed, size, BTreeMap::new(), None)
+    }
+
+    pub(crate) fn start_with(
+        seed: u64,
+        size: u64,
+        security: BTreeMap<u64, Security>,
+        tls: Option<Arc<dyn LayerFactory>>,
+    ) -> Cluster {
+        let (world, (nodes, wiped, seeds, clients)) = (World::new(seed), Default::default());
         let mut cluster =
-            Cluster { world, size, nodes: BTreeMap::new(), wiped: BTreeSet::new(), client, last_log: 0 };
+            Cluster { world, size, nodes, wiped, security, seeds, clients, client: CLIENT, last_log: 0 };
+        cluster.connect(tls);
         (1..=size).for_each(|node| cluster.boot(node));
         cluster.append(PartitionId(0), "first").unwrap();
         cluster.log("default").unwrap();
         cluster
     }
 
-    pub(super) fn boot(&mut self, node: u64) {
+    /// Starts a further client, which makes the next requests. Returns its machine.
+    pub(crate) fn connect(&mut self, tls: Option<Arc<dyn LayerFactory>>) -> u64 {
+        let mut options =
+            ClientOptions::new((1..=self.size).map(|node| self.world.address(node, PORT)).collect());
+        options.tls = tls;
+        let core = ClientCore::new(
+            options.timeout(Duration::from_nanos(PATIENCE / if self.clients.is_empty() { 2 } else { 20 })),
+        );
+        self.client = CLIENT + self.clients.len() as u64;
+        self.clients.insert(self.client, Asker { io: self.world.node(self.client), core, done: Vec::new() });
+        self.client
+    }
+
+    /// Lets the client on a machine make the next requests. Returns the one that did so before.
+    pub(crate) fn act_as(&mut self, machine: u64) -> u64 {
+        std::mem::replace(&mut self.client, machine)
+    }
+
+    fn client(&mut self) -> &mut Asker {
+        self.clients.get_mut(&self.client).unwrap()
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = u64> {
+        self.nodes.keys().copied()
+    }
+
+    pub(crate) fn status(&self, node: u64) -> tidelog::NodeStatus {
+        self.nodes[&node].1.status()
+    }
+
+    pub(crate) fn roster(&self, node: u64) -> &tidelog::internal::roster::Roster {
+        self.nodes[&node].1.shard().addresses().roster()
+    }
+
+    pub(crate) fn boot(&mut self, node: u64) {
         let mut config = Config::single("/data/node");
         config.apply_profile("tiny").unwrap();
         config.node.id = NodeId(node);
         let member = |node| InitialMember::new(NodeId(node), vec![self.world.address(node, PORT)]);
-        config.cluster.nodes = (1..=self.size).map(member).collect();
+        config.cluster.nodes = (1..=self.size.max(node)).map(member).collect();
         config.cluster.replication = config.cluster.nodes.len();
         let options = Options { shards: 1, joins: self.wiped.contains(&node), ..Options::from(&config) };
-        let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        (net.security, net.seeds) =
+            (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
         let (mut io, transport) = (self.world.node(node), Box::new(NetTransport::new(net)));
         let opened = Node::open(&mut io, options, transport, Commands::none(), tidelog::no_machines());
         self.world.sleep_until(node, Some(io.clock().now));
@@ -59,32 +109,32 @@ impl Cluster {
     }
 
     /// The payload bytes that a node's WAL has written, and how many of them it has copied.
-    pub(super) fn payload_bytes(&self, node: u64) -> (u64, u64) {
+    pub(crate) fn payload_bytes(&self, node: u64) -> (u64, u64) {
         let stats = self.nodes[&node].1.shard().wal().unwrap().stats();
         (stats.payload_bytes, stats.copied_bytes)
     }
 
     /// The node's machine loses its power. The client notices that, so its next append has a known outcome.
-    pub(super) fn crash(&mut self, node: u64) {
-        self.world.break_connections(CLIENT, node);
+    pub(crate) fn crash(&mut self, node: u64) {
+        self.clients.keys().for_each(|client| _ = self.world.break_connections(*client, node));
         self.world.crash(node);
         self.nodes.remove(&node);
         self.run_until(10 * MS, |_| false);
     }
 
     /// The node loses its disk. At its next start it asks to join.
-    pub(super) fn wipe(&mut self, node: u64) {
+    pub(crate) fn wipe(&mut self, node: u64) {
         self.crash(node);
         self.world.wipe(node);
         self.wiped.insert(node);
     }
 
     /// Runs until the condition holds, for at most `limit_ns`. Returns whether it holds.
-    pub(super) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
+    pub(crate) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.world.now() + limit_ns;
         while !met(self) {
             match self.world.step_until(end) {
-                Some(SimEvent::Node(CLIENT)) => self.client.turn(CLIENT),
+                Some(SimEvent::Node(id @ CLIENT..)) => self.clients.get_mut(&id).unwrap().turn(id),
                 Some(SimEvent::Node(id)) => {
                     let Some((io, node)) = self.nodes.get_mut(&id) else { continue };
                     let Turn::Until(deadline) = node.turn(io, Wait::No).unwrap() else {
@@ -100,30 +150,31 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(super) fn until(&mut self, what: &str, met: impl FnMut(&Cluster) -> bool) {
+    pub(crate) fn until(&mut self, what: &str, met: impl FnMut(&Cluster) -> bool) {
         assert!(self.run_until(PATIENCE, met), "still waiting for {what}");
     }
 
     /// Sends all requests at once, and returns their results in order.
-    pub(super) fn ask_all(
+    pub(crate) fn ask_all(
         &mut self,
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
-        let Asker { io, core, .. } = &mut self.client;
+        let Asker { io, core, .. } = self.client();
         let count =
             (0..).zip(requests).map(|(tag, request)| core.submit(io, request, tag).expect("room")).count();
-        self.client.turn(CLIENT);
-        self.until("the answers", |cluster| cluster.client.done.len() == count);
-        self.client.done.sort_by_key(|done| done.tag);
-        self.client.done.drain(..).map(|done| done.result).collect()
+        let machine = self.client;
+        self.client().turn(machine);
+        self.until("the answers", |cluster| cluster.clients[&machine].done.len() == count);
+        self.client().done.sort_by_key(|done| done.tag);
+        self.client().done.drain(..).map(|done| done.result).collect()
     }
 
-    pub(super) fn ask(&mut self, request: ClientRequest) -> Result<Reply, Error> {
+    pub(crate) fn ask(&mut self, request: ClientRequest) -> Result<Reply, Error> {
         self.ask_all([request].into_iter()).remove(0)
     }
 
     /// Sends commands for logs at once. Those whose outcomes are unknown are sent again.
-    pub(super) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRefusal>> {
+    pub(crate) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRefusal>> {
         let results = self.ask_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
             Ok(Reply::Appended { result: Some(result), .. }) => match Outcome::decode(&result) {
@@ -137,24 +188,24 @@ impl Cluster {
         results.into_iter().zip(commands).map(outcome).collect()
     }
 
-    pub(super) fn order(&mut self, command: Command) -> Result<LogInfo, LogRefusal> {
+    pub(crate) fn order(&mut self, command: Command) -> Result<LogInfo, LogRefusal> {
         self.order_all(&[command]).remove(0)
     }
 
-    pub(super) fn creation(&mut self, name: &str, spec: LogSpec) -> Command {
+    pub(crate) fn creation(&mut self, name: &str, spec: LogSpec) -> Command {
         self.last_log += 1;
         Command::create_log(LogId(self.last_log), name, spec)
     }
 
     /// Creates a log with one partition.
-    pub(super) fn create(&mut self, name: &str) -> (LogId, PartitionId) {
+    pub(crate) fn create(&mut self, name: &str) -> (LogId, PartitionId) {
         let command = self.creation(name, LogSpec::default());
         let log = self.order(command).unwrap();
         (log.id, log.partitions.get(0).unwrap())
     }
 
     /// Deletes a log, and waits until the core has forgotten it.
-    pub(super) fn delete(&mut self, log: LogId) {
+    pub(crate) fn delete(&mut self, log: LogId) {
         self.order(Command::DeleteLog { log, force: false }).unwrap();
         assert_eq!(self.settled(log), None);
     }
@@ -167,40 +218,40 @@ impl Cluster {
         Answer::decode(&answer).map(|answer| if let Answer::Log(log) = answer { log } else { panic!() })
     }
 
-    pub(super) fn log(&mut self, name: &str) -> Option<LogView> {
+    pub(crate) fn log(&mut self, name: &str) -> Option<LogView> {
         self.query(&Query::Log(name.into())).unwrap()
     }
 
     /// Waits until no partition of a log is pending.
-    pub(super) fn settled(&mut self, log: LogId) -> Option<LogInfo> {
+    pub(crate) fn settled(&mut self, log: LogId) -> Option<LogInfo> {
         (0..60).find_map(|_| self.query(&Query::Settled(log))).expect("the log settles").map(|log| log.info)
     }
 
     /// Appends a record, and returns its offset.
-    pub(super) fn append(&mut self, partition: PartitionId, record: &'static str) -> Result<u64, Error> {
+    pub(crate) fn append(&mut self, partition: PartitionId, record: &'static str) -> Result<u64, Error> {
         let Reply::Appended { offsets, .. } = self.ask(ClientRequest::append(partition, record))? else {
             panic!()
         };
         Ok(offsets.start.0)
     }
 
-    pub(super) fn describe(&mut self, partition: PartitionId) -> Description {
+    pub(crate) fn describe(&mut self, partition: PartitionId) -> Description {
         let request = ClientRequest::new(Request::Operate { partition, operation: Operation::Describe });
         let Ok(Reply::Described(description)) = self.ask(request) else { panic!("no description") };
         *description
     }
 
     /// The partitions of which a node has replicas.
-    pub(super) fn partitions(&self, node: u64) -> Vec<PartitionId> {
+    pub(crate) fn partitions(&self, node: u64) -> Vec<PartitionId> {
         self.nodes[&node].1.shard().partitions().collect()
     }
 
-    pub(super) fn replica(&self, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
+    pub(crate) fn replica(&self, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
         self.nodes[&node].1.status().partitions.into_iter().find(|replica| replica.partition == partition)
     }
 
     /// A node's copy of the partition map.
-    pub(super) fn map(&self, node: u64) -> Option<&Map> {
+    pub(crate) fn map(&self, node: u64) -> Option<&Map> {
         self.nodes[&node].1.shard().partition_map()
     }
 }

@@ -1,6 +1,6 @@
 //! The life of a log on simulated nodes: created, altered and deleted while nodes are away, restart or lose their disks.
 
-mod cluster;
+pub(crate) mod cluster;
 
 use crate::common::{MS, PORT, SECOND};
 use cluster::Cluster;
@@ -17,17 +17,21 @@ impl Cluster {
         self.partitions(node).contains(&partition)
     }
 
-    /// Admits a wiped node, and waits until it votes in the partition again. Node 1 must run.
-    fn replace(&mut self, node: u64, partition: PartitionId) {
-        let members = |c: &Cluster| Some(c.map(1)?.held(partition)?.members.clone());
-        self.until("the map", |c| members(c).is_some());
-        let lost = members(self).unwrap();
-        let admit = ClientRequest::admit(NodeId(node), self.world.address(node, PORT), true);
+    pub(crate) fn admit(&mut self, node: u64, replace: bool) {
+        let admit = ClientRequest::admit(NodeId(node), self.world.address(node, PORT), replace);
         let is_admitted = (0..600).any(|_| {
             self.run_until(100 * MS, |_| false);
             self.ask(admit.clone()).is_ok()
         });
         assert!(is_admitted);
+    }
+
+    /// Admits a wiped node, and waits until it votes in the partition again. Node 1 must run.
+    pub(crate) fn replace(&mut self, node: u64, partition: PartitionId) {
+        let members = |c: &Cluster| Some(c.map(1)?.held(partition)?.members.clone());
+        self.until("the map", |c| members(c).is_some());
+        let lost = members(self).unwrap();
+        self.admit(node, true);
         self.until("the replacement", |c| {
             let now = members(c).unwrap();
             assert!(

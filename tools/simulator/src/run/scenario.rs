@@ -67,6 +67,7 @@ fn scenario(story: impl Fn(&Scenario)) {
 fn scenario_with(shape: impl Fn(&mut Profile), story: impl Fn(&Scenario)) {
     for seed in 1..=rounds() {
         let mut profile = Profile::fixed();
+        profile.certificates = seed % 2 == 0;
         shape(&mut profile);
         let scenario = Scenario::begin(seed, profile);
         story(&scenario);

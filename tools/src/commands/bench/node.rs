@@ -28,8 +28,9 @@ fn assignment(text: &str) -> Result<(String, String), String> {
 
 /// Whether a run sets the key by itself: the identity and the places of its nodes, and the retention of its log.
 pub(super) fn is_own(key: &Key) -> bool {
-    matches!(key.section(), "node" | "cluster") && !matches!(key.name, "node.shards" | "node.cores")
-        || matches!(key.name, "retention.age" | "retention.bytes")
+    matches!(key.section(), "node" | "cluster" | "security")
+        && !matches!(key.name, "node.shards" | "node.cores")
+        || matches!(key.name, "retention.age" | "retention.bytes" | "admin.tls")
 }
 
 impl NodeArgs {

@@ -1,6 +1,7 @@
 //! The nodes of a measurement: where they are, how they start, and how all that a run made is removed.
 
 use super::node::{NodeArgs, is_own};
+use crate::commands::pki;
 use crate::failure::Failure;
 use crate::interrupted::{self, Undo};
 use crate::local_cluster::{ClusterError, LocalCluster, Nodes, Shape};
@@ -11,6 +12,7 @@ use std::path::PathBuf;
 use tidelog::config::{self, Config};
 use tidelog_bench::site::{Launcher, Processes};
 use tidelog_bench::{BenchError, OwnLog, Site};
+use tidelog_net::ClientOptions;
 use tidelog_types::{Address, NodeId};
 
 /// The flags that say which nodes are measured.
@@ -34,6 +36,8 @@ pub(super) struct PlaceArgs {
     servers: Vec<u32>,
     #[command(flatten)]
     node: NodeArgs,
+    #[command(flatten)]
+    tls: pki::TlsArgs,
 }
 
 /// The nodes of a command. An interruption removes the command's files and its log.
@@ -70,7 +74,7 @@ impl PlaceArgs {
             return Err(Failure::usage("--config, --profile and --set do not change a running cluster")
                 .advise("configure its nodes, or give --dir and --nodes instead of --cluster"));
         }
-        let log = OwnLog::connect(addresses)?;
+        let log = OwnLog::connect(pki::secure(ClientOptions::at(addresses), self.tls.files())?)?;
         let shared = log.clone();
         undo.push(interrupted::undo(move || {
             if shared.close().is_err() {
@@ -154,6 +158,7 @@ impl Launcher for ThisProgram {
             port: None,
             profiles,
             extra,
+            tls: false,
         };
         let running = Nodes::default();
         let shared = running.clone();

@@ -51,7 +51,7 @@ struct Answer {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let until = clock::now().after(args.wait);
     loop {
         let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;

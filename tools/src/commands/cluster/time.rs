@@ -37,7 +37,7 @@ struct ClockStep {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let (mut out, mut missed) = (Printer::new(), Vec::new());
     for line in ask_all(&client, &args.cluster.cluster)? {
         let node = line.status.node.get();

@@ -15,7 +15,7 @@ pub(super) const EXAMPLES: &str = "Examples:
 Give each node of a new cluster the same --name and --nodes. An existing file is replaced only with --force.";
 
 /// The sections that every operator should read. The others tune.
-const SECTIONS: [&str; 3] = ["node", "cluster", "admin"];
+const SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
 /// The longest line of a comment.
 const COLUMNS: usize = 100;
 

@@ -35,6 +35,7 @@ struct Tour<'a> {
     talk: &'a ProgressPrinter,
     client: Client,
     contact: String,
+    tls: Option<tidelog_tls::Files>,
     pause: Duration,
 }
 
@@ -60,6 +61,12 @@ impl Tour<'_> {
         let program = std::env::current_exe().map_err(Failure::failed)?;
         let mut command = Command::new(program);
         command.args(args).args(["--cluster", &self.contact]);
+        let files = self.tls.as_ref().map(|files| [&files.ca, &files.certificate, &files.key]);
+        for (index, variable) in
+            ["TIDELOG_TLS_CA", "TIDELOG_TLS_CERT", "TIDELOG_TLS_KEY"].into_iter().enumerate()
+        {
+            command.env_remove(variable).envs(files.map(|files| (variable, files[index])));
+        }
         let said = self.meanwhile(move || command.output()).map_err(Failure::failed)?;
         String::from_utf8_lossy(&said.stdout).lines().for_each(|line| self.talk.say(format!("  {line}")));
         if !said.status.success() {
@@ -98,7 +105,14 @@ pub(super) fn run(
     let run = Duration::from_secs(args.seconds) + REST_MAX;
     let load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, run);
     let pause = Duration::from_secs(args.seconds) / PAUSES;
-    let mut tour = Tour { load, talk, client: subject.client.clone(), contact: contact.join(","), pause };
+    let mut tour = Tour {
+        load,
+        talk,
+        client: subject.client.clone(),
+        contact: contact.join(","),
+        tls: cluster.admin_files(),
+        pause,
+    };
     let ends: Vec<_> = (0..partitions).map(|partition| (partition, AtomicU64::new(GOES_ON))).collect();
     let (tailed, views) = std::thread::scope(|scope| {
         let followed = subject.log.partitions().zip(&ends);

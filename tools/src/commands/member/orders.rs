@@ -113,7 +113,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
             .find(|it| it.address == address.to_string())
             .map(|it| it.zone.clone())
             .unwrap_or_default();
-        let statement = Statement { number: 1, address, zone };
+        let statement = Statement { number: 1, address, zone, key: None };
         let stated = Stated { node: NodeId(node), incarnation: Incarnation(1), joined: replace, statement };
         let command = Command::Admit { stated, replaces: None };
         return forecast::show(&cluster, &args.how.output, command, Some(node));

@@ -371,6 +371,9 @@ fn outcome_text(p: &PartitionPlan) -> String {
                 text +=
                     &format!("\n  dropped: entry {index} and all behind it. They may have been acknowledged");
             }
+            if p.partition == PartitionId::CORE.get() {
+                text += "\n  warning: a revocation of a client or a removal of a node may be lost. Check `tidelog acl list` and `tidelog node list` afterwards";
+            }
             if committed_to > kept_to {
                 let first = kept_to + 1;
                 text += &format!(

@@ -101,7 +101,7 @@ pub(crate) fn print(out: &mut Printer, lines: &[Line]) -> std::io::Result<()> {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
     roll_call::require_answer(&lines)?;
     lines.sort_by_key(|line| line.status.node);

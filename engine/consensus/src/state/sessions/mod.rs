@@ -34,8 +34,8 @@ use session::{Session, Summary};
 use std::collections::BTreeMap;
 use tidelog_types::memory::Rare;
 use tidelog_types::{
-    EntryMeta, Fence, FixedMap, Index, Offset, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
-    SessionRef,
+    EntryMeta, Fence, FixedMap, Index, Offset, PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId,
+    SessionKey, SessionRef,
 };
 use times::Times;
 
@@ -175,6 +175,20 @@ impl Sessions {
     /// The session open under `key` at that time.
     pub(crate) fn by_key(&self, key: SessionKey, at: ReplicatedMs) -> Option<SessionId> {
         self.keys.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| !s.is_expired(at)))
+    }
+
+    /// The client that has opened a session, if the session is known.
+    pub(crate) fn owner(&self, session: SessionId) -> Option<PrincipalId> {
+        self.sessions.get(&session)?.key.map(PrincipalId::of_session)
+    }
+
+    /// The number of sessions that the owner of `key` has open at that time.
+    pub(crate) fn of_same_owner(&self, key: SessionKey, at: ReplicatedMs) -> usize {
+        let owner = PrincipalId::of_session(key);
+        let keys = self.keys.range(owner.session_key(SessionKey(0))..).map(|(key, _)| *key);
+        keys.take_while(|key| PrincipalId::of_session(*key) == owner)
+            .filter_map(|key| self.by_key(key, at))
+            .count()
     }
 
     /// Returns the highest token of a resource, or 0 if there is none.

@@ -1,0 +1,172 @@
+//! The table from every request to the right that it needs.
+//!
+//! The matches have no wildcard, so a new request, operation, command or query does not compile until it has a row.
+//! Bytes that are none of these are denied.
+#![deny(clippy::wildcard_enum_match_arm)]
+
+use tidelog_metadata::Right::{self, *};
+use tidelog_metadata::{Command, Query};
+use tidelog_protocol::{Operation, Request};
+use tidelog_types::{LogId, PartitionId, ResourceId};
+
+/// The thing whose name a grant must cover.
+#[derive(Debug)]
+pub(super) enum Subject {
+    /// A grant for any name is enough.
+    Any,
+    /// A log, a key or a resource. For a prefix, the grant must cover all names under it.
+    Name(Vec<u8>),
+    Partition(PartitionId),
+    Log(LogId),
+}
+
+/// The audit of a request that is allowed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Audited {
+    Never,
+    Always,
+    /// The request is one of many for the same act, which is logged once for each connection.
+    Once,
+    /// The request is an administrative act only if an admin sends it.
+    ForAdmins,
+}
+
+/// A row of the table.
+#[derive(Debug)]
+pub(super) struct Need {
+    /// The request, as it follows "may not".
+    pub(super) verb: &'static str,
+    /// One of these rights is enough, and so is [`Right::Admin`]. If there is none, nobody may send the request.
+    pub(super) rights: &'static [Right],
+    pub(super) subject: Subject,
+    pub(super) audited: Audited,
+}
+
+pub(super) const SEE_LOG: &[Right] = &[ReadLogs, AppendLogs, OwnLogs, Observe];
+const SEE_RESOURCE: &[Right] = &[ReadResources, WriteResources, Observe];
+const ANY: &[Right] =
+    &[Observe, ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
+
+fn need(verb: &'static str, rights: &'static [Right], subject: Subject) -> Need {
+    Need { verb, rights, subject, audited: Audited::Never }
+}
+
+fn own(verb: &'static str, subject: Subject) -> Need {
+    Need { verb, rights: &[OwnLogs], subject, audited: Audited::Always }
+}
+
+fn admin(verb: &'static str) -> Need {
+    Need { verb, rights: &[Admin], subject: Subject::Any, audited: Audited::Always }
+}
+
+fn nobody(verb: &'static str) -> Need {
+    need(verb, &[], Subject::Any)
+}
+
+fn named(name: impl Into<Vec<u8>>) -> Subject {
+    Subject::Name(name.into())
+}
+
+pub(super) fn of_request(request: &Request) -> Need {
+    let log = request.partition().map_or(Subject::Any, Subject::Partition);
+    match request {
+        Request::Command { command } => {
+            Command::decode(command).map_or(nobody("send this command"), of_command)
+        }
+        Request::Query { partition: PartitionId::CORE, query, .. } => {
+            Query::decode(query).map_or(nobody("send this query"), of_query)
+        }
+        Request::Read { partition: PartitionId::CORE, .. } => {
+            Need { audited: Audited::Once, ..admin("read the log of the core") }
+        }
+        Request::Append { conditions, .. } => {
+            match conditions.and_then(|it| it.fence).map(|it| it.resource) {
+                // Its writer chooses the token, and can shut all others out.
+                Some(own) if !own.is_named() && own != ResourceId::WRITER => {
+                    need("append under a numbered fence", &[OwnLogs], log)
+                }
+                Some(_) | None => need("append", &[AppendLogs], log),
+            }
+        }
+        Request::OpenSession { .. } => need("open a session", &[AppendLogs], log),
+        Request::Read { .. } => need("read", &[ReadLogs], log),
+        Request::Query { .. } => need("query a state", &[ReadLogs], log),
+        Request::Operate { operation, .. } => match operation {
+            Operation::Describe => need("describe a log", SEE_LOG, log),
+            Operation::SetCursor { .. } => need("set a cursor", &[OwnLogs], log),
+            Operation::DeleteCursor { .. } => own("delete a cursor", log),
+            Operation::Trim { .. } => own("trim", log),
+            Operation::Seal { .. } => own("seal", log),
+            Operation::TakeOver { .. } => own("take over", log),
+            Operation::BeginEra(_) => admin("begin an era"),
+        },
+        Request::Routes { .. } => need("ask for routes", ANY, Subject::Any),
+        Request::Status { .. } => need("ask for the status", &[Observe], Subject::Any),
+        Request::Export { .. } => Need { audited: Audited::Once, ..admin("back up") },
+        Request::Import { .. } => Need { audited: Audited::Once, ..admin("restore") },
+        Request::Admit { .. } => Need { audited: Audited::Once, ..admin("admit a node") },
+        Request::Snapshot { .. } => admin("take a snapshot"),
+        Request::Reconfigure { .. } => admin("change members"),
+        Request::Transfer { .. } => admin("transfer a leadership"),
+        Request::AcceptTime => admin("accept the time"),
+        Request::Drain { .. } => admin("drain a node"),
+        Request::Forget { .. } => admin("drop a replica"),
+        Request::PrepareRecovery { .. } | Request::Recover { .. } => admin("recover a partition"),
+        Request::Raise => admin("raise the feature level"),
+    }
+}
+
+/// The core also checks that a lease is the client's own.
+fn of_command(command: Command) -> Need {
+    match command {
+        Command::Put { key, .. } => need("set a key", &[WriteKeys], named(key)),
+        Command::Delete { key, .. } => need("delete a key", &[WriteKeys], named(key)),
+        Command::Grant { resource, .. } => need("hold a resource", &[WriteResources], named(resource)),
+        Command::Join { group, .. } | Command::GiveBack { group, .. } => {
+            need("hold tasks", &[WriteResources], named(group))
+        }
+        Command::Keep(_) => need("renew a lease", &[WriteResources], Subject::Any),
+        Command::Revoke(_) => {
+            Need { audited: Audited::ForAdmins, ..need("end a lease", &[WriteResources], Subject::Any) }
+        }
+        Command::CreateLog { name, .. } => own("create a log", named(name)),
+        Command::AlterLog { log, .. } => own("alter a log", Subject::Log(log)),
+        Command::DeleteLog { log, .. } => own("delete a log", Subject::Log(log)),
+        Command::Drain { .. } => admin("drain a node"),
+        Command::Remove { .. } => admin("remove a node"),
+        Command::Move { .. } | Command::Cancel(_) | Command::Freeze(_) => admin("direct moves"),
+        Command::Skip(_) => admin("skip an entry"),
+        Command::Account { .. } => admin("change rights or quotas"),
+        Command::Report(_)
+        | Command::Plan(_)
+        | Command::Left(_)
+        | Command::Joined(_)
+        | Command::Record(_)
+        | Command::Expire(_)
+        | Command::Assign(_)
+        | Command::ReportDisk { .. }
+        | Command::Tick
+        | Command::Admit { .. }
+        | Command::Confirm(_)
+        | Command::Attained(_) => nobody("send a command of the nodes"),
+    }
+}
+
+fn of_query(query: Query) -> Need {
+    match query {
+        Query::Get(key) | Query::List { prefix: key, .. } | Query::Changes { prefix: key, .. } => {
+            need("read keys", &[ReadKeys], named(key))
+        }
+        Query::Resource(name) | Query::Free(name) | Query::Group { name, .. } => {
+            need("see a resource", SEE_RESOURCE, named(name))
+        }
+        Query::Leases(_) => need("list the leases", SEE_RESOURCE, named("")),
+        Query::Log(name) => need("open a log", SEE_LOG, named(name)),
+        Query::LogById(log) | Query::Settled(log) => need("open a log", SEE_LOG, Subject::Log(log)),
+        Query::Logs { .. } => need("list the logs", &[Observe], Subject::Any),
+        Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Progress(_) | Query::Fates(_) => {
+            need("see the partition map", &[Observe], Subject::Any)
+        }
+        Query::Accounts(_) => need("list rights and quotas", &[Admin], Subject::Any),
+    }
+}

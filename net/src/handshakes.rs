@@ -1,0 +1,79 @@
+//! The TLS handshakes of accepted connections, which wait here for their share of the shard's time.
+//!
+//! A step of a handshake costs as much as hundreds of appends, and anybody can ask for one. So a turn runs one step, and
+//! their rate is bounded. Peers go first, then the handshakes that have begun. A connection has at most one step here.
+
+use core::time::Duration;
+use std::collections::VecDeque;
+use tidelog_connection::Key;
+use tidelog_io::Completion;
+use tidelog_types::Monotonic;
+
+/// The mean time between two steps, and the time that may be used in advance.
+const STEP_EVERY: Duration = Duration::from_millis(2);
+const BURST: Duration = Duration::from_millis(256);
+
+/// The work that waits for a connection.
+#[derive(Debug)]
+pub(crate) struct Step {
+    pub(crate) key: Key,
+    /// A completed receive. With `None`, the first bytes are in the pipe, which has no layer yet.
+    pub(crate) received: Option<Completion>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Handshakes {
+    /// The most urgent queue is first.
+    queues: [VecDeque<Step>; 3],
+    waiting: usize,
+    /// The time at which the rate has covered the steps so far.
+    paid_at: Monotonic,
+}
+
+impl Handshakes {
+    /// Queues a step. `is_peer` is only the claim of the other end.
+    pub(crate) fn push(&mut self, step: Step, is_peer: bool) {
+        let rank = if is_peer { 0 } else { 1 + usize::from(step.received.is_none()) };
+        self.queues[rank].push_back(step);
+        self.waiting += 1;
+    }
+
+    /// Takes an oldest step whose connection has ended meanwhile. It costs nothing.
+    pub(crate) fn pop_ended(&mut self, has_ended: impl Fn(Key) -> bool) -> Option<Step> {
+        let step = self.queues.iter_mut().find_map(|queue| queue.pop_front_if(|step| has_ended(step.key)));
+        step.inspect(|_| self.waiting -= 1)
+    }
+
+    /// Takes the step of this turn.
+    pub(crate) fn pop(&mut self, now: Monotonic) -> Option<Step> {
+        self.deadline().filter(|at| *at <= now)?;
+        self.paid_at = self.paid_at.max(now).after(STEP_EVERY);
+        self.waiting -= 1;
+        self.queues.iter_mut().find_map(VecDeque::pop_front)
+    }
+
+    /// The time of the next step, if one waits.
+    #[inline]
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        (self.waiting > 0).then(|| Monotonic(self.paid_at.0.saturating_sub(BURST.as_nanos() as u64)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_storm_is_served_at_a_bounded_rate_and_a_peer_overtakes_it() {
+        let (mut handshakes, now) = (Handshakes::default(), Monotonic(1 << 40));
+        (0..1000).for_each(|key| handshakes.push(Step { key: Key(key), received: None }, false));
+        assert_eq!(std::iter::from_fn(|| handshakes.pop(now)).count(), 129);
+        handshakes.push(Step { key: Key(5000), received: None }, true);
+        assert_eq!(handshakes.deadline(), Some(now.after(STEP_EVERY)));
+        let next: Vec<_> =
+            std::iter::from_fn(|| handshakes.pop(now.after(STEP_EVERY))).map(|step| step.key).collect();
+        assert_eq!(next, [Key(5000)]);
+        assert_eq!(std::iter::from_fn(|| handshakes.pop_ended(|_| true)).count(), 871);
+        assert_eq!(handshakes.deadline(), None);
+    }
+}

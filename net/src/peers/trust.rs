@@ -1,0 +1,50 @@
+//! The judgement whether the other end of a TLS connection is the member that it claims to be.
+
+use core::time::Duration;
+use tidelog::internal::bootstrap::{Hello, HelloRefused};
+use tidelog::internal::roster::Roster;
+use tidelog_connection::Proven;
+use tidelog_types::Monotonic;
+
+/// The time for which an invitation holds. A refused node dials again within seconds.
+const INVITED_FOR: Duration = Duration::from_secs(30);
+
+/// The one exception to the roster: a former member that an admin is adding again. The core admits it only when it is
+/// connected.
+#[derive(Debug, Default)]
+pub(super) struct Trust {
+    invited: Option<(Proven, Monotonic)>,
+}
+
+impl Trust {
+    pub(super) fn invite(&mut self, proven: Proven, now: Monotonic) {
+        self.invited = Some((proven, now.after(INVITED_FOR)));
+    }
+
+    /// Ends an invitation that is used or too old. Returns whether it did.
+    pub(super) fn tick(&mut self, roster: &Roster, now: Monotonic) -> bool {
+        let is_used =
+            |proven: &Proven| proven.node().and_then(|node| roster.directory(node, proven.key)).is_some();
+        self.invited.take_if(|(proven, until)| now >= *until || is_used(proven)).is_some()
+    }
+
+    /// Whether the other end is a member. A node that has no roster yet has only the certificate to go by.
+    pub(super) fn believes(&self, roster: &Roster, proven: &Proven) -> bool {
+        proven.node().filter(|_| proven.key.is_some()).is_some_and(|node| {
+            roster.members.is_empty()
+                || roster.directory(node, proven.key).is_some()
+                || self.invited.as_ref().is_some_and(|(invited, _)| invited == proven)
+        })
+    }
+
+    /// Checks a hello whose node is that of the certificate.
+    pub(super) fn judge(&self, roster: &Roster, proven: &Proven, hello: &Hello) -> Result<(), HelloRefused> {
+        let is_own_directory =
+            roster.directory(hello.node, proven.key).is_none_or(|it| it == hello.incarnation);
+        if self.believes(roster, proven) && is_own_directory {
+            Ok(())
+        } else {
+            Err(HelloRefused::NoMember { node: hello.node })
+        }
+    }
+}

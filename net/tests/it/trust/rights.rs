@@ -1,0 +1,242 @@
+//! What each client may do.
+
+use super::*;
+use crate::common::{PORT, SECOND};
+use Right::*;
+use tidelog_metadata::{DEFAULT_LOG_ID as LOG, LogSpec, Query};
+use tidelog_net::Target;
+use tidelog_protocol::{Export, Level, Operation, Request};
+use tidelog_types::*;
+
+const BY_PREFIX: [Right; 7] =
+    [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
+
+/// Requests about names that begin with `def`, each with the rights below `admin` that allow it.
+fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
+    use ClientRequest as R;
+    const CORE: PartitionId = PartitionId::CORE;
+    let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
+    let operate = |partition, operation| R::new(Request::Operate { partition, operation });
+    let (command, query) = (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), Level::Local));
+    let cursor = "c".parse().unwrap();
+    let fenced =
+        filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::own(1), token: u64::MAX }) });
+    vec![
+        (&[ReadLogs], vec![R::read(P, .., Level::Local), R::query(P, "?", Level::Local)]),
+        (&[AppendLogs], vec![R::append(P, "x"), R::open_session(P, SessionKey(1))]),
+        (
+            &[ReadLogs, AppendLogs, OwnLogs, Observe],
+            vec![
+                operate(P, Operation::Describe),
+                query(Query::Log("default".into())),
+                query(Query::LogById(LOG)),
+                query(Query::Settled(LOG)),
+            ],
+        ),
+        (
+            &[OwnLogs],
+            vec![
+                R::new(Request::append(P, fenced, "x".into())),
+                operate(P, Operation::Trim { before: at, fence: None }),
+                operate(P, Operation::SetCursor { name: cursor, at, expiry: None }),
+                operate(P, Operation::DeleteCursor { name: cursor }),
+                operate(P, Operation::TakeOver { key: SessionKey(2), token: None }),
+                operate(P, Operation::Seal { fence: None }),
+                command(Command::create_log(LogId(7), "def", LogSpec::default())),
+                command(Command::alter_log(LOG, None, LogSpec { partitions: 2, ..LogSpec::default() })),
+                command(Command::DeleteLog { log: LOG, force: true }),
+            ],
+        ),
+        (
+            &[ReadKeys],
+            vec![
+                query(Query::Get(name().into())),
+                query(Query::List { prefix: name().into(), behind: None }),
+                query(Query::Changes { prefix: name().into(), from: 1 }),
+            ],
+        ),
+        (
+            &[WriteKeys],
+            vec![command(put("def", 0)), command(Command::Delete { key: name().into(), expected: None })],
+        ),
+        (
+            &[ReadResources, WriteResources, Observe],
+            vec![
+                query(Query::Resource(name())),
+                query(Query::Free(name())),
+                query(Query::Group { name: name(), seen: 0 }),
+            ],
+        ),
+        (
+            &[WriteResources],
+            vec![
+                command(hold("def")),
+                command(Command::Join { group: name(), tasks: 1, holder: name(), time_ms: 1000 }),
+                command(Command::GiveBack { group: name(), task: 0, token: 1 }),
+            ],
+        ),
+        (
+            &[Observe],
+            [
+                Query::Leases(0),
+                Query::Logs { behind: None },
+                Query::Partitions(P),
+                Query::Nodes(one),
+                Query::FullNodes,
+                Query::Progress(one),
+                Query::Fates(vec![P]),
+            ]
+            .map(query)
+            .into_iter()
+            .chain([R::status(Target::Node(one))])
+            .collect(),
+        ),
+        (
+            &[],
+            vec![
+                R::read(CORE, .., Level::Local),
+                R::append(CORE, put("def", 0).encode()),
+                operate(CORE, Operation::Describe),
+                operate(P, Operation::BeginEra(Era(1))),
+                query(Query::List { prefix: b"de".into(), behind: None }),
+                query(Query::Accounts(PrincipalId::NONE)),
+                R::new(Request::Export { partition: P, end: Offset(0), part: Export::Tokens }),
+                R::new(Request::Import { partition: P, entries: vec![0; 64].into() }),
+                R::snapshot(P, Target::Leader),
+                R::new(Request::Reconfigure {
+                    partition: P,
+                    expect: Index(0),
+                    voters: vec![NodeId(66)],
+                    learners: vec![],
+                    force: true,
+                }),
+                R::admit(NodeId(66), "stranger:1".parse::<Address>().unwrap(), false),
+                R::transfer_leadership(P, None),
+                R::forget(P, one),
+                R::new(Request::PrepareRecovery { partition: P, generation: Generation(9), chosen: one }),
+                R::new(Request::Recover {
+                    partition: P,
+                    end: Position::ZERO,
+                    prepared: Generation(9),
+                    kept: vec![],
+                }),
+                R::raise(one),
+                R::drain(one, true),
+                R::accept_time(one),
+                command(Command::Drain { node: one, drained: true }),
+                command(Command::Remove { node: one, force: true }),
+                command(Command::Move { partition: P, from: one, to: NodeId(66) }),
+                command(Command::Cancel(P)),
+                command(Command::Freeze(true)),
+                command(Command::Skip(Index(1))),
+                command(Command::Account {
+                    name: "shop".into(),
+                    change: AccountChange::Grant(grants(&[Admin], "")),
+                }),
+                command(Command::Tick),
+                R::new(Request::Command {
+                    command: Command::with_author(&put("def", 0).encode(), PrincipalId(7)).into(),
+                }),
+                R::query(CORE, vec![0x7f], Level::Local),
+            ],
+        ),
+    ]
+}
+
+#[test]
+fn each_request_needs_its_right_and_a_denied_one_changes_nothing() {
+    let pki = Pki::new();
+    for right in BY_PREFIX.into_iter().chain([Observe]) {
+        let mut cluster = pki.cluster(1);
+        cluster.change("shop", AccountChange::Grant(grants(&BY_PREFIX, "other")));
+        cluster.enrol(&pki, "shop", &[right], if right == Observe { "" } else { "def" });
+        let state = |cluster: &mut Cluster| {
+            cluster.run_until(3 * SECOND, |_| false);
+            let status = cluster.status(1);
+            (
+                Vec::from_iter(status.partitions.iter().map(|it| (it.last, it.generation))),
+                status.reports[0].traffic.denials,
+            )
+        };
+        let (logs, mut denials) = state(&mut cluster);
+        let (allowed, denied): (Vec<_>, Vec<_>) =
+            requests().into_iter().partition(|(rights, _)| rights.contains(&right));
+        for request in denied.into_iter().flat_map(|(_, requests)| requests) {
+            let result = cluster.ask(request.clone());
+            assert!(is_denied(&result), "{right:?} allows {request:?}: {result:?}");
+            denials += 1;
+        }
+        assert_eq!(state(&mut cluster), (logs, denials));
+        for request in allowed.into_iter().flat_map(|(_, requests)| requests) {
+            let result = cluster.ask(request.clone());
+            assert!(
+                matches!(result, Ok(_) | Err(Error::Refused(RequestError::Invalid { .. }))),
+                "{right:?}, {request:?}: {result:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn sessions_and_leases_belong_to_their_principal() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(3);
+    let open = |cluster: &mut Cluster| match cluster.ask(ClientRequest::open_session(P, SessionKey(1))) {
+        Ok(Reply::SessionOpened { session, .. }) => session,
+        other => panic!("{other:?}"),
+    };
+    let owner = cluster.enrol(&pki, "owner", &BY_PREFIX, "");
+    let session = open(&mut cluster);
+    let Ok(Outcome::Granted { lease, .. }) = cluster.command(&hold("lock")) else { panic!() };
+    let options = filled!(AppendOptions { session: Some(SessionRef { session, sequence: Sequence(1) }) });
+    let uses = [hold("lock"), Command::Keep(vec![lease]), put("key", lease), Command::Revoke(lease)];
+    let mut uses = Vec::from_iter(uses.iter().map(ClientRequest::command));
+    uses.push(ClientRequest::new(Request::append(P, options, "x".into())));
+    for id in 1..=3 {
+        cluster.crash(id);
+        cluster.boot(id);
+    }
+    cluster.run_until(3 * SECOND, |_| false);
+    cluster.enrol(&pki, "rival", &BY_PREFIX, "");
+    assert_ne!(open(&mut cluster), session, "the same key names another session");
+    assert!(uses.iter().all(|request| is_denied(&cluster.ask(request.clone()))));
+    cluster.act_as(owner);
+    assert_eq!(open(&mut cluster), session);
+    uses.into_iter().for_each(|request| drop(cluster.ask(request).unwrap()));
+}
+
+#[test]
+fn a_revocation_ends_open_connections_and_outlasts_a_restart() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(3);
+    let read =
+        ClientRequest::read(P, .., Level::Local).at(Target::Address(cluster.world.address(3, PORT).into()));
+    cluster.enrol(&pki, "shop", &[ReadLogs, AppendLogs], "");
+    let clients =
+        |c: &Cluster| c.status(3).bounds.iter().find(|it| it.name == "client_connections").unwrap().used;
+    for change in [AccountChange::Withdraw(grants(&[AppendLogs], "")), AccountChange::Revoke] {
+        cluster.ask(read.clone()).unwrap();
+        let before = clients(&cluster);
+        cluster.change("shop", change);
+        assert!(cluster.run_until(SECOND / 100, |c| clients(c) < before));
+    }
+    fails_with(cluster.ask(read.clone()), "client shop is revoked");
+    // Alone, the node may not know that the last entry of the core's log is committed.
+    (1..=3).for_each(|id| cluster.crash(id));
+    cluster.boot(3);
+    cluster.ask(read.clone()).unwrap_err();
+    (1..=2).for_each(|id| cluster.boot(id));
+    cluster.change("shop", AccountChange::Reinstate);
+    assert!(is_denied(&cluster.ask(read)), "its grants have not come back");
+}
+
+#[test]
+fn the_core_checks_the_right_to_a_log_that_the_node_did_not_know() {
+    let mut core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
+    let grant =
+        Command::Account { name: "shop".into(), change: AccountChange::Grant(grants(&[OwnLogs], "shop")) };
+    core.apply(Position::ZERO, &grant.encode());
+    let delete =
+        Command::with_author(&Command::DeleteLog { log: LOG, force: true }.encode(), PrincipalId::of("shop"));
+    assert!(matches!(core.apply(Position::ZERO, &delete), Outcome::Denied(_)));
+}

@@ -1,0 +1,113 @@
+//! A small certificate authority in one directory. Its keys are ECDSA on P-256.
+
+use crate::credentials::{Files, TlsError, read, read_secret, replace_file};
+use crate::name::Name;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SanType,
+};
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tidelog_types::Principal;
+
+/// A directory with `ca.pem`, `ca.key`, the cluster's name in `cluster`, and the certificates that were issued.
+pub struct Authority {
+    dir: PathBuf,
+    cluster: String,
+    key: KeyPair,
+}
+
+impl Authority {
+    /// Creates an authority, whose own certificate does not expire.
+    ///
+    /// # Errors
+    /// If the directory has one already or cannot be written, or if the name is not valid.
+    pub fn create(dir: &Path, cluster: &str) -> Result<Authority, TlsError> {
+        Principal::check_name(cluster).map_err(TlsError::at(dir))?;
+        if ["ca.key", "ca.pem"].iter().any(|name| dir.join(name).exists()) {
+            return Err(TlsError::at(dir)("it has a CA already: name another directory"));
+        }
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(TlsError::at(dir))?;
+        let key = KeyPair::generate().map_err(TlsError::at(dir))?;
+        let authority = Authority { dir: dir.to_owned(), cluster: cluster.into(), key };
+        let certificate = authority.own().self_signed(&authority.key).map_err(TlsError::at(dir))?;
+        replace_file(&dir.join("cluster"), format!("{cluster}\n").as_bytes(), 0o644)?;
+        replace_file(&dir.join("ca.key"), authority.key.serialize_pem().as_bytes(), 0o600)?;
+        replace_file(&dir.join("ca.pem"), certificate.pem().as_bytes(), 0o644)?;
+        Ok(authority)
+    }
+
+    /// Opens the authority that [`Self::create`] has made.
+    ///
+    /// # Errors
+    /// If its files cannot be read.
+    pub fn open(dir: &Path) -> Result<Authority, TlsError> {
+        let path = dir.join("ca.key");
+        let key =
+            KeyPair::from_pem(&String::from_utf8_lossy(&read_secret(&path)?)).map_err(TlsError::at(&path))?;
+        let cluster = String::from_utf8_lossy(&read(&dir.join("cluster"))?).trim().into();
+        Ok(Authority { dir: dir.to_owned(), cluster, key })
+    }
+
+    /// The files of a principal in an authority's directory.
+    pub fn files(dir: &Path, principal: &Principal) -> Files {
+        let file = |extension| dir.join(format!("{principal}.{extension}").replace(' ', "-"));
+        Files { ca: dir.join("ca.pem"), certificate: file("pem"), key: file("key") }
+    }
+
+    /// Writes a new key and its certificate, in place of the principal's earlier ones. `valid` counts from 1970. `hosts`
+    /// are names and addresses for programs that compare them, such as curl.
+    ///
+    /// # Errors
+    /// If a name is not valid, or a file cannot be written.
+    ///
+    /// # Panics
+    /// If a time is after the year 9999.
+    pub fn issue(
+        &self,
+        principal: &Principal,
+        hosts: &[String],
+        valid: Range<Duration>,
+    ) -> Result<Files, TlsError> {
+        let uri = Name { cluster: self.cluster.clone(), principal: principal.clone() }.to_string();
+        let files = Authority::files(&self.dir, principal);
+        Name::among([&*uri].into_iter())
+            .map_err(|why| TlsError::at(&files.certificate)(format!("it {why}")))?;
+        let sign = || {
+            let (key, mut params) = (KeyPair::generate()?, CertificateParams::new(hosts)?);
+            params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+            params.distinguished_name = common_name(principal.to_string());
+            [params.not_before, params.not_after] =
+                [valid.start, valid.end].map(|at| rcgen::date_time_ymd(1970, 1, 1) + at);
+            (params.is_ca, params.use_authority_key_identifier_extension) = (IsCa::ExplicitNoCa, true);
+            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            if let Principal::Node(_) = principal {
+                params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            }
+            params.signed_by(&key, &Issuer::new(self.own(), &self.key)).map(|certificate| (certificate, key))
+        };
+        let (certificate, key) = sign().map_err(TlsError::at(&files.certificate))?;
+        replace_file(&files.key, key.serialize_pem().as_bytes(), 0o600)?;
+        replace_file(&files.certificate, certificate.pem().as_bytes(), 0o644)?;
+        Ok(files)
+    }
+
+    /// The content of the authority's certificate. Its name follows from its key, so that two authorities differ.
+    fn own(&self) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name =
+            common_name(format!("Tidelog CA {:08x}", tidelog_types::checksum(self.key.public_key_raw())));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params
+    }
+}
+
+fn common_name(text: String) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::CommonName, text);
+    name
+}
