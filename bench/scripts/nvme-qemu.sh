@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Boots Debian's cloud kernel in QEMU with four emulated NVMe disks. On each disk, `doctor` must name the device rightly
-# and `demo` must pass. Two of the demos use polled I/O. QEMU runs without KVM, so this says nothing about speed.
+# Boots Debian's cloud kernel in QEMU with five emulated NVMe disks. On each disk, `doctor` must name the device rightly
+# and `demo` must pass. Two of the demos use polled I/O, and one the blocking back-end.
+# QEMU runs without KVM, so this says nothing about speed.
 #
 #   nvme-qemu.sh TIDELOG [IO_TESTS]
 #
@@ -18,11 +19,12 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 root=$work/root
 
-# Serial number, sector size, volatile cache, file system, polled I/O. The last disk is reached through NVMe multipath.
-disks="a 512 on ext4 true
-b 4096 on xfs false
-c 512 off ext4 false
-d 4096 off xfs true"
+# Serial number, sector size, volatile cache, file system, polled I/O, back-end. Disk d is reached through NVMe multipath.
+disks="a 512 on ext4 true uring
+b 4096 on xfs false uring
+c 512 off ext4 false uring
+d 4096 off xfs true uring
+e 512 on ext4 false blocking"
 
 if [ -z "${KERNEL_DEB:-}" ]; then
     package=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2; exit }')
@@ -63,7 +65,7 @@ profile = ["laptop", "io.toml"]
 node = { id = 1, create = true, data_dir = "/disk/node" }
 cluster = { name = "trial", partitions = 1, nodes = [{ id = 1, address = "127.0.0.1:7101" }] }
 CONFIG
-while read -r serial sector cache system polled; do
+while read -r serial sector cache system polled backend; do
     for _ in $(seq 100); do
         name=$(grep -l "^$serial " /sys/block/nvme?n1/device/serial | cut -d/ -f4)
         [ -b "/dev/$name" ] && break || sleep 0.1
@@ -71,7 +73,7 @@ while read -r serial sector cache system polled; do
     # QEMU's controller reports a volatile cache even if it is switched off, so the kernel is told.
     [ $cache = on ] || for queue in /sys/block/${name%n1}*n1/queue; do echo "write through" >$queue/write_cache; done
     mount -t $system /dev/$name /disk
-    printf '[io]\npolled = %s\n' $polled >/tmp/io.toml
+    printf '[io]\npolled = %s\nbackend = "%s"\n' $polled $backend >/tmp/io.toml
     tell doctor "$(tidelog doctor --config /tmp/node.toml --output json </dev/null)"
     echo >$trace/trace; echo 1 >$trace/events/nvme/nvme_setup_cmd/enable
     tidelog demo --seconds 4 --rate 40 --profile laptop,/tmp/io.toml --dir /disk/demo --report /tmp/report </dev/null
@@ -117,24 +119,28 @@ python3 - "$work/results" "$disks" $# <<'CHECK' || { cat "$work/console"; fail 1
 import json, re, sys
 told = {(serial, what): rest.strip() for serial, what, rest in (line.split(' ', 2) for line in open(sys.argv[1]))}
 wrong = False
-for serial, sector, cache, system, polled in map(str.split, sys.argv[2].splitlines()):
-    cache, polled = cache == 'on', polled == 'true'
+for serial, sector, cache, system, polled, backend in map(str.split, sys.argv[2].splitlines()):
+    cache, asked = cache == 'on', polled == 'true'
     doctor = json.loads(told[serial, 'doctor'])
     device, kernel = doctor['storage']['device'], doctor['machine']['kernel']
+    version = tuple(map(int, re.findall(r'\d+', kernel)[:2]))
+    # NVMe multipath has poll queues since Linux 5.16. Before that the node must run without polling.
+    queues = serial != 'd' or version >= (5, 16)
+    polled = asked and queues
     writes, polled_writes, with_fua, flushes = map(int, told[serial, 'commands'].split())
     found = dict(device, **doctor['io'], **doctor['storage']['mount'], demo=told[serial, 'demo'],
                  conformance=told.get((serial, 'conformance')), writes=writes > 0, polled_writes=polled_writes > 0,
                  flushes=flushes > 0, polled_with_fua=with_fua > 0)
     expected = dict(kind='nvme', model='QEMU NVMe Ctrl', logical_block_bytes=int(sector), physical_block_bytes=int(sector),
-                    volatile_cache=cache, poll_queues=True, rotational=False, file_system=system, backend='uring',
+                    volatile_cache=cache, poll_queues=queues, rotational=False, file_system=system, backend=backend,
                     sync='dsync', polled=polled, demo='0', writes=True, flushes=cache,
-                    conformance='0' if polled and sys.argv[3] == '2' else None)
+                    conformance='0' if asked and sys.argv[3] == '2' else None)
     if cache:
         expected['fua'] = True
     # Later kernels may end the writes of a polled ring by interrupts: see docs/design/io.md.
-    if not polled or tuple(map(int, re.findall(r'\d+', kernel)[:2])) < (6, 6):
+    if not polled or version < (6, 6):
         expected.update(polled_writes=polled, polled_with_fua=polled and cache)
-    print(f"Linux {kernel}, {device['name']}, {sector} B, cache {cache}, {system}, io.polled {polled}: "
+    print(f"Linux {kernel}, {device['name']}, {sector} B, cache {cache}, {system}, {backend}, io.polled {asked}: "
           f"{writes} writes, {polled_writes} of them polled, {with_fua} of those with FUA; {flushes} flushes")
     for name, value in expected.items():
         if found.get(name) != value:
@@ -142,4 +148,4 @@ for serial, sector, cache, system, polled in map(str.split, sys.argv[2].splitlin
             print(f"  {name} is {found.get(name)!r}, not {value!r}")
 sys.exit(wrong)
 CHECK
-echo "doctor and demo pass on all four disks"
+echo "doctor and demo pass on all disks"
