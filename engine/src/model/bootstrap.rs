@@ -456,6 +456,15 @@ mod tests {
     }
 
     #[test]
+    fn both_sides_refuse_a_program_that_lacks_the_level_in_use() {
+        let raised = Hello { feature_level: 2, feature_level_used: 2, ..hello(1, 101, true) };
+        let (earlier, book) = (hello(2, 102, true), book(4, &[]));
+        let refused = Err(HelloRefused::TooOld { node: NodeId(2), theirs: 1, ours: 2 });
+        assert_eq!(judge(&raised, &book, &earlier), refused);
+        assert_eq!(judge(&earlier, &book, &raised), refused);
+    }
+
+    #[test]
     fn a_founder_that_was_replaced_is_refused_in_its_first_directory() {
         let (own, initial_member) = (hello(1, 101, true), hello(3, 103, true));
         assert_eq!(judge(&own, &book(4, &[44]), &initial_member), Ok(Verdict::Established));

@@ -275,6 +275,16 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
             ),
         );
     }
+    // The WAL may hold records of that level, and a node without peers has nobody else to refuse it.
+    if identity.feature_level > options.feature_level {
+        return refuse(
+            options,
+            format!(
+                "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
+                options.feature_level, identity.feature_level
+            ),
+        );
+    }
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
     for (what, directory, configured) in [

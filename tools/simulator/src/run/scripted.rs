@@ -413,10 +413,8 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
     // The earlier program is refused from now on.
     stage.crash(3);
     stage.run.cluster.updated.remove(&3);
-    stage.run.boot(3).unwrap();
-    stage.run_for(5_000);
-    let waits = stage.run.cluster.status(3).map(|status| status.waiting).unwrap_or_default();
-    assert!(waits.contains("is too old"), "{waits}");
+    let end = stage.run.start_process(3, None);
+    assert!(matches!(&end, Some(End::Failed(why)) if why.contains("is too old")), "{end:?}");
     stage.crash(3);
     stage.run.cluster.updated.insert(3);
     stage.run.boot(3).unwrap();
