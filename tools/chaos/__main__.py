@@ -6,9 +6,9 @@ sys.dont_write_bytecode = True
 import rig
 from backups import backup
 from commands import proxy, replace, tails
-from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops
+from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from members import members
 from monitoring import monitoring
 from store import remote_wal
 
-rig.main(__doc__, [selftest, mix, cuts, stops, restarts, hang, levels, shards, replace, tails, proxy, members, remote_wal, backup, monitoring])
+rig.main(__doc__, [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, proxy, members, remote_wal, backup, monitoring])

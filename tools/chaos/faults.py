@@ -190,6 +190,48 @@ async def restarts(rig, seconds=60, shards='1,1,1'):
     await clients.finish()
 
 
+async def upgrade(rig, shards='2,1,1'):
+    """The nodes are upgraded in turn, rolled back and upgraded again. Then the feature level is raised, and a roll-back is refused.
+
+    The later version is this program with a level that only tests know. No gap between acknowledgements may exceed 5 s."""
+    clients = await loaded(rig, shards, 2, pinned=False)
+    nodes, begun, first = list(rig.nodes.values()), now(), (await rig.commands.status())[0]['feature_level']
+
+    async def end(node):
+        require(await node.end(signal.SIGTERM) == 0, 'a node has not stopped cleanly', node.id)
+        await clients.progress()
+
+    async def start(node, used):
+        node.start()
+        await node.ready()
+        await rig.leader()
+        await clients.progress()
+        found = {each['node']: (each['feature_level'], each['feature_level_spoken']) for each in await rig.commands.status()}
+        require(found == {each.id: (used, first + each.later) for each in nodes}, 'wrong feature levels (used, spoken)', found)
+
+    for later in True, False, True:
+        for node in rig.random.sample(nodes, len(nodes)):
+            await end(node)
+            node.later = later
+            await start(node, first)
+            rig.counts['upgrade' if later else 'roll-back'] += 1
+            if any(other.later != later for other in nodes):
+                code, _, err = await rig.commands.order('raise')
+                require(code == 1 and tidelog.NOT_UPGRADED in err, 'a raise with two versions was not refused', code, err)
+    code, _, err = await rig.commands.order('raise')
+    require(code == 0, 'the raise has failed', err)
+    for node in nodes:
+        await end(node)
+        code, _, err = await tidelog.run('timeout', 30, *tidelog.serve(node.config, []))
+        require(code == 1 and tidelog.TOO_OLD in err, 'a roll-back after the raise was not refused', node.id, code, err)
+        rig.counts['roll-back refused'] += 1
+        await start(node, first + 1)
+    gap = max(clients.longest_gap(begun, now(), p) for p in rig.partitions)
+    await clients.finish()
+    say(f'longest gap {gap:.2f} s')
+    require(gap <= GAP_MAX, 'too long without an acknowledgement')
+
+
 async def hang(rig, who: Literal['leader', 'follower', 'two'] = 'leader', seconds=20, backend='uring', bulk=0, shards='1,1,1'):
     """The disks of one or two nodes hang. Needs root.
 

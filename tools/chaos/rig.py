@@ -138,12 +138,12 @@ def host(node, network=1):
 
 
 class Node:
-    """`seeds` are the addresses by which it joins. `process` is None while the rig keeps it down."""
+    """`seeds` are the addresses by which it joins. `process` is None while the rig keeps it down. With `later` it plays a later version."""
 
     def __init__(self, rig, id, shards, zone, disk):
         self.rig, self.id, self.shards, self.zone, self.disk, self.network, self.seeds = rig, id, shards, zone, disk, 1, []
         self.config, self.log, self.data = f'{rig.root}/n{id}.toml', f'{rig.root}/n{id}.log', f'{disk.at}/data'
-        self.process, self.lock = None, asyncio.Lock()
+        self.process, self.lock, self.later = None, asyncio.Lock(), False
 
     @property
     def address(self):
@@ -155,7 +155,7 @@ class Node:
 
     def start(self):
         self.configure()
-        command, group = tidelog.serve(self.config, self.seeds), self.rig.network and GROUP + self.id
+        command, group = tidelog.serve(self.config, self.seeds, self.later), self.rig.network and GROUP + self.id
         environment = os.environ | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)

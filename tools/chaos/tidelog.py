@@ -20,6 +20,8 @@ READY, PANICKED, ELECTED = '"event":"ready"', 'panicked', 'role=Leader'
 CORE_SNAPSHOT, REPLICA_BEGUN = 'snapshot taken partition=core', 'has a replica on this node from now on'
 # In the error of a command that was interrupted.
 REPEAT = 'give the command again'
+# In the errors of a raise before all nodes are upgraded, and of a roll-back after the raise.
+NOT_UPGRADED, TOO_OLD = 'runs an earlier version', 'is too old'
 ORDERS = {
     'add': 'member add {node} --address {address} --timeout {seconds}s',
     'replace': 'member replace {node} --address {address} --timeout {seconds}s',
@@ -30,6 +32,7 @@ ORDERS = {
     'move': 'partition move {partition} --from {source} --to {node}',
     'cancel': 'partition cancel {partition}',
     'transfer': 'leader transfer --partition {partition} --to {node}',
+    'raise': 'cluster raise',
     'set cursor': 'cursor set {name} --offset {offset}',
 }
 
@@ -55,8 +58,8 @@ def init(config):
     return BIN, 'init', '--config', config
 
 
-def serve(config, seeds):
-    return BIN, 'serve', *options(config=config, join=','.join(seeds) or None)
+def serve(config, seeds, later=False):
+    return BIN, 'serve', *options(config=config, join=','.join(seeds) or None), *['--as-later-version'] * later
 
 
 def remote_wal(addresses, directory):

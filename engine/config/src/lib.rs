@@ -84,6 +84,9 @@ pub struct Config {
     /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose ids are unknown. The node asks
     /// them for its peers while some peers are not connected.
     pub seeds: Vec<Address>,
+    /// For tests of upgrades: the node claims one feature level more than this version has.
+    #[doc(hidden)]
+    pub as_later_version: bool,
     /// The origin of each key's value.
     pub origins: BTreeMap<&'static str, Origin>,
     /// Complaints about values that are allowed but doubtful.
@@ -734,6 +737,7 @@ impl Config {
             admin: AdminSection { listen: None, slow_write: Duration::ZERO, cursor_bytes: 0, tls: false },
             security: SecuritySection::default(),
             joins: false,
+            as_later_version: false,
             seeds: Vec::new(),
             origins: BTreeMap::new(),
             warnings: Vec::new(),

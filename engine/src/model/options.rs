@@ -270,7 +270,7 @@ impl From<&Config> for Options {
             session_expiry: config.limits.session_expiry,
             fences_kept: FENCES_MAX / 4 * 3,
             inbox_max: config.limits.inbox,
-            feature_level: crate::model::feature_level::SPOKEN,
+            feature_level: crate::model::feature_level::SPOKEN + u32::from(config.as_later_version),
             core_fault: None,
             call_delay_max: Duration::ZERO,
             keep: Keep {

@@ -49,6 +49,9 @@ pub(crate) struct Args {
     /// Stop cleanly when standard input is closed, too: for a process that must not outlive its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
+    /// Claim one feature level more than this version has: only for tests of upgrades
+    #[arg(long, hide = true)]
+    pub(crate) as_later_version: bool,
 }
 
 #[derive(Serialize)]
@@ -108,6 +111,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let announcer = Announcer::new();
     config.joins = !args.join.is_empty();
     config.seeds = args.join;
+    config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let (port, admin) = AdminPort::start(&config)?;
     let begun = tidelog_bench::clock::now();
