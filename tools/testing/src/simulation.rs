@@ -103,7 +103,7 @@ impl std::error::Error for Failure {}
 ///
 /// # Examples
 /// ```
-/// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../engine/examples/doc/counter.rs")); }
+/// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
 /// # use doc::Counter;
 /// use tidelog_testing::{Random, Subject, simulate};
 ///

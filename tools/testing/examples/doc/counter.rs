@@ -1,0 +1,1 @@
+../../../../engine/examples/doc/counter.rs
