@@ -6,6 +6,7 @@ mod processes;
 
 mod architecture;
 mod cli;
+mod frozen;
 mod links;
 mod logs;
 mod monitoring;

@@ -1,0 +1,236 @@
+//! Every build must read what each release wrote: data directories, a backup and frames.
+//!
+//! `tools/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
+
+use crate::clock::wait_for;
+use crate::command::{PROGRAM, Said, run};
+use crate::node::{Process, free_address};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+use tidelog::internal::request::{Reply, Request};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
+
+const NODES: [&str; 2] = ["data1", "data2"];
+
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
+}
+
+/// The unpacked files of one release.
+struct Release {
+    dir: TempDir,
+    address: String,
+    expected: Vec<Value>,
+}
+
+impl Release {
+    fn all() -> Vec<Release> {
+        let folders = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
+        let all: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
+        assert!(!all.is_empty(), "no release is recorded");
+        all
+    }
+
+    fn unpack(folder: PathBuf) -> Release {
+        let (dir, archive) =
+            (TempDir::new().unwrap(), fs::File::open(folder.join("recorded.tar.gz")).unwrap());
+        tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&dir).unwrap();
+        let [address, second] = NODES.map(|_| free_address().to_string());
+        for config in NODES.map(|node| dir.path().join(format!("{node}.toml"))) {
+            let text = fs::read_to_string(&config).unwrap();
+            fs::write(config, text.replace("127.63.0.1:7101", &address).replace("127.63.0.1:7102", &second))
+                .unwrap();
+        }
+        let expected =
+            crate::command::json_lines(&fs::read_to_string(folder.join("expected.jsonl")).unwrap());
+        Release { dir, address, expected }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).current_dir(&self.dir).env("TIDELOG_CLUSTER", &self.address);
+        command
+    }
+
+    fn serve(&self) -> [Process; 2] {
+        let start = |node| Process::of(self.command(&format!("serve --config {node}.toml")), Stdio::piped());
+        let mut nodes = NODES.map(start);
+        nodes.iter_mut().for_each(|node| _ = node.wait_ready());
+        // Some commands give up early while a partition elects its leader.
+        wait_for("the leaders", || (self.said("status").code == 0).then_some(()));
+        nodes
+    }
+
+    fn said(&self, line: &str) -> Said {
+        run(&mut self.command(&format!("{line} --output json")), b"again\n".to_vec())
+    }
+
+    fn done(&self, line: &str) -> Vec<Value> {
+        let said = self.said(line);
+        assert_eq!(said.code, 0, "{line}: {said:?}");
+        said.json()
+    }
+
+    /// Gives a recorded command again.
+    fn compare(&self, expected: &Value) {
+        let said = self.said(expected["command"].as_str().unwrap());
+        let is_same = expected["code"] == said.code && includes(&said.json().into(), &expected["lines"]);
+        assert!(is_same, "expected {expected}\nfound {said:?}");
+    }
+}
+
+/// Whether two values are equal, apart from fields that a later version has added.
+fn includes(found: &Value, expected: &Value) -> bool {
+    match (found, expected) {
+        (_, Value::Object(fields)) => {
+            fields.iter().all(|(name, value)| found.get(name).is_some_and(|found| includes(found, value)))
+        }
+        (Value::Array(found), Value::Array(items)) => {
+            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| includes(found, item))
+        }
+        _ => found == expected,
+    }
+}
+
+#[test]
+fn a_node_goes_on_with_the_directory_of_each_release() {
+    for release in Release::all() {
+        release.done("wal verify data1");
+        let records = release.done("wal dump data1");
+        for kind in ["checkpoint_end", "summary", "snapshot_mark"] {
+            assert!(records.iter().any(|record| record["kind"] == kind), "the WAL has no {kind}");
+        }
+        let nodes = release.serve();
+        release.expected.iter().for_each(|expected| release.compare(expected));
+        release.done("append --log orders --session import --first-sequence 8");
+        for node in nodes {
+            node.signal(nix::sys::signal::SIGKILL);
+            // A node also starts without its checkpoints and its small files. Only its log shows that.
+            let (_, log) = node.wait_end();
+            assert!(log.contains("from the checkpoint") && !log.contains("damaged"), "{log}");
+        }
+        release.done("wal verify data1");
+    }
+}
+
+#[test]
+fn the_backup_of_each_release_is_restored() {
+    for release in Release::all() {
+        release.done("backup verify --from backup");
+        for node in NODES {
+            fs::remove_dir_all(release.dir.path().join(node)).unwrap();
+        }
+        let _nodes = release.serve();
+        release.done("restore --from backup");
+        for expected in release.expected.iter().filter(|expected| expected["restored"] == true) {
+            release.compare(expected);
+        }
+    }
+}
+
+/// The user's records in a run of entries.
+fn texts(entries: &[u8]) -> Vec<String> {
+    let entries = tidelog_types::record::records(entries).map(Result::unwrap);
+    entries.flat_map(|(_, header, payload)| header.batch.records(payload)).map(text).collect()
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into()
+}
+
+/// Decodes a whole frame, and returns parts of its content. Requests and answers must encode to the same bytes again.
+fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError> {
+    let (meta, payload) = frame[wire::HEADER_BYTES..].split_at(header.meta_padded());
+    header.check_meta(meta)?;
+    let meta = &meta[..header.meta_len as usize];
+    let payload = payload[..header.payload_len as usize].to_vec().into();
+    let mut parts = Vec::new();
+    match header.kind {
+        FrameKind::Keepalive => {}
+        FrameKind::Hello => {
+            let hello = wire::PeerHello::decode(header, meta)?.hello;
+            parts.push(format!("node {} of {}", hello.node, hello.cluster_name));
+            parts.extend(hello.statement.map(|statement| statement.address.to_string()));
+        }
+        FrameKind::Refused => parts.push(format!("{:?}", wire::Refusal::decode(header, meta)?.code)),
+        FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
+        FrameKind::Append => {
+            for append in wire::decode_appends(meta, payload) {
+                parts.extend(texts(&append?.1));
+            }
+        }
+        FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
+        FrameKind::ShardHeartbeat => _ = wire::decode_shard_heartbeat(header, meta)?,
+        FrameKind::ClientHello => parts.push(wire::decode_client_hello(header, meta)?),
+        FrameKind::ServerHello => {
+            parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
+        }
+        FrameKind::Answers => {
+            let mut again = Vec::new();
+            for answer in wire::answers(meta) {
+                let answer = answer?;
+                wire::encode_answer(&mut again, answer.number, &answer.response);
+                if let Ok(Reply::Appended { offsets, .. }) = answer.response {
+                    parts.push(format!("appended {}..{}", offsets.start, offsets.end));
+                }
+            }
+            assert_eq!(again, meta);
+        }
+        FrameKind::Records => {
+            if let Ok(Reply::Records(read)) = wire::decode_records(header, meta, payload)?.response {
+                parts.push(texts(&read.records.concat()).join(" "));
+            }
+        }
+        FrameKind::StatusAnswer => {
+            if let Ok(Reply::Status(status)) = wire::decode_status(header, meta)?.response {
+                parts.push(format!("node {} at {}", status.node, status.address));
+            }
+        }
+        _ => {
+            let call = wire::decode_request(header, meta, payload)?;
+            assert_eq!(wire::encode_request(call.number, &call.request), frame);
+            match call.request {
+                Request::Append { batch, .. } => parts.extend(batch.records().map(text)),
+                Request::Query { query, .. } => _ = tidelog_metadata::Query::decode(&query).expect("a query"),
+                Request::Command { command } => {
+                    let command = tidelog_metadata::Command::decode(&command).expect("a command");
+                    if let tidelog_metadata::Command::Put { key, value, .. } = command {
+                        parts.push(format!("{} = {}", text(&key), text(&value)));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(parts)
+}
+
+/// Kinds of frames, and content, that the lines `TALK` of the script cause.
+const TALK: &str = "Hello node 2 of frozen, Hello 127.63.0.1:7102, Messages, ShardHeartbeat, Append plain, \
+    Append in-session, Append conditional, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
+    AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
+    Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, Snapshot, Transfer, \
+    Drain, AcceptTime, Admit, Query, Routes, Operate, Export, Import";
+
+#[test]
+fn the_frames_of_each_release_are_understood() {
+    for release in Release::all() {
+        let mut found = BTreeSet::new();
+        for path in entries(&release.dir.path().join("frames")) {
+            let mut stream = &fs::read(&path).unwrap()[..];
+            while !stream.is_empty() {
+                let header = FrameHeader::decode(stream).unwrap().expect("a whole header");
+                let frame = stream.split_off(..header.frame_bytes()).expect("a whole frame");
+                let parts = content(&header, frame).unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
+                found.insert(format!("{:?}", header.kind));
+                found.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
+            }
+        }
+        let missing: Vec<&str> = TALK.split(", ").filter(|said| !found.contains(*said)).collect();
+        assert!(missing.is_empty(), "{missing:?} are not among {found:?}");
+    }
+}
