@@ -84,7 +84,7 @@ impl Gate {
     }
 
     pub(crate) fn follow_roster(&mut self, roster: &Roster) {
-        self.has_news |= self.roster != *roster;
+        self.has_news |= self.own_key.is_some() && self.roster != *roster;
         self.roster.clone_from(roster);
     }
 

@@ -178,6 +178,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         4 => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
         5 | 6 | 17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
         33 => (2, TEXT_BYTES_MAX as usize),
+        50 => (0, TEXT_BYTES_MAX as usize),
         2 | 3 => (2, 8),
         11 => (2, RESULT_BYTES_MAX),
         10 | 64..=66 => (0, RESULT_BYTES_MAX),

@@ -193,7 +193,7 @@ fn error() -> impl Strategy<Value = RequestError> {
             .prop_map(|(us, reason)| E::Busy { retry_after: Duration::from_micros(us.into()), reason }),
         any::<u64>().prop_map(|newest| E::TokenTooOld { newest }),
         any::<u64>().prop_map(|limit| E::FencesFull { limit }),
-        (any::<[u64; 2]>(), cursor_name(), 0..9usize).prop_map(|([a, b], name, which)| {
+        (any::<[u64; 2]>(), cursor_name(), 0..10usize).prop_map(|([a, b], name, which)| {
             [
                 E::Mismatch { end: Offset(a) },
                 E::BeyondEnd { asked: Offset(a), end: Offset(b) },
@@ -202,6 +202,7 @@ fn error() -> impl Strategy<Value = RequestError> {
                 E::LogDeleted,
                 E::QuotaExceeded { bytes: a, limit: b },
                 E::FenceRequired,
+                E::Denied { why: name.to_string() },
                 E::HeldByCursor { name, offset: Offset(a) },
                 E::CursorsFull { limit: a },
             ][which]

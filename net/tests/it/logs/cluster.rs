@@ -159,10 +159,12 @@ impl Cluster {
         &mut self,
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
+        // The clock of an idle client is that of its last turn.
+        let machine = self.client;
+        self.client().turn(machine);
         let Asker { io, core, .. } = self.client();
         let count =
             (0..).zip(requests).map(|(tag, request)| core.submit(io, request, tag).expect("room")).count();
-        let machine = self.client;
         self.client().turn(machine);
         self.until("the answers", |cluster| cluster.clients[&machine].done.len() == count);
         self.client().done.sort_by_key(|done| done.tag);
