@@ -1,7 +1,8 @@
 //! The TLS handshakes of accepted connections, which wait here for their share of the shard's time.
 //!
 //! A step of a handshake costs as much as hundreds of appends, and anybody can ask for one. So a turn runs one step, and
-//! their rate is bounded. Peers go first, then the handshakes that have begun. A connection has at most one step here.
+//! their rate is bounded. Peers go first, then the handshakes that have begun, but no kind can
+//! starve another. A connection has at most one step here.
 
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -12,6 +13,8 @@ use tidelog_types::Monotonic;
 /// The mean time between two steps, and the time that may be used in advance.
 const STEP_EVERY: Duration = Duration::from_millis(2);
 const BURST: Duration = Duration::from_millis(256);
+/// The queue that is asked first for each step of a round.
+const SHARES: [usize; 6] = [0, 1, 0, 1, 0, 2];
 
 /// The work that waits for a connection.
 #[derive(Debug)]
@@ -26,6 +29,7 @@ pub(crate) struct Handshakes {
     /// The most urgent queue is first.
     queues: [VecDeque<Step>; 3],
     waiting: usize,
+    steps: usize,
     /// The time at which the rate has covered the steps so far.
     paid_at: Monotonic,
 }
@@ -49,7 +53,10 @@ impl Handshakes {
         self.deadline().filter(|at| *at <= now)?;
         self.paid_at = self.paid_at.max(now).after(STEP_EVERY);
         self.waiting -= 1;
-        self.queues.iter_mut().find_map(VecDeque::pop_front)
+        self.steps = self.steps.wrapping_add(1);
+        self.queues[SHARES[self.steps % SHARES.len()]]
+            .pop_front()
+            .or_else(|| self.queues.iter_mut().find_map(VecDeque::pop_front))
     }
 
     /// The time of the next step, if one waits.
@@ -75,5 +82,15 @@ mod tests {
         assert_eq!(next, [Key(5000)]);
         assert_eq!(std::iter::from_fn(|| handshakes.pop_ended(|_| true)).count(), 871);
         assert_eq!(handshakes.deadline(), None);
+    }
+
+    #[test]
+    fn a_false_peer_that_sends_byte_by_byte_keeps_no_client_out() {
+        let mut handshakes = Handshakes::default();
+        handshakes.push(Step { key: Key(1), received: None }, false);
+        assert!(SHARES.iter().any(|_| {
+            handshakes.push(Step { key: Key(2), received: None }, true);
+            handshakes.pop(Monotonic(0)).unwrap().key == Key(1)
+        }));
     }
 }

@@ -156,6 +156,7 @@ fn security(config: &Config) -> Result<Security, EngineError> {
         dials: config.security.dials_tls(),
         is_required: !config.security.accepts_plain(),
         admins: config.security.admins.clone(),
+        vouch_for: Some(config.security.vouch_for).filter(|id| *id != 0).map(tidelog_types::NodeId),
     });
     Ok(Security { loopback_only: tls.is_none() && config.security.mode != SecurityMode::Open, tls })
 }

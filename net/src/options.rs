@@ -107,6 +107,8 @@ pub struct Tls {
     pub is_required: bool,
     /// The clients that have all rights without a grant.
     pub admins: Vec<String>,
+    /// A node that is believed by its certificate alone.
+    pub vouch_for: Option<NodeId>,
 }
 
 /// Settings of a [`NetTransport`](crate::internal::NetTransport).

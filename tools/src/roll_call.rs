@@ -28,6 +28,7 @@ struct Asked {
     sent_wall: Duration,
     line: Line,
     done: bool,
+    is_denied: bool,
 }
 
 /// The answer of one node, or the reason why there is none.
@@ -57,7 +58,7 @@ impl Asked {
     fn new(address: Address) -> Asked {
         let status = filled!(NodeStatus { address: address.to_string() });
         let line = Line { status, ..Line::default() };
-        Asked { address, sent: clock::now(), sent_wall: clock::wall(), line, done: false }
+        Asked { address, sent: clock::now(), sent_wall: clock::wall(), line, done: false, is_denied: false }
     }
 
     /// Asks for the partitions from `first` on.
@@ -87,6 +88,7 @@ impl Asked {
                 return None;
             }
             Err(error) => {
+                self.is_denied = error.is_denied();
                 self.line.error = Some(error.to_string());
                 return None;
             }
@@ -150,6 +152,12 @@ fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<V
         if !news && asked.iter().all(|node| node.done) {
             break;
         }
+    }
+    // A cluster that denies this client is not down.
+    if let Some(denial) = asked.iter().find(|a| a.is_denied).and_then(|a| a.line.error.as_ref())
+        && !asked.iter().any(|a| a.line.reachable)
+    {
+        return Err(Failure::failed(denial));
     }
     // A node may have been given under another address than the one that the cluster names.
     let mut lines: Vec<Line> = Vec::new();

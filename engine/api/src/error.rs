@@ -82,6 +82,11 @@ impl Error {
         )
     }
 
+    /// Whether the client lacks a valid certificate or a right, or has reached a quota.
+    pub const fn is_denied(&self) -> bool {
+        matches!(self, Error::Refused(RequestError::Denied { .. }))
+    }
+
     /// Returns the node's refusal, if the error is one.
     pub const fn refusal(&self) -> Option<&RequestError> {
         match self {

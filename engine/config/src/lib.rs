@@ -380,6 +380,8 @@ pub struct SecuritySection {
     pub admins: Vec<String>,
     /// Whether a node that dials TLS still accepts connections without it.
     pub accept_plain: bool,
+    /// The id of a node that is believed by its certificate alone, or 0.
+    pub vouch_for: u64,
 }
 
 impl SecuritySection {

@@ -715,6 +715,14 @@ static KEYS: &[Key] = &[
         later: None,
     },
     Key {
+        name: "security.vouch_for",
+        scope: Scope::Node,
+        kind: Kind::Count { field: number!(security.vouch_for), min: 0, max: tidelog_types::NodeId::MAX.0 },
+        default: Default::Given("0"),
+        effect: "The id of a member that this node believes by its certificate alone, or 0. Set it for one start of a node that was away, if none of the members that it knows is running.",
+        later: None,
+    },
+    Key {
         name: "security.accept_plain",
         scope: Scope::Node,
         kind: Kind::Flag(field!(security.accept_plain)),

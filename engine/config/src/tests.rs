@@ -85,7 +85,12 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
     for key in keys() {
         let wrong = match &key.kind {
             Kind::Count { min, max, .. } => {
-                vec![(min - 1).to_string(), (max + 1).to_string(), "-1".into(), u128::MAX.to_string()]
+                vec![
+                    (i128::from(*min) - 1).to_string(),
+                    (max + 1).to_string(),
+                    "-1".into(),
+                    u128::MAX.to_string(),
+                ]
             }
             Kind::Size { min, max, step, .. } => {
                 let mut wrong = vec![size(max + step)];

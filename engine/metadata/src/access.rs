@@ -306,7 +306,7 @@ pub(crate) fn check(
             }
             match command {
                 Command::AlterLog { spec, .. } if spec.partitions > log.partitions.len() => {
-                    // The log of another creator counts as a whole.
+                    // Another client's log passes to this one as a whole.
                     adds_partitions(
                         by,
                         spec.partitions - if log.owner == by { log.partitions.len() } else { 0 },

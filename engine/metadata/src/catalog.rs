@@ -76,7 +76,7 @@ pub struct LogInfo {
     pub partitions: PartitionIds,
     /// The number of partitions that have not reported these settings, or their deletion.
     pub pending: u32,
-    /// The client that has created it, whose quota it counts for.
+    /// The client that has created it or added partitions last, whose quota it counts for.
     pub owner: PrincipalId,
 }
 

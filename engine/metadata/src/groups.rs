@@ -137,8 +137,9 @@ impl Leases {
                 }
                 *to
             });
-            if given.flatten().is_some() {
-                self.granted.note(task_id(name, *number), new);
+            if let Some(lease) = given.flatten() {
+                let owner = self.leases.get(&key(lease)).map(|lease| lease.owner).unwrap_or_default();
+                self.granted.note(task_id(name, *number), new, owner);
             }
         }
     }

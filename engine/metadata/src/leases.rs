@@ -101,7 +101,8 @@ pub(crate) struct Resource {
 /// The highest granted token of each resource that was not evicted, by resource number. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Granted {
-    tokens: Pages<u64>,
+    /// Each token with the owner of its lease.
+    tokens: Pages<(u64, PrincipalId)>,
     last: u64,
     since: u64,
 }
@@ -109,7 +110,15 @@ pub struct Granted {
 impl Granted {
     /// Returns the highest token of a resource, or 0 if none was granted or the resource was evicted.
     pub fn newest(&self, resource: ResourceId) -> u64 {
-        self.tokens.get(&resource.get().to_be_bytes()).copied().unwrap_or(0)
+        self.tokens.get(&resource.get().to_be_bytes()).map_or(0, |(token, _)| *token)
+    }
+
+    /// Returns the client that a resource was granted to last, unless that was an admin or a node.
+    pub fn owner(&self, resource: ResourceId) -> Option<PrincipalId> {
+        self.tokens
+            .get(&resource.get().to_be_bytes())
+            .map(|(_, owner)| *owner)
+            .filter(|it| *it != PrincipalId::NONE)
     }
 
     /// The highest token of all: it rises whenever one is granted.
@@ -123,16 +132,16 @@ impl Granted {
         self.since
     }
 
-    pub(crate) fn pages(&self) -> &Pages<u64> {
+    pub(crate) fn pages(&self) -> &Pages<(u64, PrincipalId)> {
         &self.tokens
     }
 
-    pub(crate) fn from_pages(tokens: Pages<u64>, last: u64, since: u64) -> Granted {
+    pub(crate) fn from_pages(tokens: Pages<(u64, PrincipalId)>, last: u64, since: u64) -> Granted {
         Granted { tokens, last, since }
     }
 
-    pub(crate) fn note(&mut self, resource: ResourceId, token: u64) {
-        self.tokens.insert(resource.get().to_be_bytes().to_vec(), token);
+    pub(crate) fn note(&mut self, resource: ResourceId, token: u64, owner: PrincipalId) {
+        self.tokens.insert(resource.get().to_be_bytes().to_vec(), (token, owner));
         self.last = self.last.max(token);
     }
 
@@ -311,7 +320,7 @@ impl Leases {
         if let Some(known) = known {
             self.free.remove(&free_key(known.changed, &claim));
         }
-        self.granted.note(number, id);
+        self.granted.note(number, id, owner);
         self.resources.insert(resource.into_bytes(), Resource { lease: id, changed: id });
         Outcome::Granted { lease: id, resource: number }
     }

@@ -455,7 +455,7 @@ impl Map {
                 return self.outcome(created);
             }
             Command::AlterLog { log, expected, spec, sites } => {
-                let altered = self.alter_log(log, expected, spec, &sites);
+                let altered = self.alter_log(log, by, expected, spec, &sites);
                 return self.outcome(altered);
             }
             Command::DeleteLog { log, force } => {

@@ -137,7 +137,7 @@ pub enum HelloRefused {
     },
     /// The node has a valid certificate, but its data directory is not on the roster.
     #[error(
-        "node {node} has a valid certificate, but is no member as far as this node knows: it was removed or replaced, or lacks the file directory.key of its data directory. `tidelog member add` or `tidelog member replace` admits it"
+        "node {node} has a valid certificate, but is no member as far as this node knows. If it was removed, `tidelog member add {node}` adds it again. If it has lost its file directory.key, restore that, or start it on an empty directory and give `tidelog member replace {node}`"
     )]
     NoMember {
         /// The refused node.

@@ -33,6 +33,7 @@ impl Roster {
     /// Whether this roster is newer than `held`, and says something else.
     pub fn replaces(&self, held: &Roster) -> bool {
         (self.version > held.version || held.members.is_empty())
+            && !self.members.is_empty()
             && (&self.members, self.access_version) != (&held.members, held.access_version)
     }
 

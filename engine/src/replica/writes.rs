@@ -72,11 +72,17 @@ impl PartitionReplica {
         };
         let session = session.map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
         let (log, state) = (self.replica.log(), self.replica.log().newest_state());
-        if by != PrincipalId::NONE
-            && session.and_then(|of| log.session_owner(of.session)).is_some_and(|it| it != by)
-        {
-            let why = "the session belongs to another principal: open a new one".into();
-            return cx.respond(origin, Err(RequestError::Denied { why }));
+        if by != PrincipalId::NONE {
+            let of_session = session.and_then(|of| log.session_owner(of.session));
+            let newest = fence.filter(|fence| fence.token == cx.granted.newest(fence.resource));
+            if of_session
+                .into_iter()
+                .chain(newest.and_then(|fence| cx.granted.owner(fence.resource)))
+                .any(|it| it != by)
+            {
+                let why = "the session or the lease of the append belongs to another principal".into();
+                return cx.respond(origin, Err(RequestError::Denied { why }));
+            }
         }
         let limit = u64::from(state.settings().record_bytes_max);
         // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.

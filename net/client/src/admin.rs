@@ -170,6 +170,7 @@ impl Admin {
                 refusal = refusal.or(answer.await.err());
             }
             Ok(match refusal {
+                Some(error) if error.is_denied() => return Err(error),
                 Some(error) => format!("{} ({error})", step.waits_for),
                 None => step.waits_for,
             })

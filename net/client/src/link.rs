@@ -42,6 +42,8 @@ pub(super) struct Link {
     /// Whether the node's hello named a cluster. A node without one may join any cluster while the connection lasts.
     pub(super) is_bootstrapped: bool,
     pub(super) dirty: bool,
+    /// Whether the node has refused the principal.
+    pub(super) is_denied: bool,
     /// The time since which an answer or a hello is awaited, and the silence after which the node is in
     /// doubt.
     pub(super) watched: Option<(Monotonic, Duration)>,
@@ -63,6 +65,7 @@ impl Link {
             in_flight_max: usize::MAX,
             is_bootstrapped: false,
             dirty: false,
+            is_denied: false,
             watched: None,
         }
     }

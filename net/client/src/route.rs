@@ -152,6 +152,8 @@ pub(super) struct Site {
     /// The redirects since the client last asked this address for routes, and the earliest time to ask again.
     pub(super) redirects: u32,
     pub(super) routes_at: Monotonic,
+    /// Whether its last connection ended for a certificate or a revocation, before the hello.
+    pub(super) denies: bool,
     /// The node that a redirect has named for this address. Over TLS, no other node may answer there.
     pub(super) named: Option<tidelog_types::NodeId>,
 }

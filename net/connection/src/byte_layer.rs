@@ -48,6 +48,11 @@ pub trait ByteLayer: Debug + Send {
 
     /// The other end, once the handshake is complete.
     fn proven(&self) -> Option<&Proven>;
+
+    /// Whether the other end has announced the end of its stream.
+    fn has_ended(&self) -> bool {
+        false
+    }
 }
 
 /// A source of one [`ByteLayer`] for each connection: the credentials of a node or of a client.

@@ -251,6 +251,9 @@ impl Pipe {
                 } else {
                     self.inbound.adapt(bytes, buffer.free() == 0);
                     self.received_layered(io, buffer.bytes)?;
+                    if self.layered.as_ref().is_some_and(|layered| layered.layer.has_ended()) {
+                        return Ok(0);
+                    }
                 }
                 if self.closing {
                     self.inbound.discard();

@@ -8,6 +8,7 @@
 mod needs;
 
 use crate::audit;
+use crate::wire::RefusalCode;
 use core::time::Duration;
 use needs::{Audited, Need, Subject};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,9 @@ use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 const BURST: Duration = Duration::from_millis(10);
 /// The most acts that a connection remembers to have logged.
 const LOGGED_MAX: usize = 256;
-/// The most bytes of a name or a request in a message.
-const QUOTED_BYTES_MAX: usize = 400;
+/// The most bytes of a name in a message, and the most characters of a request in an audit line.
+const QUOTED_BYTES_MAX: usize = 256;
+const DETAILS_MAX: usize = 2048;
 
 /// The other end of a client connection.
 #[derive(Debug)]
@@ -106,14 +108,18 @@ impl Gate {
 
     // --- connections: each error is the reason why the connection must end ---------------------------------
 
-    pub(crate) fn enter(&mut self, proven: Option<Proven>, remote: SocketAddr) -> Result<Caller, String> {
-        let standing = self.standing(proven.as_ref())?;
+    pub(crate) fn enter(
+        &mut self,
+        proven: Option<Proven>,
+        remote: SocketAddr,
+    ) -> Result<Caller, (RefusalCode, String)> {
+        let standing = self.standing(proven.as_ref()).map_err(|why| (RefusalCode::Denied, why))?;
         let id = match &proven {
             Some(Proven { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
             _ => PrincipalId::NONE,
         };
         let caller = Caller { proven, remote, id, standing, logged: BTreeSet::new() };
-        self.check_connections(&caller, 1)?;
+        self.check_connections(&caller, 1).map_err(|why| (RefusalCode::TooMany, why))?;
         self.usage.entry(id).or_default().connections += 1;
         Ok(caller)
     }
@@ -250,7 +256,7 @@ impl Gate {
         };
         let name = self.map.as_ref().and_then(|map| name_of(&need.subject, map));
         let name = name.map_or(String::new(), |name| format!(" ({})", quoted(name)));
-        let what = format!("{}{name}: {}", need.verb, quoted(details.as_bytes()));
+        let what = format!("{}{name}: {details:.DETAILS_MAX$}", need.verb);
         if caller.logged.len() >= LOGGED_MAX {
             caller.logged.clear();
         }
@@ -281,8 +287,9 @@ fn check(account: &Account, need: &Need, map: &Map) -> Result<(), RequestError> 
     let grant = Grant { right, prefix: name.filter(|_| may_know).map_or("PREFIX".into(), quoted) };
     let place =
         if let Subject::Partition(id) = need.subject { format!(" (partition {id})") } else { String::new() };
+    let others = if need.rights.len() > 1 { ", and the others that would do" } else { "" };
     let why = format!(
-        "client {} may not {}{place}: it lacks the right {grant}. An admin can give it with `tidelog acl grant`",
+        "client {} may not {}{place}: it lacks the right {grant}{others}. An admin can give it with `tidelog acl grant`",
         account.name, need.verb
     );
     Err(RequestError::Denied { why })

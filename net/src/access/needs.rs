@@ -154,6 +154,10 @@ fn of_command(command: Command) -> Need {
 
 fn of_query(query: Query) -> Need {
     match query {
+        // No key is empty. A watch begins with this query.
+        Query::Get(key) if key.is_empty() => {
+            need("ask for the version of the keys", &[ReadKeys], Subject::Any)
+        }
         Query::Get(key) | Query::List { prefix: key, .. } | Query::Changes { prefix: key, .. } => {
             need("read keys", &[ReadKeys], named(key))
         }

@@ -146,8 +146,9 @@ impl ClientServer {
         let Some(connection) = cx.connections.get(key) else { return };
         let caller = match self.gate.enter(connection.pipe.proven().cloned(), connection.remote()) {
             Ok(caller) => caller,
-            Err(why) => {
-                cx.connections.deny(cx.io, key, &why);
+            Err((code, why)) => {
+                cx.connections.audit(key, &why);
+                cx.connections.refuse(cx.io, key, code, &why);
                 return;
             }
         };

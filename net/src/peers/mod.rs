@@ -22,7 +22,6 @@ use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_joined_node};
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::roster::Roster;
 use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
     share_partition,
@@ -68,6 +67,7 @@ impl PeerNetwork {
     pub(crate) fn new(options: NetOptions) -> PeerNetwork {
         PeerNetwork {
             book: AddressBook::new(options.node, options.nodes.iter().cloned()),
+            trust: Trust::new(options.security.tls.as_ref().and_then(|tls| tls.vouch_for)),
             options,
             hello: None,
             openings: PeerOpenings::default(),
@@ -76,7 +76,6 @@ impl PeerNetwork {
             channels: KeyMap::default(),
             dials: BTreeMap::new(),
             searches: Searches::default(),
-            trust: Trust::default(),
             attempts: 0,
             deferred: Vec::new(),
         }
@@ -618,8 +617,10 @@ impl PeerNetwork {
         }
         // A hello that names no process of this node may be a replay, so it must not change durable state.
         if present {
-            if dialled || verdict == Verdict::Established {
-                self.note_roster(cx, heard.roster);
+            let is_believed =
+                cx.connections.proven(key).is_some() && (dialled || verdict == Verdict::Established);
+            if is_believed && heard.roster.replaces(self.book.roster()) {
+                cx.events.push(Event::Learned(Learned::Roster(heard.roster)));
             }
             self.note_host(cx, &heard.hello);
             cx.events.push(Event::Hello { hello: Box::new(heard.hello), dialled, admitted: heard.admitted });
@@ -772,7 +773,8 @@ impl PeerNetwork {
         if cx.connections.is_new_warning(format!("node {about}"), reason) {
             tracing::warn!(%remote, reason, "peer refused");
         }
-        if expected.is_none() && cx.connections.proven(key).is_some() {
+        // A member whose hello has crossed an opening of its WAL is refused once as older.
+        if expected.is_none() && code != RefusalCode::Older && cx.connections.proven(key).is_some() {
             cx.connections.audit(key, reason);
         }
         self.end_with(cx, key, code, reason);
@@ -976,12 +978,6 @@ impl PeerNetwork {
         }
     }
 
-    fn note_roster(&self, cx: &mut Context<'_>, roster: Roster) {
-        if cx.connections.tls.is_some() && roster.replaces(self.book.roster()) {
-            cx.events.push(Event::Learned(Learned::Roster(roster)));
-        }
-    }
-
     /// Reports the addresses in `named` that are new to this node.
     fn note_leads(&self, cx: &mut Context<'_>, mut named: Vec<(NodeId, Address)>) {
         named.retain(|(node, address)| self.book.is_lead(*node, address));
@@ -1027,10 +1023,7 @@ impl PeerNetwork {
     /// Answers a probe with this node's introduction, and ends the connection.
     fn answer_search(&mut self, cx: &mut Context<'_>, key: Key) {
         let mut answer = Vec::new();
-        let roster = cx.connections.proven(key).map(|_| self.book.roster().clone()).unwrap_or_default();
-        if let Some(hello) = self.introduction(0, true) {
-            PeerHello { roster, ..hello }.put(&mut answer);
-        }
+        self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut answer));
         let jitter = cx.connections.linger(cx.io, key, answer);
         self.remove(cx, key, jitter);
     }
@@ -1042,7 +1035,7 @@ impl PeerNetwork {
         let proven = cx.connections.proven(key).cloned();
         let stranger = proven.filter(|proven| !self.trust.believes(self.book.roster(), proven));
         self.close(cx, key);
-        let PeerHello { hello, mut known, roster, .. } = match answer {
+        let PeerHello { hello, mut known, .. } = match answer {
             Ok(answer) => answer,
             Err(why) => return not_found(cx, search, &address, &why),
         };
@@ -1056,10 +1049,7 @@ impl PeerNetwork {
                     .for_each(|former| self.trust.invite(former, cx.io.clock().now));
                 self.found(cx, (node, stated), &address, &hello);
             }
-            // A node that reaches no member believes its seeds: all members that it knows may have left.
-            Search::DialBack(_) | Search::Seed(_)
-                if stranger.is_some() && self.book.peers().any(|node| self.channel_of(node).is_some()) =>
-            {
+            _ if stranger.is_some() => {
                 not_found(cx, search, &address, "the node that answers there is no member");
             }
             Search::DialBack(node) => {
@@ -1077,11 +1067,6 @@ impl PeerNetwork {
                 // A node of another cluster is dialled all the same: its refusal tells the operator what is wrong.
                 if self.hello.as_ref().is_none_or(|own| own.cluster_name != hello.cluster_name) {
                     known.clear();
-                } else if stranger.is_some()
-                    && roster.members.get(&self.options.node).map(|(it, _)| *it)
-                        == self.hello.as_ref().map(|own| own.incarnation)
-                {
-                    self.note_roster(cx, roster);
                 }
                 known.extend((hello.shard == 0).then_some((hello.node, address)));
                 self.note_leads(cx, known);

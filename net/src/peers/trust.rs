@@ -4,19 +4,25 @@ use core::time::Duration;
 use tidelog::internal::bootstrap::{Hello, HelloRefused};
 use tidelog::internal::roster::Roster;
 use tidelog_connection::Proven;
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, NodeId};
 
 /// The time for which an invitation holds. A refused node dials again within seconds.
 const INVITED_FOR: Duration = Duration::from_secs(30);
 
-/// The one exception to the roster: a former member that an admin is adding again. The core admits it only when it is
-/// connected.
-#[derive(Debug, Default)]
+/// The exceptions to the roster. An admin makes each.
+#[derive(Debug)]
 pub(super) struct Trust {
+    /// The node of `security.vouch_for`.
+    vouched: Option<NodeId>,
+    /// A former member that is being added again. The core admits it only when it is connected.
     invited: Option<(Proven, Monotonic)>,
 }
 
 impl Trust {
+    pub(super) fn new(vouched: Option<NodeId>) -> Trust {
+        Trust { vouched, invited: None }
+    }
+
     pub(super) fn invite(&mut self, proven: Proven, now: Monotonic) {
         self.invited = Some((proven, now.after(INVITED_FOR)));
     }
@@ -32,6 +38,7 @@ impl Trust {
     pub(super) fn believes(&self, roster: &Roster, proven: &Proven) -> bool {
         proven.node().filter(|_| proven.key.is_some()).is_some_and(|node| {
             roster.members.is_empty()
+                || self.vouched == Some(node)
                 || roster.directory(node, proven.key).is_some()
                 || self.invited.as_ref().is_some_and(|(invited, _)| invited == proven)
         })
@@ -41,7 +48,7 @@ impl Trust {
     pub(super) fn judge(&self, roster: &Roster, proven: &Proven, hello: &Hello) -> Result<(), HelloRefused> {
         let is_own_directory =
             roster.directory(hello.node, proven.key).is_none_or(|it| it == hello.incarnation);
-        if self.believes(roster, proven) && is_own_directory {
+        if self.believes(roster, proven) && (is_own_directory || self.vouched == Some(hello.node)) {
             Ok(())
         } else {
             Err(HelloRefused::NoMember { node: hello.node })

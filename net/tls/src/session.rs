@@ -260,6 +260,7 @@ struct Session {
     tls: Connection,
     secret: Option<Arc<DirectorySecret>>,
     stage: Stage,
+    has_ended: bool,
 }
 
 #[derive(Debug)]
@@ -273,7 +274,7 @@ enum Stage {
 impl Session {
     fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         tls.set_buffer_limit(None); // the pipe has one bounded send at a time
-        Box::new(Session { tls, secret, stage: Stage::Handshake })
+        Box::new(Session { tls, secret, stage: Stage::Handshake, has_ended: false })
     }
 
     /// The value that this end, or the other one, signs with the key of its data directory.
@@ -329,7 +330,8 @@ impl ByteLayer for Session {
         while !received.is_empty()
             && self.tls.read_tls(&mut received).map_err(|error| format!("TLS: {error}"))? > 0
         {
-            self.tls.process_new_packets().map_err(|error| explain(&error))?;
+            self.has_ended =
+                self.tls.process_new_packets().map_err(|error| explain(&error))?.peer_has_closed();
             if matches!(self.stage, Stage::Handshake) && !self.tls.is_handshaking() {
                 self.stage = self.end_handshake()?;
             }
@@ -354,6 +356,10 @@ impl ByteLayer for Session {
             self.tls.write_tls(&mut out).expect("a vector takes any bytes");
         }
         out
+    }
+
+    fn has_ended(&self) -> bool {
+        self.has_ended
     }
 
     fn proven(&self) -> Option<&Proven> {

@@ -14,7 +14,14 @@ const NODE_AT: usize = 32;
 /// The settings of a node that dials its peers with a certificate. Its clients have none.
 pub(crate) fn security(node: NodeId) -> Security {
     let layers = Arc::new(Certificate(node));
-    let tls = Tls { layers, data_dir: PathBuf::new(), dials: true, is_required: false, admins: Vec::new() };
+    let tls = Tls {
+        layers,
+        data_dir: PathBuf::new(),
+        dials: true,
+        is_required: false,
+        admins: Vec::new(),
+        vouch_for: None,
+    };
     Security { tls: Some(tls), loopback_only: false }
 }
 

@@ -93,7 +93,7 @@ fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) 
     stream.write_all((head + if has_body { &body } else { "" }).as_bytes())
 }
 
-/// Fetches a page of an admin port, and returns its body, also if the code is not 200.
+/// Fetches a page of an admin port, and returns its body, also if the code is not 200. Only 403 is an error.
 pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
     let attempt =
         |before: Result<TcpStream>, at| before.or_else(|_| TcpStream::connect_timeout(&at, TIME_MAX / 4));
@@ -103,6 +103,9 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
+        Ok(httparse::Status::Complete(head)) if page.starts_with(b"HTTP/1.1 403") => {
+            Err(Error::other(String::from_utf8_lossy(&page[head..]).trim()))
+        }
         Ok(httparse::Status::Complete(head)) => Ok(page.split_off(head)),
         _ => Err(Error::other("the answer is not HTTP")),
     }

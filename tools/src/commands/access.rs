@@ -31,7 +31,7 @@ const REVOKE_EXAMPLES: &str = "Examples:
   tidelog acl revoke intern --cluster 127.0.0.1:7101
 
 With rights, exactly these grants end. Without, the client itself is revoked: it loses all rights, and every certificate with its \
-name is refused. In both cases the nodes close its connections.";
+name is refused. In both cases the nodes close its connections. The rights of security.admins are not grants.";
 const REINSTATE_EXAMPLES: &str = "Example:
   tidelog acl reinstate intern --cluster 127.0.0.1:7101
 
@@ -199,6 +199,11 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             if own.is_some_and(|own| own.principal() == Principal::Client(args.change.name.clone())) {
                 return Err(Failure::usage("a client cannot revoke itself")
                     .advise("use the certificate of another admin"));
+            }
+            if !args.change.common.accounts()?.iter().any(|it| it.name == args.change.name) {
+                logging::say(
+                    "warning: this client has no grants. Check its name, and remove it from security.admins if it is there",
+                );
             }
             args.change.apply("is revoked", AccountChange::Revoke)
         }

@@ -106,8 +106,11 @@ impl Fenced {
             _ if resource == "@writer" => ResourceId::WRITER,
             Some(number) if !resource.starts_with('+') => number,
             _ => {
-                let known =
-                    client.consistent_core().resource(resource.as_str()).wait().map_err(Failure::failed)?;
+                let known = match client.consistent_core().resource(resource.as_str()).wait() {
+                    // The question only finds mistakes early. The number follows from the name.
+                    Err(error) if error.is_denied() => Some(tidelog_metadata::resource_id(resource)),
+                    known => known.map_err(Failure::failed)?,
+                };
                 known.ok_or_else(|| {
                     Failure::failed(format!(
                         "the consistent core does not know a resource {resource:?}: get a lease of it first"

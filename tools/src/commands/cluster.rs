@@ -91,8 +91,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let mut why = String::new();
         for node in behind {
             let request = ClientRequest::raise(node.node).within(LOOK * 20);
-            if let Err(error) = client.request(request).wait() {
-                why = error.to_string();
+            match client.request(request).wait() {
+                Err(error) if error.is_denied() => return Err(Failure::failed(error)),
+                Err(error) => why = error.to_string(),
+                Ok(_) => {}
             }
         }
         if clock::now() >= until {

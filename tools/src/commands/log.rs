@@ -271,7 +271,9 @@ impl PartitionArgs {
                 let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
                 found_in(&log, &self.log, number)
             }
-            Err(error) if is_initial && !matches!(error, Error::NoSuchLog { .. }) => Ok(by_id()),
+            Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
+                Ok(by_id())
+            }
             Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
         }
     }
@@ -331,11 +333,15 @@ pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Resu
     let ask_core = |time| cluster.open_log(name.as_str()).wait_timeout(time);
     match ask_core(timeout.min(CORE_TIMEOUT)) {
         answered @ (Ok(_) | Err(Error::NoSuchLog { .. })) => answered,
-        Err(_) => match cluster.open_log_known(name.as_str()).wait_timeout(timeout) {
-            // The copy may be older than the log.
-            Err(Error::NoSuchLog { .. }) => ask_core(timeout),
-            known => known,
-        },
+        Err(error) if error.is_denied() => Err(error),
+        // The client's own time-out is to come first, because its error has the answers of the nodes.
+        Err(_) => {
+            match cluster.open_log_known(name.as_str()).wait_timeout(timeout.saturating_add(timeout / 10)) {
+                // The copy may be older than the log.
+                Err(Error::NoSuchLog { .. }) => ask_core(timeout),
+                known => known,
+            }
+        }
     }
 }
 

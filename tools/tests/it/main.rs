@@ -11,6 +11,7 @@ mod links;
 mod logs;
 mod monitoring;
 mod replication;
+mod trust;
 mod wal;
 
 use processes::{clock, cluster, command, history, node};

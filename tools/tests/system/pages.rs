@@ -143,3 +143,8 @@ $ for order in 'member remove 1' 'node drain 1' 'member replace 2 --address a:1'
 ```"#,
     ));
 }
+
+#[test]
+fn the_set_up_of_tls_works() {
+    run(examples(include_str!("../../../docs/security.md")));
+}

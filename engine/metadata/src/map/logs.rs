@@ -61,6 +61,7 @@ impl Map {
     pub(super) fn alter_log(
         &mut self,
         id: LogId,
+        by: PrincipalId,
         expected: Option<u64>,
         spec: LogSpec,
         sites: &Sites,
@@ -76,7 +77,9 @@ impl Map {
         if expected.is_some_and(|expected| expected != log.version) {
             return Err(LogRefusal::Changed { version: log.version });
         }
-        self.shape(log, spec, sites)
+        let owner =
+            if spec.partitions > log.partitions.len() && by != PrincipalId::NONE { by } else { log.owner };
+        self.shape(LogInfo { owner, ..log }, spec, sites)
     }
 
     /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.

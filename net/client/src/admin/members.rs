@@ -132,7 +132,9 @@ impl From<Error> for NotDone {
         match error {
             Error::Refused(RequestError::MembersUnchanged { again: true, why, .. }) => later(why),
             Error::Refused(RequestError::MembersUnchanged { why, .. }) => NotDone::Never(refused(why)),
-            Error::Refused(RequestError::Invalid { .. }) => NotDone::Never(error),
+            Error::Refused(RequestError::Invalid { .. } | RequestError::Denied { .. }) => {
+                NotDone::Never(error)
+            }
             error => later(format!("the consistent core does not answer: {error}")),
         }
     }
@@ -332,6 +334,7 @@ impl Change {
             let leads = match self.ask(ClientRequest::drain(node, drained)).await {
                 Ok(Reply::Drained { leads }) => leads,
                 Ok(_) => return Err(NotDone::Never(Error::mismatched())),
+                Err(error) if error.is_denied() => return Err(NotDone::Never(error)),
                 // A node that is down leads nothing.
                 Err(_) if moves => 0,
                 Err(error) => return Err(later(error.to_string())),

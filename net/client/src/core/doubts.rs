@@ -280,6 +280,7 @@ impl ClientCore {
         });
         // An attempt that has only just begun says less than the outcome of the one before.
         let has_outcome = self.sites.get(&address).is_some_and(|site| !site.said.is_empty());
+        let coming = coming.filter(|_| self.sites.get(&address).is_none_or(|site| !site.denies));
         if let Some(link) = coming.filter(|link| !has_outcome || now.since(link.since) >= GREETING.1) {
             let after = now.since(link.since).as_millis();
             return match link.state {

@@ -109,7 +109,9 @@ impl ClientCore {
             match (state, header.kind) {
                 (_, FrameKind::Keepalive) => {}
                 (_, FrameKind::Refused) => {
-                    return Err(Refusal::decode(&header, inbound.meta()).map_err(text)?.reason);
+                    let refusal = Refusal::decode(&header, inbound.meta()).map_err(text)?;
+                    link.is_denied = refusal.code == Some(frame::RefusalCode::Denied);
+                    return Err(refusal.reason);
                 }
                 (State::Greeting, FrameKind::ServerHello) => {
                     let hello = ServerHello::decode(&header, inbound.meta()).map_err(text)?;
@@ -162,6 +164,7 @@ impl ClientCore {
         link.in_flight_max =
             usize::try_from(hello.in_flight_max.saturating_sub(spare)).unwrap_or(usize::MAX).max(1);
         let address = link.address;
+        self.sites.entry(address).or_default().denies = false;
         // The reconnect back-off keeps growing for a node without a cluster.
         if hello.cluster.is_some() {
             self.sites.entry(address).or_default().worked();

@@ -9,7 +9,7 @@ use crate::route::RouteKey;
 use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::BTreeSet;
-use tidelog_connection::Key;
+use tidelog_connection::{Key, Pipe};
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
 use tidelog_protocol::{Reply, Request, RequestError};
@@ -288,6 +288,8 @@ impl ClientCore {
         let Some(link) = self.links.get_mut(key).filter(|l| l.state != State::Closed) else { return };
         let (address, lane) = (link.address, link.lane);
         let dialling = link.state == State::Dialling;
+        let denies = link.state == State::Greeting
+            && (link.is_denied || link.pipe.as_ref().is_some_and(Pipe::has_failed));
         link.state = State::Closed;
         link.queue.clear();
         match &mut link.pipe {
@@ -303,7 +305,7 @@ impl ClientCore {
         let (now, random) = (io.clock().now, io.random());
         let site = self.sites.entry(address).or_default();
         site.failed(now, self.options.back_off, random);
-        site.doubted = false;
+        (site.doubted, site.denies) = (false, denies);
         why.clone_into(&mut site.said);
         let held: Vec<Key> = self
             .requests
@@ -324,6 +326,27 @@ impl ClientCore {
                 asked.busy = None;
                 asked.ambiguous |= sent;
                 self.wait(request);
+            }
+        }
+        if denies {
+            self.end_denied(address);
+        }
+    }
+
+    /// Ends the requests that only nodes which deny this client could answer. A retry would not help them.
+    fn end_denied(&mut self, address: SiteId) {
+        let why = format!("{}: {}", self.met[address], self.sites[&address].said);
+        let all_deny = self.addresses.iter().all(|at| self.sites.get(at).is_some_and(|site| site.denies))
+            && self.links.iter().all(|(_, link)| link.state != State::Up);
+        for key in self.requests.keys() {
+            match self
+                .requests
+                .get(key)
+                .filter(|it| all_deny || it.route == RouteKey::Address(address) && it.place == Place::Waiting)
+            {
+                Some(asked) if asked.ambiguous && asked.is_write() => self.give_up(key, &why),
+                Some(_) => self.finish(key, Err(RequestError::Denied { why: why.clone() }.into())),
+                None => {}
             }
         }
     }

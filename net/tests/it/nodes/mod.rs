@@ -15,6 +15,8 @@ pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     initial_members: Vec<InitialMember>,
     nodes: BTreeMap<u64, Engine>,
+    /// The certificates of the nodes in their order, or none.
+    tls: Vec<tidelog_tls::Files>,
 }
 
 /// Returns `count` initial members at free addresses.
@@ -25,8 +27,13 @@ fn initial_members(count: u64) -> Vec<InitialMember> {
 impl Nodes {
     /// Starts `count` nodes, and waits until all of them know a leader.
     pub(crate) fn start(count: u64) -> Nodes {
+        Nodes::start_with(count, Vec::new())
+    }
+
+    pub(crate) fn start_with(count: u64, tls: Vec<tidelog_tls::Files>) -> Nodes {
         let initial_members = initial_members(count);
-        let mut nodes = Nodes { dir: tempfile::tempdir().unwrap(), initial_members, nodes: BTreeMap::new() };
+        let mut nodes =
+            Nodes { dir: tempfile::tempdir().unwrap(), initial_members, nodes: BTreeMap::new(), tls };
         (1..=count).for_each(|id| nodes.open(id));
         for id in 1..=count {
             nodes.wait(id);
@@ -43,6 +50,11 @@ impl Nodes {
         config.cluster.name = "reads".into();
         config.cluster.nodes = self.initial_members.clone();
         (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
+        if let Some(files) = self.tls.get(id as usize - 1).cloned() {
+            let security = &mut config.security;
+            [security.ca, security.certificate, security.key] =
+                [files.ca, files.certificate, files.key].map(Some);
+        }
         self.nodes.insert(id, tidelog_net::open(config).unwrap());
     }
 

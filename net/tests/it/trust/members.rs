@@ -108,7 +108,7 @@ fn a_removed_node_is_refused_until_an_admin_adds_it_again() {
 }
 
 #[test]
-fn a_node_that_was_away_learns_new_members_from_one_that_it_knows_or_from_a_seed() {
+fn a_node_that_was_away_learns_new_members_from_one_that_it_knows_or_that_is_vouched_for() {
     for knows_one in [true, false] {
         let pki = Pki::new();
         let mut cluster = pki.cluster(3);
@@ -119,13 +119,17 @@ fn a_node_that_was_away_learns_new_members_from_one_that_it_knows_or_from_a_seed
         cluster.crash(1);
         if !knows_one {
             cluster.crash(2);
+            // A seed proves nothing: a removed node may have its address.
+            cluster.seeds = vec![cluster.world.address(4, PORT).into()];
             cluster.boot(3);
             assert!(!cluster.run_until(8 * SECOND, |c| c.peers_of(3).contains(&4)));
             cluster.crash(3);
-            cluster.seeds = vec![cluster.world.address(4, PORT).into()];
+            cluster.security.insert(3, secured(Tls { vouch_for: Some(NodeId(4)), ..cluster.tls_of(3) }));
         }
         cluster.boot(3);
-        cluster.until("a channel to the new member", |c| c.peers_of(3).contains(&4));
+        cluster.until("a channel to the new member", |c| {
+            c.peers_of(3).contains(&4) && c.roster(3).members.len() == 4
+        });
     }
 }
 
@@ -182,4 +186,16 @@ fn a_node_reports_only_itself_and_its_own_replicas() {
         );
     }
     assert_eq!(Command::Left(NodeId(1)).reported_by(NodeId(1), core.map()), None);
+}
+
+/// These nodes are real, because forwarding needs a thread.
+#[test]
+fn an_embedded_node_forwards_under_its_own_certificate() {
+    let pki = Pki::new();
+    let nodes = crate::nodes::Nodes::start_with(2, [1, 2].map(|id| pki.issue(&node(id), ALWAYS)).into());
+    for id in [1, 2] {
+        let cluster = nodes.engine(id).cluster().within(crate::waiting::LONG);
+        cluster.create_log(&format!("of-{id}"), tidelog::LogOptions::until_trimmed()).wait().unwrap();
+    }
+    nodes.close();
 }

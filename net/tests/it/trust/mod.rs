@@ -68,7 +68,7 @@ impl Pki {
     /// The settings of a node with a new certificate and a new directory key.
     fn tls(&self, id: u64) -> Tls {
         let (layers, admins) = (self.credentials(&node(id)), vec!["admin".into()]);
-        Tls { layers, data_dir: self.new_dir(), dials: true, is_required: true, admins }
+        Tls { layers, data_dir: self.new_dir(), dials: true, is_required: true, admins, vouch_for: None }
     }
 
     fn cluster(&self, size: u64) -> Cluster {
@@ -108,7 +108,7 @@ fn grants(rights: &[Right], prefix: &str) -> Vec<Grant> {
 }
 
 fn is_denied<T>(result: &Result<T, Error>) -> bool {
-    matches!(result, Err(Error::Refused(RequestError::Denied { .. })))
+    result.as_ref().is_err_and(Error::is_denied)
 }
 
 #[track_caller]

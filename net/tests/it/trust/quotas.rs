@@ -30,7 +30,11 @@ fn durable_state_is_bounded_for_each_client_also_after_a_snapshot() {
         cluster.change(EVERY_CLIENT, limit(quota, 2));
         let greedy = cluster.enrol(&pki, "greedy", &rights, "");
         let denied = cluster.ask_all([1, 2, 3, 2].map(make).into_iter());
-        assert_eq!(Vec::from_iter(denied.iter().map(is_denied)), [false, false, true, false], "{quota}: {denied:?}");
+        assert_eq!(
+            Vec::from_iter(denied.iter().map(is_denied)),
+            [false, false, true, false],
+            "{quota}: {denied:?}"
+        );
         cluster.act_as(ADMIN);
         cluster.ask(ClientRequest::snapshot(PartitionId::CORE, Target::Leader)).unwrap();
         cluster.crash(1);

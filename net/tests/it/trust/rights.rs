@@ -187,11 +187,13 @@ fn sessions_and_leases_belong_to_their_principal() {
     };
     let owner = cluster.enrol(&pki, "owner", &BY_PREFIX, "");
     let session = open(&mut cluster);
-    let Ok(Outcome::Granted { lease, .. }) = cluster.command(&hold("lock")) else { panic!() };
+    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&hold("lock")) else { panic!() };
     let options = filled!(AppendOptions { session: Some(SessionRef { session, sequence: Sequence(1) }) });
     let uses = [hold("lock"), Command::Keep(vec![lease]), put("key", lease), Command::Revoke(lease)];
     let mut uses = Vec::from_iter(uses.iter().map(ClientRequest::command));
     uses.push(ClientRequest::new(Request::append(P, options, "x".into())));
+    let options = filled!(AppendOptions { fence: Some(Fence { resource, token: lease }) });
+    uses.insert(0, ClientRequest::new(Request::append(P, options, "x".into())));
     for id in 1..=3 {
         cluster.crash(id);
         cluster.boot(id);
@@ -220,7 +222,7 @@ fn a_revocation_ends_open_connections_and_outlasts_a_restart() {
         cluster.change("shop", change);
         assert!(cluster.run_until(SECOND / 100, |c| clients(c) < before));
     }
-    fails_with(cluster.ask(read.clone()), "client shop is revoked");
+    fails_with(cluster.ask(read.clone()), "denied: 10.0.0.3:7101: client shop is revoked");
     // Alone, the node may not know that the last entry of the core's log is committed.
     (1..=3).for_each(|id| cluster.crash(id));
     cluster.boot(3);

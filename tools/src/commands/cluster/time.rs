@@ -46,6 +46,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             (true, true) => Some(line.status.time_step_ms),
             (true, false) => match client.request(ClientRequest::accept_time(NodeId(node))).wait() {
                 Ok(Reply::TimeAccepted { step_ms }) => Some(step_ms),
+                Err(error) if error.is_denied() => return Err(Failure::failed(error)),
                 _ => None,
             },
         };
