@@ -1,4 +1,4 @@
-# Three nodes. docs/install.md has the steps: the first start needs the ConfigMap `tidelog-bootstrap`.
+# Three nodes. docs/install.md has the steps: they need the Secret `tidelog-tls`, and at first the ConfigMap `tidelog-bootstrap`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -22,9 +22,15 @@ data:
 
     [admin]
     listen = "0.0.0.0:7180"
+
+    [security]
+    mode = "tls"
+    ca = "/etc/tidelog-tls/ca.pem"
   start: |
     set -eu
     export TIDELOG_NODE_ID=$((${POD##*-} + 1)) TIDELOG_NODE_ADVERTISE=$POD.tidelog.$NAMESPACE.svc:7101
+    own=/etc/tidelog-tls/node-$TIDELOG_NODE_ID
+    export TIDELOG_SECURITY_CERTIFICATE=$own.pem TIDELOG_SECURITY_KEY=$own.key
     if [ ! -e /var/lib/tidelog/data/identity ]; then
       if [ "${BOOTSTRAP:-}" = true ] && [ $TIDELOG_NODE_ID -le 3 ]; then
         export TIDELOG_NODE_CREATE=true
@@ -103,6 +109,10 @@ spec:
               valueFrom: { configMapKeyRef: { name: tidelog-bootstrap, key: create, optional: true } }
             - name: TIDELOG_CLUSTER
               value: tidelog-0.tidelog:7101,tidelog-1.tidelog:7101,tidelog-2.tidelog:7101
+            # For the commands of `kubectl exec`.
+            - { name: TIDELOG_TLS_CA, value: /etc/tidelog-tls/ca.pem }
+            - { name: TIDELOG_TLS_CERT, value: /etc/tidelog-tls/client-admin.pem }
+            - { name: TIDELOG_TLS_KEY, value: /etc/tidelog-tls/client-admin.key }
           ports:
             - { name: tidelog, containerPort: 7101 }
             - { name: admin, containerPort: 7180 }
@@ -120,10 +130,14 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: config, mountPath: /etc/tidelog }
+            - { name: tls, mountPath: /etc/tidelog-tls }
             - { name: data, mountPath: /var/lib/tidelog }
       volumes:
         - name: config
           configMap: { name: tidelog }
+        - name: tls
+          # A node refuses a key that every user can read.
+          secret: { secretName: tidelog-tls, defaultMode: 0440 }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

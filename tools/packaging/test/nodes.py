@@ -123,6 +123,10 @@ def pods():
     sh('mkdir config; ip link add pods up type bridge; ip address add 192.0.2.9/24 dev pods')
     for name, text in MANIFEST['ConfigMap']['data'].items():
         Path('config', name).write_text(text)
+    secret = next(volume for volume in POD['volumes'] if 'secret' in volume)
+    place = next(mount['mountPath'] for mount in CONTAINER['volumeMounts'] if mount['name'] == secret['name'])
+    mode, group = secret['secret']['defaultMode'], POD['securityContext']['fsGroup']
+    sh(f'install -D -g {group} -m {mode:o} -t {place} pki/ca.pem pki/node-* pki/client-admin.*')
     for n in range(4):
         sh(f"""ip netns add pod{n}; ip link add pod{n} up master pods type veth peer eth0 netns pod{n}
             ip -n pod{n} address add 192.0.2.{n + 1}/24 dev eth0; ip -n pod{n} link set eth0 up; ip -n pod{n} link set lo up
@@ -143,6 +147,7 @@ def pods():
         sh(f'tidelog member {order} --timeout 2min >&2')
         wait_for(probe(n, 'readiness'))
     assert sh('tidelog read --node 3 --level linearizable') == sh('seq 1000')
+    assert 'accepts only TLS' in subprocess.getoutput('env -i tidelog status --cluster $TIDELOG_CLUSTER')
     for node in nodes:
         stop(node)
 

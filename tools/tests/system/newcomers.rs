@@ -103,6 +103,7 @@ fn a_founder_states_its_new_address() {
     cluster
         .place(1)
         .edit("[node]\n", &format!("[node]\nlisten = \"0.0.0.0:{port}\"\nadvertise = \"{stated}\"\n"));
+    cluster.place(1).edit("[cluster]\n", "[security]\nmode = \"open\"\n[cluster]\n");
     cluster.start_node(1);
     let other = cluster.address(2).to_string();
     wait_for("node 2 to name the new address", || {
