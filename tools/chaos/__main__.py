@@ -11,4 +11,5 @@ from members import members
 from monitoring import monitoring
 from store import remote_wal
 
-rig.main(__doc__, [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, proxy, members, remote_wal, backup, monitoring])
+WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup]
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring], WITH_TLS)

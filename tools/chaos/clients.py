@@ -18,6 +18,8 @@ class Clients:
         self.last_acked, self.ack_times, self.tasks, self.recovered = {}, collections.defaultdict(list), [], False
         # The index and the generation of each acknowledged record's entry, by partition and ordinal.
         self.entries = {}
+        # All requests that need the same connection wait for one handshake.
+        self.dials = {}
         # Failures after which the run can go on.
         self.wrong = set()
 
@@ -79,16 +81,19 @@ class Clients:
         self.note('sent', payload=payload)
         return payload
 
+    async def dial(self, key):
+        if connection := await Connection.open(key[0], 1 if self.silence < 1 else 2, self.rig.tls):
+            self.connections[key] = connection
+        return connection
+
     async def ask(self, address, request, pinned=False):
         """One attempt. A pinned one has a connection that outlasts a long stop of the node."""
         key = address, pinned
         if key not in self.connections or self.connections[key].dead:
-            if not (connection := await Connection.open(address, 1 if self.silence < 1 else 2)):
+            if key not in self.dials or self.dials[key].done():
+                self.dials[key] = self.rig.spawn(self.dial(key))
+            if not await asyncio.shield(self.dials[key]):
                 return tidelog.UNSENT
-            if key in self.connections and not self.connections[key].dead:
-                connection.close()
-            else:
-                self.connections[key] = connection
         return await self.connections[key].ask(request, *((90, 90) if pinned else (5, self.silence)))
 
     async def ask_leader(self, p, request):
@@ -99,7 +104,7 @@ class Clients:
         else:
             self.leaders[p] = None if answer.code in ('unsent', 'unknown', 'unavailable', 'nopart') else address
         unfounded = 'invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full', 'mismatch', 'diverged', 'sealed', 'deleted', 'quota', 'unfenced'
-        require(answer.code not in unfounded, 'a refusal has no reason', address, request[:4], answer)
+        require(answer.code not in (*unfounded, 'denied'), 'a refusal has no reason', address, request[:4], answer)
         return answer
 
     def told(self, p, payload, answer, kind='append', fence=None, nth=0):

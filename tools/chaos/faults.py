@@ -274,7 +274,7 @@ async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
         while True:
             await asyncio.sleep(0.025)
             if not connection or connection.dead:
-                connection = await tidelog.Connection.open(node.address)
+                connection = await tidelog.Connection.open(node.address, tls=rig.tls)
             floor = clients.ledger.highest[0].before(now() - bound)
             if connection and floor and len(connection.pending) < 2048:
                 token = [connection.token(0, *clients.entries[0, floor])] * (level == 'session')

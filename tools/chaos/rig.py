@@ -150,12 +150,14 @@ class Node:
         return f'{host(self.id, self.network)}:{PORT}'
 
     def configure(self):
+        files = self.rig.authority.issue(self.id).settings() if self.rig.authority else {}
         with open(self.config, 'w') as config:
-            config.write(tidelog.configuration(self, self.rig.founders, self.rig.settings))
+            config.write(tidelog.configuration(self, self.rig.founders, files | self.rig.settings))
 
-    def start(self):
+    def start(self, under=()):
+        """`under` is a program that runs the node, with its options."""
         self.configure()
-        command, group = tidelog.serve(self.config, self.seeds, self.later), self.rig.network and GROUP + self.id
+        command, group = (*under, *tidelog.serve(self.config, self.seeds, self.later)), self.rig.network and GROUP + self.id
         environment = os.environ | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)
@@ -262,6 +264,19 @@ class Rig:
     def __init__(self, root, seed):
         self.root, self.random, self.counts, self.nodes, self.network = root, random.Random(seed), collections.Counter(), {}, None
         self.commands, self.tasks, self.errors = tidelog.Commands(self.addresses), set(), []
+        # The CA of the nodes, and the context of `ssl` for the clients.
+        self.authority = self.tls = None
+
+    def certify(self):
+        """Gives each node a certificate from its next start on. A replacement gets that of its predecessor."""
+        self.authority = self.authority or tidelog.Authority(f'{self.root}/pki')
+        return self.authority
+
+    def secure(self):
+        """Makes nodes, commands and clients use TLS. The last two are the client `admin`."""
+        admin = self.certify().issue('admin')
+        os.environ.update(admin.environment())
+        self.tls = admin.context()
 
     def addresses(self, but=None):
         return [node.address for node in self.nodes.values() if node is not but]
@@ -361,13 +376,15 @@ def leave(code):
     os._exit(code)
 
 
-async def inside(root, scenario, seed, keep, **options):
+async def inside(root, scenario, seed, keep, tls=False, **options):
     # The outer process holds the other end of stdin, however it ends.
     threading.Thread(target=lambda: (os.read(0, 1), leave(1)), daemon=True).start()
     rig, failed = Rig(root, seed), False
-    say(scenario.__name__, f'seed {seed}', options)
+    say(scenario.__name__, f'seed {seed}', *['with TLS'] * tls, options)
     try:
         await must('ip', 'link', 'set', 'lo', 'up')
+        if tls:
+            rig.secure()
         await rig.supervise(scenario(rig, **options))
     except Exception:
         failed = True
@@ -378,7 +395,7 @@ async def inside(root, scenario, seed, keep, **options):
     leave(int(failed))
 
 
-def main(about, scenarios):
+def main(about, scenarios, with_tls=()):
     """The command line. A scenario is an asynchronous function of the rig, and its further parameters are its options."""
     parser = argparse.ArgumentParser(description=about)
     choice = parser.add_subparsers(required=True, metavar='SCENARIO')
@@ -387,6 +404,8 @@ def main(about, scenarios):
         own.set_defaults(scenario=scenario)
         own.add_argument('--seed', type=int, default=1, help='draws the faults; default: 1')
         own.add_argument('--keep', action='store_true', help='keep the work folder, with the data directories after a failure')
+        if scenario in with_tls:
+            own.add_argument('--tls', action='store_true', help='nodes, commands and clients use TLS')
         for name, option in list(inspect.signature(scenario).parameters.items())[1:]:
             how = dict(type=type(option.default), choices=typing.get_args(option.annotation) or None, help='default: %(default)s')
             own.add_argument(f'--{name}', default=option.default, **(dict(action='store_true') if option.default is False else how))

@@ -1,8 +1,8 @@
-"""Tidelog from outside: its command line, its configuration file and its wire format. No other module spells a command or a byte.
+"""Tidelog from outside: its command line, its configuration file and its wire format.
 
 The wire client is written from docs/formats/wire.md, record.md and core.md, and shares no code with the product."""
 
-import asyncio, base64, collections, contextlib, itertools, json, os, signal, struct, subprocess
+import asyncio, base64, collections, contextlib, itertools, json, os, signal, ssl, struct, subprocess
 from time import monotonic as now
 from types import SimpleNamespace as Answer
 from google_crc32c import value as crc
@@ -68,6 +68,45 @@ def remote_wal(addresses, directory):
 
 def verify(directory):
     return BIN, 'wal', 'verify', directory
+
+
+class Identity(collections.namedtuple('Identity', 'ca certificate key')):
+    """The three files of a node or a client."""
+
+    def settings(self):
+        return {f'security.{key}': path for key, path in self._asdict().items()}
+
+    def environment(self):
+        return dict(zip(('TIDELOG_TLS_CA', 'TIDELOG_TLS_CERT', 'TIDELOG_TLS_KEY'), self))
+
+    def options(self):
+        return options(tls_ca=self.ca, tls_cert=self.certificate, tls_key=self.key)
+
+    def context(self):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.load_verify_locations(self.ca)
+        if self.certificate:
+            context.load_cert_chain(self.certificate, self.key)
+        return context
+
+
+class Authority:
+    """A CA of `tidelog pki`. A holder is the id of a node, or the name of a client."""
+
+    def __init__(self, directory):
+        self.directory, self.ca = directory, f'{directory}/ca.pem'
+        self.pki('init', cluster_name='chaos')
+
+    def pki(self, *words, **values):
+        subprocess.run([BIN, 'pki', *words, *options(dir=self.directory, **values)], check=True, stdout=subprocess.DEVNULL)
+
+    def issue(self, holder, again=False, **values):
+        kind = 'node' if isinstance(holder, int) else 'client'
+        identity = Identity(self.ca, *(f'{self.directory}/{kind}-{holder}.{end}' for end in ('pem', 'key')))
+        if again or not os.path.exists(identity.key):
+            self.pki('issue', kind, str(holder), **values)
+        return identity
 
 
 async def run(*command, input=b''):
@@ -172,6 +211,7 @@ LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
 CODES |= {30: 'full', 31: 'full', 32: 'reused', 40: 'mismatch', 42: 'beyond', 43: 'diverged', 44: 'sealed', 45: 'deleted', 46: 'quota', 47: 'unfenced'}
+CODES |= {50: 'denied'}
 NOT_THE_PROTOCOL = 3  # a code of Refused
 UNKNOWN, UNSENT = Answer(code='unknown'), Answer(code='unsent')
 
@@ -327,21 +367,26 @@ def result(answer):
 class Connection:
     """A client's connection. When it ends, each open request gets the answer UNKNOWN."""
 
+    # The event loop has only weak references to its tasks.
+    receivers = set()
+
     @classmethod
-    async def open(cls, address, seconds=1):
-        """None if the node does not greet, or has not joined a cluster yet."""
+    async def open(cls, address, seconds=1, tls=None):
+        """None if the node does not greet, or has not joined a cluster yet. `tls` is a context of `ssl`."""
         self = cls()
         self.pending, self.numbers, self.dead, self.heard, self.writer = {}, itertools.count(1), False, now(), None
         with contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(seconds):
-                reader, self.writer = await asyncio.open_connection(*address.split(':'))
+                reader, self.writer = await asyncio.open_connection(*address.split(':'), ssl=tls)
                 self.writer.write(frame(CLIENT_HELLO))
                 kind, fields, _, _ = await read_frame(reader)
             if kind == SERVER_HELLO and fields[1]:
                 self.tag, self.task = fields[1] & 0xFFFFFFFF, asyncio.create_task(self.receive(reader))
+                cls.receivers.add(self.task)
+                self.task.add_done_callback(cls.receivers.remove)
                 return self
         if self.writer:
-            self.writer.close()
+            self.writer.transport.abort()
 
     async def receive(self, reader):
         with contextlib.closing(self), contextlib.suppress(OSError, EOFError):
@@ -362,8 +407,9 @@ class Connection:
             future.set_result(answer)
 
     def close(self):
+        if not self.dead:
+            self.writer.transport.abort()
         self.dead = True
-        self.writer.close()
         for request in list(self.pending):
             self.resolve(request, UNKNOWN)
 
@@ -374,7 +420,7 @@ class Connection:
         """The future of the answer. It must not be cancelled."""
         number, kind, fields, (payload, *meta) = next(self.numbers), request[0], request[1:5], request[5:]
         future = self.pending[number] = asyncio.get_running_loop().create_future()
-        if self.writer.is_closing():
+        if self.dead or self.writer.is_closing():
             self.close()
         else:
             self.writer.write(frame(kind, (number, *fields), *meta, payload=payload))
