@@ -332,6 +332,15 @@ async def cursor_behind(drill, node):
 
 
 @fault
+async def certificate_expires(drill, node):
+    """The node reads its files in the directory of the CA, so the operator has nothing to copy."""
+    drill.rig.authority.issue(node.id, again=True, valid='13d')
+    days = f'round((tidelog_certificate_expiry_timestamp_seconds{{node="{node.id}"}} - time()) / 86400) == 13'
+    await watch(days, lambda: drill.prometheus.ask('query', query=days), has_numbers)
+    yield Signs('certificate_expires', [node], variables={'PKI': drill.rig.authority.directory})
+
+
+@fault
 async def disk_filling(drill, node):
     """Only Prometheus knows the trend."""
 
@@ -384,7 +393,8 @@ async def monitoring(rig, faults=','.join(FAULTS)):
     os.nice(-15)
     os.symlink(os.path.abspath(tidelog.BIN), f'{rig.root}/tidelog')
     timing = {'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.balance_after': '0s'}
-    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'scrub.every': '10s'}
+    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'scrub.every': '10s', 'security.mode': 'open'}
+    rig.certify()
     await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment)
     drill = Drill(rig)
     await drill.prometheus.check_files()

@@ -159,6 +159,17 @@ tests:
           - exp_labels: {node: 2, severity: warning}
             exp_annotations: {summary: "A cursor holds much of a partition on node 2", runbook: docs/runbooks/cursor-behind.md}
 
+  - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="certificate_expires"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogCertificateExpires, eval_time: 6m}
+      - alertname: TidelogCertificateExpires
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The certificate of node 2 expires within two weeks", runbook: docs/runbooks/certificate-expires.md}
+
   - name: a link is blamed only in the cluster whose nodes are well
     interval: 1m
     input_series:

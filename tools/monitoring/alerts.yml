@@ -115,3 +115,11 @@ groups:
         annotations:
           summary: A cursor holds much of a partition on node {{ $labels.node }}
           runbook: docs/runbooks/cursor-behind.md
+
+      - alert: TidelogCertificateExpires
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="certificate_expires"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of node {{ $labels.node }} expires within two weeks
+          runbook: docs/runbooks/certificate-expires.md
