@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// A queue of callers who may give up. It refuses nobody: each caller holds a future, so the program bounds their number.
-/// Those who have given up are removed whenever the queue has doubled.
+/// Callers that have given up are removed whenever the queue has doubled.
 #[derive(Debug)]
 pub struct Line<T> {
     callers: VecDeque<T>,

@@ -110,7 +110,9 @@ impl ClientCore {
     /// Puts the node at `address` in doubt.
     pub(super) fn doubt(&mut self, address: SiteId, why: &str) {
         let site = self.sites.entry(address).or_default();
-        why.clone_into(&mut site.said);
+        if !site.denies {
+            why.clone_into(&mut site.said);
+        }
         if !std::mem::replace(&mut site.doubted, true) {
             self.leave_doubted();
         }

@@ -116,7 +116,7 @@ impl Cluster {
 
     /// The node's machine loses its power. The client notices that, so its next append has a known outcome.
     pub(crate) fn crash(&mut self, node: u64) {
-        self.clients.keys().for_each(|client| _ = self.world.break_connections(*client, node));
+        self.clients.keys().for_each(|client| self.world.break_connections(*client, node));
         self.world.crash(node);
         self.nodes.remove(&node);
         self.run_until(10 * MS, |_| false);

@@ -49,7 +49,7 @@ pub(super) struct Place<'a> {
 
 enum Where {
     Own { config: Box<Config>, processes: Option<u32> },
-    Cluster(OwnLog),
+    Cluster(Box<OwnLog>),
 }
 
 impl PlaceArgs {
@@ -81,7 +81,7 @@ impl PlaceArgs {
                 logging::say(&format!("  next: {}", delete_by_hand(&shared)));
             }
         })?);
-        Ok(Place { args: self, nodes: Where::Cluster(log), _undo: undo })
+        Ok(Place { args: self, nodes: Where::Cluster(Box::new(log)), _undo: undo })
     }
 
     /// The variable counts only without --dir, so that a measurement of a disk never loads a cluster by accident.
