@@ -3,29 +3,47 @@
 //!
 //! A decoder fails its target if it panics, overflows, or accepts bytes that the encoder would not write.
 
+mod connection;
+mod tls;
+
+pub use connection::peer_hello;
+
 use bytes::Bytes;
 use tidelog::config::Config;
+use tidelog::internal::address_book::{put_statement, read_statement};
 use tidelog::internal::identity::{Found, Identity};
+use tidelog::internal::openings::PeerOpenings;
+use tidelog::internal::roster::Roster;
+use tidelog::internal::snapshot::{CHUNK_HEAD_BYTES, Piece, Walk};
+use tidelog_consensus::{Base, Reconfiguration, Restored};
 use tidelog_metadata::{ANSWER_BYTES_MAX, Answer, Command, Core, Outcome, Query};
-use tidelog_net::internal::wire::{self, FrameHeader};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, Reader};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::{Control, HEADER_BYTES};
-use tidelog_types::{Generation, Index, NodeId, Position, RecordHeader};
+use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId, RecordHeader, u32_at};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader, Footer, SegmentHeader, footer_bytes};
+use tidelog_wal::format::{CheckpointEnd, encode_summary, visit_summary};
 
-/// A target's name and function.
-pub type Target = (&'static str, fn(&[u8]));
+/// A target's name, its function, and the number of rounds of `replay` that one of its executions counts for.
+pub type Target = (&'static str, fn(&[u8]), usize);
 
 /// All targets.
 pub const TARGETS: &[Target] = &[
-    ("frame", frame),
-    ("record", record),
-    ("batch_header", batch_header),
-    ("footer", footer),
-    ("segment_header", segment_header),
-    ("identity", identity),
-    ("config", config),
-    ("consistent_core", consistent_core),
+    ("frame", frame, 1),
+    ("record", record, 1),
+    ("batch_header", batch_header, 1),
+    ("footer", footer, 1),
+    ("segment_header", segment_header, 1),
+    ("identity", identity, 1),
+    ("config", config, 1),
+    ("checkpoint", checkpoint, 1),
+    ("summary", summary, 1),
+    ("snapshot", snapshot, 1),
+    ("peer_files", peer_files, 1),
+    ("consistent_core", consistent_core, 10),
+    ("client_connection", connection::client_connection, 30),
+    ("peer_connection", connection::peer_connection, 10),
+    ("tls", tls::tls, 30),
 ];
 
 /// Returns `data` with the checksum of `covered` written at `at`, or `None` if `data` is too short.
@@ -43,9 +61,39 @@ fn both(data: &[u8], at: usize, covered: std::ops::Range<usize>, decode: impl Fn
     }
 }
 
+/// Corrects the checksums of consecutive frames: those of the header, of the metadata and of a request's payload.
+fn mend_frames(data: &[u8]) -> Vec<u8> {
+    use FrameKind::*;
+    let mut bytes = data.to_vec();
+    let mut rest = &mut bytes[..];
+    while let Some(head) = rest.split_off_mut(..wire::HEADER_BYTES) {
+        let crc = crc32c::crc32c(&head[4..]);
+        head[..4].copy_from_slice(&crc.to_le_bytes());
+        let Ok(Some(mut header)) = FrameHeader::decode(head) else { break };
+        let Some(body) = rest.split_off_mut(..header.frame_bytes() - head.len()) else { break };
+        let (meta, payload) = body.split_at_mut(header.meta_padded());
+        let mut payload = &mut payload[..header.payload_len as usize];
+        header.meta_crc = crc32c::crc32c(meta);
+        if matches!(header.kind, Read | Query)
+            && let Some(policy) = payload.split_off_mut(..64)
+        {
+            let crc = crc32c::crc32c(&policy[..56]);
+            policy[56..60].copy_from_slice(&crc.to_le_bytes());
+        }
+        if matches!(
+            header.kind,
+            AppendRequest | AppendIf | Command | Operate | Query | Reconfigure | Admit | Recover
+        ) {
+            header.fields[4] = header.fields[4] >> 32 << 32 | u64::from(crc32c::crc32c(payload));
+        }
+        head.copy_from_slice(&header.encode());
+    }
+    bytes
+}
+
 /// Decodes a wire frame's header, then runs all body decoders regardless of the frame's kind.
 pub fn frame(data: &[u8]) {
-    both(data, 0, 4..wire::HEADER_BYTES, |data| {
+    [data, &mend_frames(data)].into_iter().for_each(|data| {
         let Ok(Some(header)) = FrameHeader::decode(data) else { return };
         assert_eq!(header.encode(), data[..wire::HEADER_BYTES]);
         let rest = &data[wire::HEADER_BYTES..];
@@ -53,6 +101,7 @@ pub fn frame(data: &[u8]) {
         let _ = header.check_meta(meta_padded);
         let meta = meta_padded.get(..header.meta_len as usize).unwrap_or(meta_padded);
         let payload = Bytes::copy_from_slice(rest.get(header.meta_padded()..).unwrap_or_default());
+        let payload = payload.slice(..payload.len().min(header.payload_len as usize));
         let _ = wire::decode_request(&header, meta, payload.clone());
         let _ = wire::decode_records(&header, meta, payload.clone());
         let _ = wire::decode_status(&header, meta);
@@ -141,17 +190,88 @@ pub fn identity(data: &[u8]) {
     });
 }
 
+/// The end of a checkpoint, a replica's state in it, and the two payloads that share its parts: a base and a change of members.
+pub fn checkpoint(data: &[u8]) {
+    if let Ok(end) = CheckpointEnd::decode(data) {
+        assert_eq!(end.encode(), data);
+    }
+    if let Ok(replica) = Restored::load(data) {
+        let mut saved = Vec::new();
+        replica.save(&mut saved);
+        assert_eq!(Restored::load(&saved).map(|again| again.last()), Ok(replica.last()));
+    }
+    if let Ok(base) = Base::decode(data) {
+        assert_eq!(Base::decode(&base.encode()).map(|again| again.encode()), Ok(base.encode()));
+    }
+    if let Ok(change) = Reconfiguration::decode(data) {
+        assert_eq!(Reconfiguration::decode(&change.encode()), Ok(change));
+    }
+}
+
+/// A piece of a segment's summary.
+pub fn summary(data: &[u8]) {
+    let (mut spans, mut again) = (Vec::new(), Vec::new());
+    let Ok(head) = visit_summary(data, &mut |partition, span| spans.push((partition, [span]))) else {
+        return;
+    };
+    for (_, piece) in
+        encode_summary(&head, spans.iter().map(|(partition, span)| (*partition, &span[..])), 512)
+    {
+        visit_summary(&piece, &mut |partition, span| again.push((partition, [span]))).expect("a valid piece");
+    }
+    assert_eq!(again, spans);
+}
+
+/// A snapshot file. Each 64 bytes of the input are the beginning of a page, and a shorter rest is a page that is cut.
+pub fn snapshot(data: &[u8]) {
+    let (heads, cut) = data.as_chunks::<64>();
+    let pages: Vec<_> =
+        heads.iter().flat_map(|head| [&head[..], &[0; PAGE_BYTES - 64]]).chain([cut]).collect();
+    let (file, mut walk, mut payload_bytes) = (pages.concat(), Walk::default(), 0);
+    loop {
+        let rest = &file[walk.at() as usize..];
+        let _ = walk.clone().take(rest);
+        let is_chunk = rest.starts_with(b"TDSC") && rest.len() >= CHUNK_HEAD_BYTES;
+        let end = if is_chunk { CHUNK_HEAD_BYTES + u32_at(rest, 20) as usize } else { PAGE_BYTES };
+        match walk.take(&mended(rest, 4, 8..end).unwrap_or_default()) {
+            Ok(Piece::Header(_)) => {}
+            Ok(Piece::Chunk(_, payload)) => payload_bytes += payload.len() as u64,
+            Ok(Piece::End(totals)) => {
+                return assert_eq!(totals.base_bytes + totals.state_bytes, payload_bytes);
+            }
+            Err(_) => return,
+        }
+    }
+}
+
+/// The file `peers`, and the parts of the file `addresses`: a statement and a roster.
+pub fn peer_files(data: &[u8]) {
+    let file = [data, &[0; PAGE_BYTES]].concat();
+    both(&file, 8, 12..file.len(), |file| {
+        let Some(peers) = PeerOpenings::decode(file) else { return };
+        assert_eq!(PeerOpenings::decode(&peers.encode()), Some(peers));
+    });
+    let read = |mut r: Reader<'_>| read_statement(&mut r).ok().zip(Roster::read(&mut r).ok());
+    let Some((statement, roster)) = read(Reader::new(data)) else { return };
+    let mut again = Vec::new();
+    put_statement(&mut again, &statement);
+    roster.put(&mut again);
+    assert_eq!(read(Reader::new(&again)), Some((statement, roster)));
+}
+
 /// Applies a log of the consistent core. Each entry has an event byte, a length byte and a payload, which also serves
 /// as a query. A node that restarts from snapshots must agree with one that never does. The whole input is also read as
-/// a snapshot.
+/// a snapshot. The highest bits of the event choose the author: none, or the client `a` or `b`.
 pub fn consistent_core(data: &[u8]) {
     let bootstrap = || Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
+    let _ = (Answer::decode(data), Outcome::decode(data));
     let _ = bootstrap().restore(&mut &data[..]);
     let (mut steady, mut restarted, mut rest) = (bootstrap(), bootstrap(), data);
     let mut at = Position::new(Index(0), Generation(1));
     while let [event, length, more @ ..] = rest {
         let (bytes, later) = more.split_at(more.len().min(usize::from(*length)));
-        let mut payload = bytes.to_vec();
+        let author = [None, Some("a"), Some("b"), None][usize::from(event >> 6)];
+        let mut payload = Command::with_author(bytes, author.map_or(PrincipalId::NONE, PrincipalId::of));
         (rest, at.index) = (later, at.index.next());
         match event % 8 {
             1 => at.generation.0 += 1,

@@ -1,7 +1,7 @@
 //! Runs every target over its corpus and over simple mutations of it, on any compiler: `replay [ROUNDS]`.
 //!
-//! The run is not coverage-guided. It is the fallback for cargo-fuzz, and runs a corpus that cargo-fuzz has grown. The
-//! mutations come from a fixed seed, so failures repeat. The failing input is saved in `replay-input.bin`.
+//! The run is not coverage-guided. Slow targets get fewer rounds.
+//! The mutations come from a fixed seed, so failures repeat. The failing input is saved in `replay-input.bin`.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -38,9 +38,10 @@ fn change(input: &mut Vec<u8>, numbers: &mut Numbers) {
 }
 
 fn main() {
-    let rounds = std::env::args().nth(1).and_then(|n| n.parse().ok()).unwrap_or(20_000);
+    let rounds: usize = std::env::args().nth(1).and_then(|n| n.parse().ok()).unwrap_or(20_000);
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    for (name, target) in TARGETS {
+    for (name, target, cost) in TARGETS {
+        let rounds = rounds / cost;
         let mut files: Vec<_> = std::fs::read_dir(corpus.join(name))
             .expect("a corpus of that name")
             .map(|entry| entry.expect("an entry").path())
