@@ -10,6 +10,7 @@ from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, u
 from members import members
 from monitoring import monitoring
 from store import remote_wal
+from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, trust], WITH_TLS)

@@ -1,0 +1,100 @@
+"""Every kind of request as a hand-made frame, and a client that sends one without waiting for the node's greeting.
+
+Like tidelog.py, this is written from docs/formats. The rights are those of docs/security.md."""
+
+import asyncio, hashlib, hmac, struct, subprocess, tempfile
+from pathlib import Path
+import tidelog
+from tidelog import CORE, Answer, command, crc, encode, frame
+
+ROLES = 'read-logs append-logs write-keys read-keys write-resources read-resources observe own-logs'.split()
+DENIED, CANCEL = 12, 53  # a code of Refused, and the one frame of a client that is no request
+
+
+def requests(name, log, p, lease):
+    """Pairs of a request and the roles that may send it. `name` is that of a log, a key and a resource. The deletion of the log is last."""
+
+    def plain(kind, *fields):
+        return kind, *(*fields, 0, 0, 0, 0)[:4], b''
+
+    def summed(kind, payload, *fields):
+        return kind, *(*fields, 0, 0, 0)[:3], crc(payload), payload
+
+    def operate(*fields):
+        return summed(52, encode(*fields), p)
+
+    def query(*fields, partition=CORE):
+        return 45, partition, 0, 0, crc(encode(*fields)), tidelog.patience() + encode(*fields)
+
+    shape = 1, 0, 0, 0, 0, 1024, 0, 0
+    table = {
+        'admin': [
+            *(plain(36, p), plain(38, p), plain(39, 1), plain(40, p), plain(43), plain(47, p, 99, 1), plain(54, p), plain(55, p), plain(56)),
+            *(summed(37, struct.pack('<2Q', 1, 1), p, 0, 1), summed(41, b'127.1.0.66:7100', 0, 66), summed(42, struct.pack('<2Q', 99, 1), p, 1, 1)),
+            *(command(5, 1, 1), command(6, 1, 1), command(7, p), command(8, 1), command(9, p, 1, 2), command(23, 1)),
+            *(command(28, b'nothing', 0, 1, 8, b''), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
+        ],
+        # The commands of the nodes.
+        '': [
+            *(command(number, 0) for number in (0, 1, 4, 17, 18, 22, 27)),
+            *(command(2, 1), command(3, 66), command(19, 1, 1), command(20), command(21, 66, 1, 1, 1, b'127.1.0.66:7100', b'', 0, 0)),
+        ],
+        ' '.join(ROLES) + ' elsewhere': [plain(46, p)],
+        'observe': [plain(35), query(0, 0), query(1, 0), query(9), query(10, 1), query(14, 0), query(15, 0)],
+        'read-keys': [tidelog.get(name), query(3, name, 0), query(3, b'', 0), query(4, name, 1)],
+        'write-keys': [tidelog.put(name, b'forged', None), command(11, name, 0)],
+        'read-resources write-resources observe': [query(5, 0), query(6, name), query(7, name), query(8, name, 0)],
+        'write-resources': [tidelog.grant(name, b'thief', 9000), command(13, name + b's', 1, b'thief', 9000), command(16, name, 0, 1)],
+        # The core refuses these, unless the lease is the client's own.
+        'write-resources elsewhere': [tidelog.keep(lease), tidelog.revoke(lease)],
+        'read-logs append-logs own-logs observe': [operate(5), query(11, name), query(12, log), query(13, log)],
+        'read-logs': [tidelog.read(p, 1), query(0, partition=p)],
+        'append-logs': [tidelog.append(p, [b'forged']), tidelog.open_session(p, 1)],
+        'own-logs': [
+            *(tidelog.append(p, [b'forged'], fence=(7, 2**63)), operate(0, 1, 0, 0), operate(1, 0), operate(2, 1, 0)),
+            *(operate(3, b'cursor', 1, 0, 0), operate(4, b'cursor'), command(24, 1, name + b'2', *shape, 0), command(25, log, 0, *shape, 0)),
+            command(26, log, 0),
+        ],
+    }
+    return [(request, {*roles.split(), 'admin'} if roles else set()) for roles, each in table.items() for request in each]
+
+
+def proof(key_log, directory_key):
+    """A node's proof of its data directory. `ssl` has no exporter, so this computes that of RFC 8446 from the session's key log."""
+    secret = bytes.fromhex(key_log.split('EXPORTER_SECRET')[1].split()[1])
+    hash = f'sha{8 * len(secret)}'
+    for label, context, length in (b'tls13 EXPORTER-tidelog-directory', b'', len(secret)), (b'tls13 exporter', b'\1', 32):
+        secret = hmac.digest(secret, struct.pack('>H', length) + encode(label, hashlib.new(hash, context).digest()) + b'\1', hash)[:length]
+    with tempfile.TemporaryDirectory() as work:
+        # OpenSSL 3.0 reads only version 1 of PKCS #8.
+        Path(work, 'key').write_bytes(bytes.fromhex('302e020100') + directory_key[5:48])
+        Path(work, 'value').write_bytes(secret)
+        return directory_key[-32:] + subprocess.check_output('openssl pkeyutl -sign -rawin -keyform DER -inkey key -in value'.split(), cwd=work)
+
+
+async def attempt(address, identity, request, directory_key=None):
+    """Sends a request on a new connection. Returns the address of this end, and the answer.
+
+    Its code is `shut out` after a Refused frame that denies, and `closed` if no frame came."""
+    reader, writer = await asyncio.open_connection(*address.split(':'))
+    source, transport = '%s:%d' % writer.get_extra_info('sockname'), writer.transport
+    async with asyncio.timeout(20):
+        with tempfile.NamedTemporaryFile('r') as key_log:
+            try:
+                if identity:
+                    (context := identity.context()).keylog_filename = key_log.name
+                    context.set_alpn_protocols(['tidelog-node/1'] * bool(directory_key))
+                    await writer.start_tls(context)
+                own = proof(key_log.read(), directory_key) if directory_key else b''
+                writer.write(own + frame(tidelog.CLIENT_HELLO) + frame(request[0], (1, *request[1:5]), *request[6:], payload=request[5]))
+                await reader.readexactly(len(own))
+                while True:
+                    kind, fields, meta, _ = await tidelog.read_frame(reader)
+                    if kind == tidelog.REFUSED:
+                        return source, Answer(code='shut out' if fields[0] == DENIED else 'refused', extra=meta)
+                    if kind >= tidelog.ANSWERS:
+                        return source, next(tidelog.answers(meta))[1] if kind == tidelog.ANSWERS else Answer(code='answer', extra=b'')
+            except (OSError, EOFError) as error:
+                return source, Answer(code='closed', extra=repr(error).encode())
+            finally:
+                transport.abort()
