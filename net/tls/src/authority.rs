@@ -1,4 +1,4 @@
-//! A small certificate authority in one directory. Its keys are ECDSA on P-256.
+//! A small certificate authority in one directory. Its keys are ECDSA on P-256: a handshake with P-384 takes many times as long.
 
 use crate::credentials::{Files, TlsError, read, read_secret, replace_file};
 use crate::name::Name;
@@ -30,7 +30,7 @@ impl Authority {
             return Err(TlsError::at(dir)("it has a CA already: name another directory"));
         }
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(TlsError::at(dir))?;
-        let key = KeyPair::generate().map_err(TlsError::at(dir))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(TlsError::at(dir))?;
         let authority = Authority { dir: dir.to_owned(), cluster: cluster.into(), key };
         let certificate = authority.own().self_signed(&authority.key).map_err(TlsError::at(dir))?;
         replace_file(&dir.join("cluster"), format!("{cluster}\n").as_bytes(), 0o644)?;
@@ -76,7 +76,8 @@ impl Authority {
         Name::among([&*uri].into_iter())
             .map_err(|why| TlsError::at(&files.certificate)(format!("it {why}")))?;
         let sign = || {
-            let (key, mut params) = (KeyPair::generate()?, CertificateParams::new(hosts)?);
+            let (key, mut params) =
+                (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, CertificateParams::new(hosts)?);
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
             params.distinguished_name = common_name(principal.to_string());
             [params.not_before, params.not_after] =
