@@ -1,7 +1,7 @@
 //! All use of rustls: its settings, the judgement of certificates, and one session as a [`ByteLayer`].
 //!
 //! The session uses the buffered interface. It copies a payload twice on the way out (into a record, and into the buffer
-//! of the send), and three times on the way in (into the record, out of it, and into the frame buffer).
+//! of the send), and at least three times on the way in (into the record, out of it, and into the frame buffer).
 
 use crate::credentials::{Files, TlsError};
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
@@ -47,6 +47,8 @@ impl Endpoint {
         )]
         let mut provider = rustls::crypto::ring::default_provider();
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        // rustls would prefer this group, which costs more than all the rest of a handshake.
+        provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
         let provider = Arc::new(provider);
         let chain = certificates(&files.certificate, chain)?;
         let own_is = |what: String| TlsError::at(&files.certificate)(format!("the certificate {what}"));
