@@ -223,13 +223,33 @@ fn a_revocation_ends_open_connections_and_outlasts_a_restart() {
         assert!(cluster.run_until(SECOND / 100, |c| clients(c) < before));
     }
     fails_with(cluster.ask(read.clone()), "denied: 10.0.0.3:7101: client shop is revoked");
-    // Alone, the node may not know that the last entry of the core's log is committed.
     (1..=3).for_each(|id| cluster.crash(id));
     cluster.boot(3);
     cluster.ask(read.clone()).unwrap_err();
     (1..=2).for_each(|id| cluster.boot(id));
     cluster.change("shop", AccountChange::Reinstate);
     assert!(is_denied(&cluster.ask(read)), "its grants have not come back");
+}
+
+#[test]
+fn a_node_that_has_heard_of_newer_rights_does_not_follow_its_old_ones() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(5);
+    let away = (2..=5)
+        .find(|id| cluster.replica(*id, PartitionId::CORE).is_some_and(|it| it.leader != Some(NodeId(*id))))
+        .unwrap();
+    let read = ClientRequest::read(P, .., Level::Local)
+        .at(Target::Address(cluster.world.address(away, PORT).into()));
+    cluster.enrol(&pki, "shop", &[ReadLogs], "");
+    cluster.ask(read.clone()).unwrap();
+    cluster.crash(away);
+    cluster.change("shop", AccountChange::Revoke);
+    cluster.run_until(SECOND, |_| false);
+    // Two nodes of five elect no leader, so only a hello tells of the change.
+    (1..=5).filter(|id| *id != away).for_each(|id| cluster.crash(id));
+    [1, away].into_iter().for_each(|id| cluster.boot(id));
+    cluster.until("the roster", |c| c.roster(away) == c.roster(1));
+    fails_with(cluster.ask(read), "has not learned the newest rights");
 }
 
 #[test]
