@@ -2,7 +2,10 @@
 
 use crate::IoError;
 use crate::sys::{self, Errno, check, misuse, uninterrupted};
+use std::io::{PipeWriter, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 /// The eventfd to which the handler writes, or -1 if there is none.
@@ -115,4 +118,12 @@ pub fn send(pid: u32, signal: Signal) -> Result<(), IoError> {
     let pid = pid.ok_or_else(|| misuse("signal", "process", "not a process id"))?;
     // SAFETY: no memory is passed.
     check(unsafe { libc::kill(pid, number) }).map(drop).map_err(|errno| refuse(errno, "process"))
+}
+
+/// Makes the process of `command` write its id to `pipe` before its program begins, as a little-endian `u64`. The reader
+/// can then signal it, whatever happens to its parent. The program does not begin if the write fails.
+pub fn announce(command: &mut Command, mut pipe: PipeWriter) {
+    let write_id = move || pipe.write_all(&u64::from(std::process::id()).to_le_bytes());
+    // SAFETY: the closure calls only getpid(2) and write(2), which are async-signal-safe, and allocates nothing.
+    unsafe { command.pre_exec(write_id) };
 }

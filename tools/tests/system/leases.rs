@@ -87,9 +87,9 @@ fn a_command_under_a_lease_gets_the_fence_and_passes_its_exit_code_on() {
 fn a_command_is_gone_before_another_program_gets_its_lease() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
     let (contact, core) = (cluster.contact(), client(&cluster).consistent_core());
-    let start = |resource: &str| {
+    let start = |resource: &str, first: &str| {
         // The child of the command ignores SIGTERM.
-        let script = "trap '' TERM; sleep 600 & echo $!; wait";
+        let script = &format!("trap '' TERM; {first} sleep 600 & echo $!; wait");
         let mut run = Running::start(&[
             "lease",
             "run",
@@ -108,15 +108,17 @@ fn a_command_is_gone_before_another_program_gets_its_lease() {
         assert!(is_alive());
         (run, is_alive)
     };
-    let (cut_off, is_alive) = start("cut-off");
+    let (cut_off, is_alive) = start("cut-off", "");
     let lease = cluster.done(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
     let mut keep =
         Running::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
     assert_eq!(keep.next_line()["kept"], true);
-    let signalled = [Signal::SIGKILL, Signal::SIGSTOP].map(|signal| (signal, start(signal.as_str())));
-    signalled.iter().for_each(|(signal, (run, _))| run.signal(*signal));
-    for (signal, (_, is_alive)) in &signalled {
-        core.wait_until_free(signal.as_str()).wait().expect("an answer");
+    let killed = start("SIGKILL", "");
+    killed.0.signal(Signal::SIGKILL);
+    // Regression: the guard learned of a command only after its start, from the process that is suspended here.
+    let suspended = start("SIGSTOP", "kill -STOP $PPID;");
+    for (signal, (_, is_alive)) in [("SIGKILL", &killed), ("SIGSTOP", &suspended)] {
+        core.wait_until_free(signal).wait().expect("an answer");
         assert!(!is_alive(), "after {signal}");
     }
     assert!(is_alive() && cluster.done(&["lease", "list"]).len() == 2, "the older leases were renewed");

@@ -30,3 +30,14 @@ fn send_signals() {
     assert!(send(0, Signal::Kill).is_err(), "0 is a whole group");
     assert!(send(u32::MAX, Signal::Kill).is_err(), "-1 is everybody");
 }
+
+/// The program reads the pipe itself, and its parent writes nothing.
+#[test]
+fn a_process_is_announced_before_its_program_begins() {
+    let (input, pipe) = std::io::pipe().unwrap();
+    let mut command = std::process::Command::new("cat");
+    tidelog_io::signals::announce(&mut command, pipe);
+    let child = command.stdin(input).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    drop(command);
+    assert_eq!(u64::from(child.id()).to_le_bytes(), *child.wait_with_output().unwrap().stdout);
+}

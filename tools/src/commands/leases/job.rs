@@ -7,7 +7,7 @@ use crate::failure::Exit;
 use nix::sys::signal::{Signal, killpg};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::Pid;
-use std::io::{self, Write};
+use std::io::{self, PipeWriter, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -25,6 +25,7 @@ pub(super) fn now() -> Duration {
 pub(super) struct Job {
     command: Child,
     guard: Child,
+    pipe: PipeWriter,
     deadline: Duration,
 }
 
@@ -33,17 +34,19 @@ impl Job {
         // In a group of its own, the guard gets no signals from the terminal. The path also works after an update.
         let mut guard = Command::new("/proc/self/exe");
         guard.arg0("tidelog").args(["lease", "guard"]).process_group(0);
-        let guard = guard.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
-        let mut job = Job { command: command.process_group(0).spawn()?, guard, deadline: Duration::ZERO };
-        job.extend(deadline);
-        Ok(job)
+        let (input, mut pipe) = io::pipe()?;
+        let guard = guard.stdin(input).stdout(Stdio::null()).spawn()?;
+        send(&mut pipe, deadline)?;
+        // This process can be killed or suspended as soon as the command runs, so the command names itself to the guard.
+        tidelog_io::signals::announce(command, pipe.try_clone()?);
+        Ok(Job { command: command.process_group(0).spawn()?, guard, pipe, deadline })
     }
 
     /// Moves the deadline, if the new one is noticeably later.
     pub(super) fn extend(&mut self, deadline: Duration) {
-        if let Some(pipe) = self.guard.stdin.as_mut().filter(|_| deadline > self.deadline + TICK) {
+        if deadline > self.deadline + TICK {
             // If somebody has killed the guard, this process still watches the deadline.
-            let _ = pipe.write_all(format!("{} {}\n", self.command.id(), deadline.as_millis()).as_bytes());
+            let _ = send(&mut self.pipe, deadline);
             self.deadline = deadline;
         }
     }
@@ -71,25 +74,27 @@ impl Drop for Job {
     }
 }
 
-/// Runs the guard. Each line of its input has a process group and a deadline.
+fn send(pipe: &mut PipeWriter, deadline: Duration) -> io::Result<()> {
+    pipe.write_all(&(deadline.as_millis() as u64).to_le_bytes())
+}
+
+/// Runs the guard. Its input has little-endian `u64`s: a deadline in milliseconds, the process group, and later deadlines.
 pub(super) fn guard() -> Exit {
-    let (sender, orders) = sync_channel(1);
+    let (sender, numbers) = sync_channel(1);
     std::thread::spawn(move || {
-        let order = |line: String| {
-            let (group, ms) = line.split_once(' ')?;
-            Some((
-                Pid::from_raw(group.parse().ok().filter(|group| *group > 1)?),
-                Duration::from_millis(ms.parse().ok()?),
-            ))
-        };
-        io::stdin().lines().map_while(|line| order(line.ok()?)).try_for_each(|order| sender.send(order))
+        let mut bytes = [0; 8];
+        while io::stdin().read_exact(&mut bytes).is_ok() && sender.send(u64::from_le_bytes(bytes)).is_ok() {}
     });
-    let Ok((group, mut deadline)) = orders.recv() else { return Exit::Done };
+    let (Ok(mut deadline), Ok(Ok(group @ 2..))) = (numbers.recv(), numbers.recv().map(i32::try_from)) else {
+        return Exit::Done;
+    };
     loop {
-        match orders.recv_timeout(TICK) {
-            Ok((_, later)) => deadline = later,
-            Err(RecvTimeoutError::Timeout) if now() < deadline => {}
-            Err(_) => return killpg(group, Signal::SIGKILL).map_or(Exit::Failed, |()| Exit::Done),
+        match numbers.recv_timeout(TICK) {
+            Ok(later) => deadline = later,
+            Err(RecvTimeoutError::Timeout) if now() < Duration::from_millis(deadline) => {}
+            Err(_) => {
+                return killpg(Pid::from_raw(group), Signal::SIGKILL).map_or(Exit::Failed, |()| Exit::Done);
+            }
         }
     }
 }
