@@ -52,7 +52,9 @@ async fn create(desk: &Desk, name: &'static str) {
         options = options.partitions(desk.between((2, PARTITIONS_MAX.into())) as u32);
     }
     if desk.one_in(3) {
-        options = options.replicas(desk.between((1, desk.profile.nodes.len() as u64)) as u32);
+        // A node that loses its state needs peers that have it.
+        let least = if desk.profile.states.loser.is_some() { 3 } else { 1 };
+        options = options.replicas(desk.between((least, desk.profile.nodes.len() as u64)) as u32);
     }
     options = match desk.below(6) {
         0 => options.retention_age(millis(desk)),
