@@ -19,6 +19,7 @@ use crate::replica::schedule::Partitions;
 use crate::replica::{Beginning, Context, Heard, Offer};
 use crate::request::{BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoTag, Op};
@@ -50,6 +51,8 @@ pub(crate) struct Snapshots {
     data_dir: PathBuf,
     wanted: BTreeMap<PartitionId, Vec<Origin>>,
     not_before: BTreeMap<PartitionId, Monotonic>,
+    /// The partition that had the last turn. The search for the next one begins after it.
+    last: PartitionId,
     job: Option<Job>,
     /// The time at which the job is parked, if it waits for an apply thread.
     park_at: Option<Monotonic>,
@@ -78,6 +81,7 @@ impl Snapshots {
             data_dir,
             wanted: BTreeMap::new(),
             not_before: BTreeMap::new(),
+            last: PartitionId::CORE,
             job: None,
             park_at: None,
             parked: Vec::new(),
@@ -305,7 +309,11 @@ impl Snapshots {
     fn begin(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
         let due = |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now) && !self.is_taking(*p);
-        let Some(id) = self.wanted.keys().copied().find(|p| due(p)) else { return false };
+        let later = self.wanted.range((Bound::Excluded(self.last), Bound::Unbounded));
+        let Some(id) = later.chain(self.wanted.range(..=self.last)).map(|(id, _)| *id).find(due) else {
+            return false;
+        };
+        self.last = id;
         self.not_before.remove(&id);
         let askers = self.wanted.remove(&id).unwrap_or_default();
         let beginning = partitions.get_mut(id).map_or(Beginning::Never, |p| p.begin_snapshot(now));

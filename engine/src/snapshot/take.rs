@@ -96,6 +96,8 @@ struct Job {
     asked: Option<Monotonic>,
     /// The number of unsuccessful requests since the last piece.
     in_vain: u32,
+    /// The number of requests that went to the peers in turn.
+    turn: usize,
     began: Monotonic,
     failed: bool,
 }
@@ -294,12 +296,13 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Begins the transfer for the next replica that needs a snapshot. Returns `false` if none is due.
+    /// Begins the transfer for the replica that has been due for longest. Returns `false` if none is due.
     fn begin(&mut self, cx: &Context<'_>, partitions: &Partitions) -> bool {
         let now = cx.clock.now;
         let lacks = |id: &PartitionId| partitions.get(*id).is_some_and(|p| p.lacks_snapshot().is_some());
         self.wanted.retain(|id, _| lacks(id));
-        let Some(id) = self.wanted.iter().find(|(_, at)| **at <= now).map(|(id, _)| *id) else {
+        let due = self.wanted.iter().filter(|(_, at)| **at <= now);
+        let Some(id) = due.min_by_key(|(_, at)| **at).map(|(id, _)| *id) else {
             return false;
         };
         self.wanted.remove(&id);
@@ -326,6 +329,7 @@ impl SnapshotReceiver {
             step: ReceiveStage::Chores(chores.into(), Box::new(ReceiveStage::List)),
             asked: None,
             in_vain: 0,
+            turn: 0,
             began: now,
             failed: false,
         });
@@ -348,7 +352,8 @@ impl Job {
         let sources = replica.snapshot_sources();
         let own = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
         let faithful = sources.iter().find(own).filter(|_| self.in_vain < PATIENCE);
-        let turn = self.in_vain as usize % sources.len().max(1);
+        let turn = self.turn % sources.len().max(1);
+        self.turn += usize::from(faithful.is_none());
         self.asked = Some(cx.clock.now.after(ANSWER_TIMEOUT));
         self.in_vain += 1;
         if let (Some(to), Some(above)) = (faithful.or(sources.get(turn)), replica.lacks_snapshot()) {

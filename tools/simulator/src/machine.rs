@@ -80,6 +80,8 @@ struct Noted {
     steps: Vec<Step>,
     /// The states on disk: as they are visible, and as of the last flush.
     disk: BTreeMap<PartitionId, (State, State)>,
+    /// The partitions whose snapshots fail.
+    refused: Vec<PartitionId>,
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -100,9 +102,9 @@ impl Noted {
 
 impl Journal {
     pub(crate) fn new(states: States, node: u64, seed: u64) -> Journal {
-        let (seed, (steps, disk, counts)) = (seed ^ node << 48, Default::default());
+        let (seed, (steps, disk, refused, counts)) = (seed ^ node << 48, Default::default());
         let (loses, random) = (states.loser == Some(node), Random::new(seed));
-        Journal(Arc::new(Mutex::new(Noted { states, loses, seed, random, steps, disk, counts })))
+        Journal(Arc::new(Mutex::new(Noted { states, loses, seed, random, steps, disk, refused, counts })))
     }
 
     /// Takes the steps since the last call.
@@ -119,6 +121,12 @@ impl Journal {
     #[cfg(test)]
     pub(crate) fn wipe(&self) {
         self.lock().disk.clear();
+    }
+
+    /// Makes every later snapshot of a partition fail.
+    #[cfg(test)]
+    pub(crate) fn refuse_snapshots(&self, partition: PartitionId) {
+        self.lock().refused.push(partition);
     }
 
     /// Prepares for a new process. A state on disk may have lost what was not flushed.
@@ -232,6 +240,9 @@ impl StateMachine for Reporter {
     }
 
     fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+        if self.journal.lock().refused.contains(&self.partition) {
+            return Err(std::io::Error::other("the test refuses it"));
+        }
         // Pad the snapshot, so that its transfer takes more than one piece.
         let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
         bytes.extend_from_slice(&self.state.hash.to_le_bytes());

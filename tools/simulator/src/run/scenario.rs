@@ -20,6 +20,7 @@ mod reads;
 mod recovery;
 mod removed;
 mod slow;
+mod snapshot_turns;
 mod symptoms;
 mod time;
 mod transfer;
