@@ -364,7 +364,7 @@ pub struct AdminSection {
     pub tls: bool,
 }
 
-/// Who may talk to the node. `docs/security.md` describes the modes.
+/// The settings that decide who may talk to the node. `docs/security.md` describes the modes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct SecuritySection {

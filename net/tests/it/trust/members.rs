@@ -1,4 +1,4 @@
-//! Who counts as a node.
+//! Tests of the certificates that count as those of members.
 
 use super::*;
 use crate::common::{MS, PORT, SECOND};

@@ -1,4 +1,4 @@
-//! What each client may do.
+//! Tests of the rights of clients.
 
 use super::*;
 use crate::common::{PORT, SECOND};
