@@ -214,7 +214,7 @@ const TALK: &str = "Hello node 2 of frozen, Hello 127.63.0.1:7102, Messages, Sha
     Append in-session, Append conditional, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
     AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
     Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, Snapshot, Transfer, \
-    Drain, AcceptTime, Admit, Query, Routes, Operate, Export, Import";
+    Drain, AcceptTime, Admit, Query, Routes, Operate, Export, Import, Forget, PrepareRecovery, Recover";
 
 #[test]
 fn the_frames_of_each_release_are_understood() {
