@@ -114,6 +114,8 @@ fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
     let init = ["config", "init", file.name(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
     let text = || std::fs::read_to_string(&file.path).expect("the file");
     assert_eq!((said(&tidelog(&init)).0, text().as_str()), (1, SOUND));
+    let (code, _, error) = said(&tidelog(&[&init[..], &["--set=wal.none=1"]].concat()));
+    assert!(code == 2 && error.contains("the command line: unknown key"), "{error}");
     assert_eq!(said(&tidelog(&[&init[..], &["--force"]].concat())).0, 0);
     let uncommented = text().replace("\n# ", "\n ## ").replace("\n#", "\n");
     for text in [text(), uncommented] {

@@ -6,7 +6,7 @@ use crate::output::OutputArgs;
 use std::io::Write;
 use std::path::PathBuf;
 use tidelog::Address;
-use tidelog::config::{Config, Origin, keys};
+use tidelog::config::{Config, ConfigError, Origin, keys};
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog config init single.toml
@@ -46,6 +46,15 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+/// The positions of a builder's complaints are in a text that the user never sees.
+fn of_flags(mut error: ConfigError) -> ConfigError {
+    if let ConfigError::Invalid { origin, complaints } = &mut error {
+        *origin = "the command line".into();
+        complaints.iter_mut().for_each(|complaint| complaint.at = None);
+    }
+    error
+}
+
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let data_dir = args.data_dir.clone().unwrap_or_else(|| format!("data/n{}", args.id).into());
     let mut builder = Config::builder(&args.name).node(args.id, data_dir);
@@ -57,7 +66,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             set.split_once('=').ok_or_else(|| Failure::usage(format!("--set {set}: write KEY=VALUE")))?;
         builder = builder.set(key, value);
     }
-    let (config, file) = (builder.build()?, args.file.display().to_string());
+    let (config, file) = (builder.build().map_err(of_flags)?, args.file.display().to_string());
     let opened = std::fs::File::options()
         .write(true)
         .create(true)
