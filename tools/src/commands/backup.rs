@@ -154,6 +154,11 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     let now = u64::try_from(clock::wall().as_millis()).unwrap_or(u64::MAX);
     let rate = args.rate.0.and_then(NonZeroU64::new);
     let created = block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &Copying::new()))?;
+    for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
+        crate::logging::say(&format!(
+            "warning: --skip {log} has no effect, because the cluster has no such log"
+        ));
+    }
     for log in &created.left_out {
         let why = if args.skip.contains(log) { "" } else { ", because it was being deleted or restored" };
         args.output.sum_up(format!("the log {log} is left out{why}"))?;
