@@ -4,8 +4,7 @@ use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, OptionalExtension, types::Value};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::time::Duration;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 use tidelog::state_machine::{files, unpack};
@@ -145,8 +144,8 @@ impl StateMachine for Database {
             reader.execute_batch("BEGIN; SELECT 1 FROM _tidelog LIMIT 0")?;
             Ok::<_, Error>((!is_busy).then_some(reader))
         };
-        let _reader = freeze().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
-        Ok(Box::new(Frozen { file: files([self.dir.join("db")])?, _reader }))
+        let reader = freeze().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
+        Ok(Box::new(Frozen(files([self.dir.join("db")])?, reader)))
     }
 
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
@@ -179,13 +178,10 @@ impl StateMachine for Database {
     }
 }
 
-struct Frozen {
-    file: Snapshot,
-    _reader: Connection,
-}
+struct Frozen(Snapshot, #[expect(dead_code, reason = "its transaction keeps the file unchanged")] Connection);
 
 impl Read for Frozen {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.file.read(out)
+        self.0.read(out)
     }
 }
