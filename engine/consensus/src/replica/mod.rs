@@ -324,6 +324,9 @@ impl Replica {
 
     /// Runs the timers. Call it at [`Self::deadline`]; calls at other times are harmless.
     pub fn tick(&mut self, clock: Clock, effects: &mut Effects) {
+        if self.excluded {
+            self.step_down(clock, effects); // a sole voter needs no peer to commit
+        }
         if self.contact.unquiesce_if_due(clock.now, self.config.election_timeout) {
             self.await_leader(clock);
         }
@@ -338,6 +341,7 @@ impl Replica {
     /// Returns the time at which [`Self::tick`] is next due.
     pub fn deadline(&self) -> Monotonic {
         match &self.state {
+            State::Leader(_) if self.excluded => Monotonic(0),
             // A sole member sends no heartbeats, and learns of damage without a tick.
             State::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
             State::Leader(leader) if self.is_quiet() => self.quiet_until(leader),

@@ -39,7 +39,8 @@ pub enum Observation<'a> {
     /// The process was paused, so the peers are not blamed for the silence. A second pause is not excused unless they
     /// were heard in between. Otherwise a process that is paused repeatedly would never notice that they are gone.
     Paused,
-    /// This node is excluded: the replica no longer votes, campaigns or confirms entries.
+    /// This node is excluded: the replica no longer votes, campaigns or confirms entries. A leader steps down at its
+    /// next tick, which is due at once.
     Excluded,
     /// Too many quiet leaders would contact a returning peer at once. This one sends its next heartbeat after the
     /// given time.

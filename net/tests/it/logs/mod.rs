@@ -110,6 +110,32 @@ fn a_restart_keeps_the_live_logs_and_brings_no_deleted_one_back() {
     }
 }
 
+/// Regression: the old directory led its sole replica before it heard of its replacement, and went on acknowledging.
+#[test]
+fn a_replaced_directory_stops_leading_its_sole_replica() {
+    let mut cluster = Cluster::start(1, 3);
+    let creation = cluster.creation("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
+    let log = cluster.order(creation).unwrap();
+    cluster.settled(log.id);
+    let partition =
+        (0..3).filter_map(|number| log.partitions.get(number)).find(|id| cluster.has(3, *id)).unwrap();
+    assert_eq!(cluster.append(partition, "before"), Ok(0));
+    let old = cluster.world.disk_image(3);
+    cluster.wipe(3);
+    cluster.boot(3);
+    cluster.replace(3, PartitionId(0));
+
+    cluster.crash(3);
+    cluster.wiped.clear();
+    cluster.world.put_back(3, &old);
+    [1, 2].into_iter().for_each(|peer| cluster.world.partition(3, peer));
+    cluster.boot(3);
+    cluster.until("its election", |c| c.replica(3, partition).is_some_and(|it| it.leader == Some(NodeId(3))));
+    cluster.world.heal_all();
+    cluster.until("its exclusion", |c| c.replica(3, partition).is_some_and(|it| it.excluded));
+    assert!(cluster.append(partition, "after").is_err());
+}
+
 /// Nodes 1 and 2 acknowledge a record. If node 2 began the replica again on its empty disk, it could elect node 3.
 #[test]
 fn a_wiped_node_does_not_begin_the_replica_of_its_lost_directory() {
