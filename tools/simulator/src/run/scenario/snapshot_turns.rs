@@ -31,14 +31,16 @@ fn leave_behind(s: &Scenario, partitions: &[PartitionId]) {
     }
 }
 
-/// Starts node 3, and waits until it has the entries of a partition.
+/// Whether the state machine of node 3 has caught up. Its high-water mark also rises without a snapshot, by a base.
+fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
+    let applied = |node| s.status(node).partitions.iter().find(|it| it.partition == partition)?.applied;
+    applied(3) >= applied(1)
+}
+
 #[track_caller]
 fn comes_back(s: &Scenario, partition: PartitionId) {
-    let high_water =
-        |node| s.run.borrow().cluster.replica(node, partition).map(|replica| replica.marks().high_water);
-    let goal = high_water(1);
     s.start(3);
-    s.until(PATIENCE, "node 3 gets a snapshot", || high_water(3) >= goal);
+    s.until(PATIENCE, "node 3 gets a snapshot", || has_caught_up(s, partition));
 }
 
 /// Seed 304825204: two partitions took turns for ever, because the lowest id came first.
@@ -50,6 +52,7 @@ fn partitions_that_find_no_snapshot_let_another_one_fetch() {
             [1, 2].into_iter().for_each(|node| refuse_snapshots(s, node, *partition));
         }
         comes_back(s, LAST);
+        assert!(!ALL[..2].iter().any(|partition| has_caught_up(s, *partition)));
     });
 }
 
@@ -57,8 +60,10 @@ fn partitions_that_find_no_snapshot_let_another_one_fetch() {
 fn a_follower_gives_the_snapshot_that_the_leader_lacks() {
     scenario_with(states_on_disk, |s| {
         leave_behind(s, &[P0]);
-        refuse_snapshots(s, s.leader(P0), P0);
+        let leader = s.leader(P0);
+        refuse_snapshots(s, leader, P0);
         comes_back(s, P0);
+        assert_eq!(s.leader(P0), leader);
     });
 }
 
