@@ -2,7 +2,7 @@
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader,
-    leases, log, manual, member, node, pki, read, serve, sim, snapshot, status, tail, top, tune, wal,
+    leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -143,9 +143,6 @@ pub(crate) enum Command {
     /// latency of durable writes
     #[command(after_help = doctor::EXAMPLES)]
     Doctor(doctor::Args),
-    /// Test simulated clusters under faults; each run can be repeated by its seed
-    #[command(after_help = sim::EXAMPLES)]
-    Sim(sim::Args),
     /// Print the script with which a shell completes commands and flags
     #[command(after_help = manual::COMPLETIONS_EXAMPLES)]
     Completions(manual::CompletionsArgs),
@@ -157,12 +154,10 @@ pub(crate) enum Command {
 impl Command {
     /// Returns the default log level, which `TIDELOG_LOG` overrides. A node logs its normal events, and other commands
     /// only problems.
-    pub(crate) fn log_level(&self) -> &'static str {
+    pub(crate) fn log_level(&self) -> tracing::Level {
         match self {
-            Command::Serve(_) => "info",
-            // Simulated nodes fail by the hundred, and the report has the relevant failures.
-            Command::Sim(_) => "off",
-            _ => "warn",
+            Command::Serve(_) => tracing::Level::INFO,
+            _ => tracing::Level::WARN,
         }
     }
 
@@ -201,7 +196,6 @@ impl Command {
             Command::Bench(command) => bench::run(command),
             Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),
-            Command::Sim(args) => sim::run(args),
             Command::Snapshot(command) => snapshot::run(command),
         }
     }

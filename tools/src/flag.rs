@@ -1,7 +1,6 @@
-//! Parsing the values of flags: durations, sizes, addresses, partitions, ranges of seeds.
+//! Parsing the values of flags: durations, sizes, addresses, partitions.
 
 use chrono::DateTime;
-use std::ops::Range;
 use std::time::Duration;
 use tidelog::Address;
 use tidelog::Start;
@@ -92,24 +91,6 @@ pub(crate) fn partition(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Seeds `A..B` (without B), `A..=B`, or `N` for the first N.
-pub(crate) fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let wrong = || format!("{text:?} is not a range of seeds: write A..B, A..=B, or a number of seeds");
-    let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
-    let range = if let Some((first, last)) = text.split_once("..=") {
-        number(first)?..number(last)?.checked_add(1).ok_or_else(wrong)?
-    } else if let Some((first, end)) = text.split_once("..") {
-        number(first)?..number(end)?
-    } else {
-        0..number(text)?
-    };
-    if range.is_empty() {
-        Err(format!("{text:?} is an empty range: the first seed must be below the end"))
-    } else {
-        Ok(range)
-    }
-}
-
 /// A number, or `none`.
 pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
     let number =
@@ -161,15 +142,5 @@ mod tests {
     fn a_limit_of_zero_is_not_taken_for_no_limit() {
         assert_eq!((bytes_limit("none"), bytes_limit("1KiB")), (Ok(Limit(None)), Ok(Limit(Some(1024)))));
         assert!(bytes_limit("0").is_err() && duration_limit("0s").is_err());
-    }
-
-    #[test]
-    fn ranges_of_seeds() {
-        assert_eq!(seeds("3..7"), Ok(3..7));
-        assert_eq!(seeds("3..=7"), Ok(3..8));
-        assert_eq!(seeds("200"), Ok(0..200));
-        for wrong in ["", "7..3", "0", "a..b", "1..=18446744073709551615", "-1..2"] {
-            assert!(seeds(wrong).is_err(), "{wrong}");
-        }
     }
 }

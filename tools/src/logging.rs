@@ -16,6 +16,9 @@ use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// Most lines that wait for stderr.
 const LINES_MAX: usize = 4096;
@@ -47,16 +50,13 @@ pub(crate) struct Logging(());
 impl Logging {
     /// Begins to log at this level, or as `TIDELOG_LOG` says (`warn`, `info`, `debug`, or per crate:
     /// `tidelog_net=debug`).
-    pub(crate) fn begin(default: &str) -> Logging {
-        let filter = tracing_subscriber::EnvFilter::try_from_env("TIDELOG_LOG")
-            .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
+    pub(crate) fn begin(default: Level) -> Logging {
+        let wanted = std::env::var("TIDELOG_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
+        let mut filter = wanted.unwrap_or_else(|| Targets::new().with_default(default));
         // A node keeps its audit lines at every level.
-        let is_node = default == "info";
-        let filter = "audit=info"
-            .parse()
-            .into_iter()
-            .filter(|_| is_node)
-            .fold(filter, |all, audit| all.add_directive(audit));
+        if default == Level::INFO {
+            filter = filter.with_target("audit", Level::INFO);
+        }
         let stderr = std::io::stderr();
         let terminal = std::io::IsTerminal::is_terminal(&stderr);
         // Duplicate the descriptor, because the lock of std's stderr must stay free for a panic while a write is stuck.
@@ -69,15 +69,15 @@ impl Logging {
             let _ = QUEUE.set(queue);
         }
         // A line that cannot be written is counted here, not complained about on the stderr that just failed.
-        let subscriber = tracing_subscriber::fmt()
+        let lines = tracing_subscriber::fmt::layer()
             .with_writer(|| Line)
             .with_ansi(terminal)
-            .with_env_filter(filter)
             .log_internal_errors(false);
+        let subscriber = tracing_subscriber::registry().with(filter);
         if *IS_JSON {
-            subscriber.json().flatten_event(true).init()
+            subscriber.with(lines.json().flatten_event(true)).init()
         } else {
-            subscriber.init()
+            subscriber.with(lines).init()
         }
         std::panic::set_hook(Box::new(|panic| {
             let thread = std::thread::current();

@@ -1,4 +1,4 @@
-//! The program `tidelog`: it runs a node, talks to a cluster, reads data directories, measures and simulates.
+//! The program `tidelog`: it runs a node, talks to a cluster, reads data directories and measures.
 //!
 //! - **Guarantees.** Results go to stdout and nothing else does. Logs and errors go to stderr. The exit code is 0 for
 //!   success, 1 for a failure, and 2 for wrong usage or configuration.

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 /// The environment variable with the name of the bug that is switched on.
 pub(crate) const SWITCH: &str = "TIDELOG_SEEDED_BUG";
-/// The package with the example that runs seeds.
+/// The package with the program that runs seeds.
 const SIMULATOR: &str = "tools/simulator";
-const RUNNER: &str = "seeds";
+const RUNNER: &str = "tidelog-simulator";
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// The result of the build.
@@ -43,7 +43,7 @@ pub(crate) fn build(folder: &Path, source: &Source, bugs: &[Bug]) -> Result<Prog
         "--profile=test",
         "--message-format=json",
         "--tests",
-        "--example",
+        "--bin",
         RUNNER,
     ]);
     cargo.arg("--target-dir").arg(folder.join("target"));

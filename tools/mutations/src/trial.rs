@@ -134,7 +134,8 @@ impl Trials<'_> {
         while tried < hunt.seeds && time < HUNT_TIME_MAX {
             let seed = hunt.first + tried;
             let mut command = Command::new(&self.runner);
-            command.args([seed, seed, hunt.seconds, 1].map(|number| number.to_string()));
+            command.args([format!("--seed={seed}"), format!("--seconds={}", hunt.seconds)]);
+            command.args(["--trace-lines=0", "--output=json"]);
             let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(Verdict::NotRun) };
             (time, tried) = (time + ended.time, tried + 1);
             let why = match (ended.passed, failure(&ended.output)) {

@@ -77,6 +77,6 @@ impl SimOptions {
     /// The command that runs this again.
     fn replay(&self) -> String {
         let damage = if self.damage { " --damage" } else { "" };
-        format!("tidelog sim --seed {} --seconds {}{damage}", self.seed, self.seconds)
+        format!("tidelog-simulator --seed {} --seconds {}{damage}", self.seed, self.seconds)
     }
 }

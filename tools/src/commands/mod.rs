@@ -22,7 +22,6 @@ pub(crate) mod node;
 pub(crate) mod pki;
 pub(crate) mod read;
 pub(crate) mod serve;
-pub(crate) mod sim;
 pub(crate) mod skip_entry;
 pub(crate) mod snapshot;
 pub(crate) mod status;

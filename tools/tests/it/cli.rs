@@ -187,7 +187,6 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
             ],
             "node 1 is named twice",
         ),
-        (&["sim", "--seeds", "7..3"], "empty range"),
         (&["bench", "append"], "--cluster"),
         (&["demo", "--nodes", "0"], "--nodes"),
         (&["wal", "verify"], "<DIR>"),
@@ -246,7 +245,7 @@ fn help_lists_the_commands() {
     assert_eq!(code, 0);
     for command in [
         "demo", "serve", "append", "read", "tail", "status", "leader", "wal", "config", "bench", "doctor",
-        "sim", "log", "cursor",
+        "log", "cursor",
     ] {
         assert!(stdout.contains(&format!("\n  {command} ")), "{stdout}");
     }
