@@ -167,7 +167,7 @@ fn end_with_sweep(dirs: &[PathBuf]) -> Exit {
 pub(crate) fn sweep_if_asked() -> Option<Exit> {
     let mut arguments = std::env::args_os();
     arguments.next().filter(|name| name == SWEEP)?;
-    let _logging = logging::Logging::begin("warn");
+    let _logging = logging::Logging::begin(tracing::Level::WARN);
     Some(sweep(&Vec::from_iter(arguments.map(PathBuf::from))))
 }
 
