@@ -7,21 +7,18 @@
 use criterion::{Criterion, criterion_group, criterion_main};
 use std::collections::BTreeMap;
 use std::io::Read;
-use tidelog_cluster::{Placement, Ring};
-use tidelog_metadata::{Command, Core, Site, plan};
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use tidelog_metadata::{Command, Core, LogSpec, Site, plan};
+use tidelog_types::{Generation, Index, LogId, NodeId, Position};
 
 const PARTITIONS: u64 = 10_000;
 const NODES: u64 = 64;
 
-/// A cluster in which all nodes but the last one have their share, and every leader has reported.
+/// A cluster in which all nodes but the last one have their share.
 fn core() -> Core {
-    let ring = Ring::new((1..NODES).map(NodeId));
-    let placement = Placement::initial(&ring, PARTITIONS, 3).expect("there are enough nodes");
-    let voters = |id| placement.replicas(PartitionId(id)).expect("it is placed").to_vec();
-    let mut core = Core::bootstrap((0..PARTITIONS).map(voters), 3);
-    let reports = core.map().all().map(|(partition, held)| (partition, held.members.clone())).collect();
-    core.apply(Position::new(Index(1), Generation(1)), &Command::Report(reports).encode());
+    let spec = LogSpec { partitions: PARTITIONS as u32, ..LogSpec::default() };
+    let bootstrap = Command::Bootstrap { log: LogId(1), spec, nodes: (1..NODES).map(NodeId).collect() };
+    let mut core = Core::default();
+    core.apply(Position::new(Index(1), Generation(1)), &bootstrap.encode());
     core
 }
 

@@ -6,7 +6,6 @@
 pub use crate::mailbox::inbox::Commands;
 pub use crate::model::identity::wal_dir;
 pub use crate::model::options::Options;
-pub use crate::model::seed::Seed;
 pub use crate::node::Node;
 pub use crate::node::data_dir::MAP_VERSION;
 pub use crate::shard::{Shard, Turn};

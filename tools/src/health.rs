@@ -299,8 +299,10 @@ impl<'a> View<'a> {
     /// The number of partitions of which no node has reported a replica.
     fn unseen(&self) -> usize {
         let newest = self.up.values().max_by_key(|node| node.map_version);
+        // A map that is not bootstrapped lacks at least the first log.
+        let listed = |node: &NodeStatus| node.map_partitions.max((node.replication == 0).into());
         newest
-            .map_or(0, |node| (node.map_partitions as usize).saturating_add(1))
+            .map_or(0, |node| (listed(node) as usize).saturating_add(1))
             .saturating_sub(self.partitions.len())
     }
 

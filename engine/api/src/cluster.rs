@@ -276,8 +276,18 @@ impl Call {
     }
 
     async fn ask(&self, query: Query) -> Result<Answer, Error> {
-        let answer = self.query(query, WaitPolicy { time: Duration::ZERO, until: Until::Applied }).await?;
-        answer.ok_or_else(Error::mismatched)
+        let at_once = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
+        let mut pause = BACK_OFF.0;
+        loop {
+            if let Some(answer) = self.query(query.clone(), at_once).await? {
+                return Ok(answer);
+            } else if self.left() <= pause {
+                let why = "the node has no catalog of logs yet: try again";
+                return Err(RequestError::unavailable(UnavailableReason::NotBootstrapped, why).into());
+            }
+            self.core.clock().sleep(pause).await;
+            pause = (pause * 2).min(BACK_OFF.1);
+        }
     }
 
     /// Returns `None` if the core has no answer yet.

@@ -24,7 +24,7 @@ use tidelog_types::{At, Era, LogId, Offset, PartitionId};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub struct LogPosition {
-    /// The log. It is zero for the first log `default`, and if the partition was named by its id alone.
+    /// The log. It is zero if the partition was named by its id alone.
     pub log: LogId,
     /// The partition.
     pub partition: PartitionId,

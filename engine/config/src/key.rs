@@ -38,7 +38,7 @@ pub enum Scope {
     Cluster,
     /// The value shapes the log `default`. It is the same on all initial members at the bootstrap, and is ignored
     /// afterwards.
-    Seed,
+    Bootstrap,
     /// The value may differ from node to node and change at a restart.
     Node,
 }

@@ -33,7 +33,9 @@ impl Scope {
         match self {
             Scope::Identity => "this node's own",
             Scope::Cluster => "the same on every node, fixed when the cluster is created",
-            Scope::Seed => "the same on all initial members at the bootstrap, and ignored afterwards",
+            Scope::Bootstrap => {
+                "read once, by any one of the initial members, when the log default is created"
+            }
             Scope::Node => "may differ from node to node",
         }
     }

@@ -144,7 +144,7 @@ static KEYS: &[Key] = &[
     },
     Key {
         name: "cluster.partitions",
-        scope: Scope::Seed,
+        scope: Scope::Bootstrap,
         kind: Kind::Count { field: number!(cluster.partitions), min: 1, max: PARTITIONS_MAX },
         default: Default::Required,
         effect: "Number of partitions with which the log default begins. Each partition is an ordered sequence with its own leader. The command log alter adds partitions later.",
@@ -152,7 +152,7 @@ static KEYS: &[Key] = &[
     },
     Key {
         name: "cluster.replication",
-        scope: Scope::Seed,
+        scope: Scope::Bootstrap,
         kind: Kind::Count { field: number!(cluster.replication), min: 1, max: VOTERS_MAX as u64 },
         default: Default::Derived {
             rule: "3, or the number of nodes if there are fewer",
@@ -580,7 +580,7 @@ static KEYS: &[Key] = &[
     },
     Key {
         name: "retention.age",
-        scope: Scope::Seed,
+        scope: Scope::Bootstrap,
         kind: Kind::Time { field: field!(retention.age), min: ms(0), max: YEARS },
         default: Default::Given("0s"),
         effect: "Age from which on records of the log default are removed, in replicated time. The leader proposes a later start of the log, which is the same for all replicas. 0s: no record is removed for its age. After the bootstrap only the command log alter changes it.",
@@ -588,7 +588,7 @@ static KEYS: &[Key] = &[
     },
     Key {
         name: "retention.bytes",
-        scope: Scope::Seed,
+        scope: Scope::Bootstrap,
         kind: Kind::Size { field: number!(retention.bytes), min: 0, max: 1 << 50, step: 1 },
         default: Default::Given("0B"),
         effect: "Size of a partition of the log default above which its oldest records are removed, by a later start of the log. 0B: no record is removed for the size. The place of a record is known to a 64th of the log, and to an eighth if the record is older than a restart, so about that much more may stay. The newest records that fit this size are never removed. After the bootstrap only the command log alter changes it.",

@@ -24,7 +24,7 @@ fn complaints(text: &str) -> Vec<Complaint> {
 fn complaint(key: &Key, value: &str) -> Complaint {
     let base = text("");
     let line = format!("{} = ", key.short());
-    let changed = if matches!(key.scope, Scope::Node | Scope::Seed) && key.name != "cluster.partitions" {
+    let changed = if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions" {
         if key.section() == "cluster" {
             format!("{base}{line}{value}\n")
         } else if key.section() == "node" {

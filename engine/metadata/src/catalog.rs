@@ -10,10 +10,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tidelog_types::{LogId, LogName, LogSettings, PrincipalId};
 
-/// The name of the log with which a cluster begins.
-pub const DEFAULT_LOG: &str = LogName::DEFAULT;
-/// The id of that log. A later log of its name has a random id like any other.
-pub const DEFAULT_LOG_ID: LogId = LogId(0);
 /// The number of deleted logs whose ids are remembered, so that a late copy of their creation is refused.
 const DELETED_MAX: usize = 1024;
 
@@ -65,8 +61,7 @@ pub struct LogInfo {
     pub name: String,
     /// The stage of its life.
     pub state: LogState,
-    /// The version of the settings. It rises with each alteration, also across recoveries of the core. With 0, the
-    /// partitions need no `Settings` entry.
+    /// The version of the settings. It rises with each alteration, also across recoveries of the core.
     pub version: u64,
     /// The settings.
     pub settings: LogSettings,

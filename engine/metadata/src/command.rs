@@ -173,6 +173,15 @@ pub enum Command {
         /// The change.
         change: AccountChange,
     },
+    /// Creates the log `default`. Only the first such command counts. Only the core's leader sends it.
+    Bootstrap {
+        /// The log's id.
+        log: LogId,
+        /// Its shape, from the sender's configuration.
+        spec: LogSpec,
+        /// The nodes of the cluster.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl Command {
@@ -208,6 +217,7 @@ impl Command {
                     | Command::Expire(_)
                     | Command::Assign(_)
                     | Command::Tick
+                    | Command::Bootstrap { .. }
             )
     }
 

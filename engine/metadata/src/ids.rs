@@ -1,8 +1,8 @@
 //! The ids of partitions: how they are given out, and what the absence of one means.
 //!
-//! The initial partitions of the log `default` have the ids from 0. All others get the next number of a counter that
-//! begins at [`PARTITIONS_MAX`] and has the core's era in its highest 16 bits. So no id is used twice, even if the core
-//! loses the end of its log.
+//! A partition gets the next number of a counter that has the core's era in its highest 16 bits. So no id is used twice, even
+//! if the core loses the end of its log. After the first log the counter goes on at [`PARTITIONS_MAX`], so that nobody can take
+//! a partition's number for the id of another one.
 //!
 //! The core keeps no tombstones. It keeps the ranges of ids that its own history has given out, about one for each era.
 
@@ -92,7 +92,7 @@ impl PartitionIds {
 }
 
 /// The source of ids, and the record of those that were given out.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct IdSource {
     next: u64,
     /// Half-open ranges in ascending order. The ids of a range that was dropped count as orphans, which is safe.
@@ -100,9 +100,9 @@ pub(crate) struct IdSource {
 }
 
 impl IdSource {
-    /// Returns the source of a cluster that begins with so many partitions.
-    pub(crate) fn new(initial: u64) -> IdSource {
-        IdSource { next: initial.max(PARTITIONS_MAX), issued: vec![(0, initial)] }
+    /// The number of ids below [`PARTITIONS_MAX`] that were given out.
+    pub(crate) fn first_count(&self) -> u64 {
+        self.issued.first().filter(|(first, _)| *first == 0).map_or(0, |(_, end)| PARTITIONS_MAX.min(*end))
     }
 
     /// Leaves out the ids below `floor`, which another history may have given out.
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn the_id_of_the_core_is_never_given_out() {
-        let mut source = IdSource::new(1);
+        let mut source = IdSource::default();
         source.rise_above(u64::MAX - 1);
         assert_eq!((source.take(1), source.take(1)), (Some(PartitionId(u64::MAX - 1)), None));
     }

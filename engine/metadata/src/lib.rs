@@ -52,9 +52,7 @@ mod table;
 mod voters;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-pub use catalog::{
-    DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name,
-};
+pub use catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
@@ -82,13 +80,13 @@ use keys::Keys;
 use leases::Leases;
 use pages::{Key, Pages};
 use std::io::{self, Cursor, Read};
-use tidelog_types::{Generation, Index, LogSettings, NodeId, Position, PrincipalId};
+use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
 /// The version of a snapshot's format.
-const SNAPSHOT_VERSION: u8 = 3;
+const SNAPSHOT_VERSION: u8 = 4;
 
-/// The state of the core.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The state of the core. The default is the state before the first command.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Core {
     map: Map,
     keys: Keys,
@@ -98,22 +96,10 @@ pub struct Core {
 }
 
 impl Core {
-    /// Returns the state before the first command. `placement` gives the initial members of each partition of the log
-    /// `default`, the preferred leader first.
+    /// For tests: returns a state with one log, whose partitions have these voters.
+    #[doc(hidden)]
     pub fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
-        Core {
-            map: Map::bootstrap(placement, replication),
-            keys: Keys::default(),
-            leases: Leases::default(),
-            skipped: Index::ZERO,
-        }
-    }
-
-    /// Gives the log `default` of a state before the first command its settings.
-    #[must_use]
-    pub fn with_default_settings(mut self, settings: LogSettings) -> Core {
-        self.map.seed(settings);
-        self
+        Core { map: Map::bootstrap(placement, replication), ..Core::default() }
     }
 
     /// The partition map.

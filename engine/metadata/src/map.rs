@@ -9,7 +9,7 @@
 mod logs;
 
 use crate::access::Access;
-use crate::catalog::{Catalog, DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogState};
+use crate::catalog::{Catalog, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
 use crate::ids::{Fate, IdSource, PartitionIds};
@@ -21,8 +21,8 @@ use crate::register::{Register, Registered, Stated, Statement};
 use crate::table::{Held, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
-use tidelog_types::{Incarnation, LogId, LogSettings, NodeId, PartitionId, Position, PrincipalId};
+use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
+use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionId, Position, PrincipalId};
 
 /// The number of versions and of ids that are left out behind skipped entries.
 const SKIPPED_GAP: u64 = 1 << 32;
@@ -114,11 +114,11 @@ pub struct NodeMarks {
 
 /// The partition map, with the catalog of logs, and the marks and the register of the nodes. A copy is cheap: it shares
 /// the logs and the partitions with the original.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Map {
     /// Rises with every change.
     version: u64,
-    /// The number of replicas with which the log `default` began.
+    /// The number of replicas in [`Command::Bootstrap`], or 0 before that command.
     replication: u32,
     /// A snapshot has the partitions in parts of their own.
     #[serde(skip)]
@@ -141,15 +141,14 @@ pub struct Map {
 }
 
 impl Map {
+    /// See [`crate::Core::bootstrap`].
     pub(crate) fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Map {
         let (mut table, mut catalog) = (Table::default(), Catalog::default());
         let mut count = 0;
         for voters in placement {
             let initial = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
             let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
-            // A single voter reports only changes, so a node that is alone has nothing to write into the core's log.
-            let held =
-                Held { replicas, reported, pending: false, ..Held::new(DEFAULT_LOG_ID, count, 0, initial) };
+            let held = Held { replicas, reported, pending: false, ..Held::new(LogId(0), count, 0, initial) };
             table.insert(PartitionId(count.into()), held);
             count += 1;
         }
@@ -158,8 +157,8 @@ impl Map {
             let mut partitions = PartitionIds::default();
             partitions.push(PartitionId(0), count);
             catalog.put(LogInfo {
-                id: DEFAULT_LOG_ID,
-                name: DEFAULT_LOG.into(),
+                id: LogId(0),
+                name: LogName::DEFAULT.into(),
                 state: LogState::Live,
                 version: 0,
                 settings: LogSettings::default(),
@@ -169,28 +168,10 @@ impl Map {
                 owner: PrincipalId::NONE,
             });
         }
-        Map {
-            version: 0,
-            replication,
-            table,
-            catalog,
-            ids: IdSource::new(count.into()),
-            orders: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            register: Register::default(),
-            joining: BTreeSet::new(),
-            gone: BTreeSet::new(),
-            frozen: false,
-            full: BTreeSet::new(),
-            access: Access::default(),
-        }
-    }
-
-    /// Gives the log `default` the settings of the bootstrap.
-    pub(crate) fn seed(&mut self, settings: LogSettings) {
-        if let Some(log) = self.log(DEFAULT_LOG_ID).filter(|log| log.settings != settings) {
-            self.renew_goal(&mut LogInfo { version: 1, settings, ..log.clone() });
-        }
+        let mut ids = IdSource::default();
+        ids.take(count);
+        ids.rise_above(PARTITIONS_MAX);
+        Map { replication, table, catalog, ids, ..Map::default() }
     }
 
     /// The partitions and the logs, for a snapshot.
@@ -224,7 +205,7 @@ impl Map {
             nodes: told.nodes.iter().map(marks).collect(),
             frozen: told.frozen,
             full: told.full.iter().copied().collect(),
-            ..Map::bootstrap([], 1)
+            ..Map::default()
         }
     }
 
@@ -250,7 +231,17 @@ impl Map {
         self.table.len()
     }
 
-    /// The number of replicas with which the log `default` began. Each partition has [its own](Held::replicas).
+    /// Whether [`Command::Bootstrap`] was applied. Until then the map says nothing about any log.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.replication > 0
+    }
+
+    /// The number of partitions whose ids begin at 0. All other ids are at least [`PARTITIONS_MAX`].
+    pub fn first_partitions(&self) -> u64 {
+        self.ids.first_count()
+    }
+
+    /// The number of replicas with which the first log began. Each partition has [its own](Held::replicas).
     pub fn replication(&self) -> usize {
         self.replication as usize
     }
@@ -449,6 +440,10 @@ impl Map {
                     changed |= self.give(planned);
                 }
                 changed
+            }
+            Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
+            Command::CreateLog { .. } if !self.is_bootstrapped() => {
+                return Outcome::NotYet("the cluster is still being bootstrapped".into());
             }
             Command::CreateLog { log, name, spec, sites } => {
                 let created = self.create_log(log, by, name, spec, &sites);

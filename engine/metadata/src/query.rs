@@ -380,6 +380,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
             Answer::Keys { version: space.version, keys, more: next.is_some() }
         }
         &Query::Progress(node) => Answer::Progress(NodeProgress::of(map, node)),
+        Query::Log(_) | Query::Logs { .. } if !map.is_bootstrapped() => return None,
         Query::Log(name) => described(map.log_named(name)),
         &Query::LogById(id) => described(map.log(id)),
         &Query::Settled(id) => match map.log(id) {

@@ -148,7 +148,9 @@ impl Controller {
             self.lead_at = NEVER; // a change of the leader or of the map wakes it
             return Actions::default();
         };
-        self.lead_at = now.after(LEAD_EVERY);
+        let is_new = self.published_map.as_ref().is_some_and(|map| !map.is_bootstrapped());
+        // A new cluster serves nothing before its first log, which this leader creates as soon as it is current.
+        self.lead_at = now.after(if is_new && !core.is_current { REPORT_AFTER } else { LEAD_EVERY });
         let map = self.published_map.as_deref().filter(|_| core.is_current);
         let (Some(map), Some(members)) = (map, core.replica.led_members()) else { return Actions::default() };
         let actions = self.planner.check(now, map, &members, &core);

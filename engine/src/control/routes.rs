@@ -23,12 +23,11 @@ pub(crate) enum RouteTarget {
 pub(crate) struct RouteCache(BTreeMap<u64, (Monotonic, Arc<Routes>)>);
 
 impl RouteCache {
-    /// Returns the routes of the live partitions in the page that contains `around`. Without a map, these are the
-    /// `partitions` with which the cluster began.
+    /// Returns the routes of the live partitions in the page that contains `around`.
     pub(crate) fn page(
         &mut self,
         now: Monotonic,
-        (around, partitions): (PartitionId, u64),
+        around: PartitionId,
         (own, node, book): (NodeId, &NodeView, &AddressBook),
         target: impl Fn(PartitionId) -> Option<RouteTarget>,
     ) -> Arc<Routes> {
@@ -39,12 +38,8 @@ impl RouteCache {
             return Arc::clone(routes);
         }
         let is_in_page = |id: &u64| id - start < page;
-        let live: Vec<u64> = match &node.map {
-            Some(map) => {
-                map.from(PartitionId(start)).map(|(id, _)| id.get()).take_while(is_in_page).collect()
-            }
-            None => (start..partitions).take_while(is_in_page).collect(),
-        };
+        let listed = node.map.iter().flat_map(|map| map.from(PartitionId(start)));
+        let live: Vec<u64> = listed.map(|(id, _)| id.get()).take_while(is_in_page).collect();
         let hosts = hosts(own, node, book);
         let place =
             |node: NodeId| u8::try_from(hosts.binary_search_by_key(&node, |host| host.node).ok()?).ok();
@@ -93,10 +88,11 @@ mod tests {
 
     #[test]
     fn an_answer_is_kept_for_a_moment_and_names_only_known_nodes() {
-        let (cluster, view, mut cache) = (Cluster::new(3, &[]), NodeView::default(), RouteCache::default());
+        let (cluster, mut cache) = (Cluster::new(3, &[&[1, 2, 3]]), RouteCache::default());
+        let view = NodeView { map: Some(Arc::new(cluster.map().clone())), ..NodeView::default() };
         let way = |(ms, leader)| {
             let target = |_| Some(RouteTarget::Leader(NodeId(leader)));
-            cache.page(at(ms), (P, 1), (NodeId(1), &view, cluster.nodes().book), target).ways[0]
+            cache.page(at(ms), P, (NodeId(1), &view, cluster.nodes().book), target).ways[0]
         };
         let ways = [(0, 2), (49, 3), (50, 3), (100, 9)].map(way);
         assert_eq!(ways, [Way::Leader(1), Way::Leader(1), Way::Leader(2), Way::Unknown]);

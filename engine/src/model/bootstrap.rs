@@ -6,8 +6,6 @@
 //! directory. Only when this is durable does it tell the others. An initial member that is not bootstrapped and finds
 //! its own incarnation in the list writes the list to its own directory as well.
 //!
-//! The initial members must agree on the [`Seed`] of the log `default`. Every node stores the seed with the list.
-//!
 //! Anyone who reaches the port can claim the id of an initial member. So both steps count only hellos that came over a
 //! connection that this node made itself, to the configured address of that member.
 //!
@@ -21,7 +19,6 @@
 
 use crate::model::address_book::{AddressBook, Stated, Statement};
 use crate::model::openings::{Contradiction, Opening};
-use crate::model::seed::Seed;
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
 /// One voter of the cluster, as fixed at bootstrap.
@@ -63,9 +60,7 @@ pub struct Hello {
     pub shard_count: u32,
     /// The ports of the shards. Empty for a node with one shard, and until all of them listen.
     pub ports: Vec<u16>,
-    /// The settings with which the log `default` began, or is to begin.
-    pub seed: Seed,
-    /// Version of key hash and placement ([`crate::internal::MAP_VERSION`]).
+    /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// Largest payload: format limit.
     pub payload_bytes_max: u32,
@@ -246,18 +241,12 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
         return Err(HelloRefused::OwnId { node });
     }
     for (what, theirs, ours) in [
-        ("version of key hash and placement", u64::from(peer.key_hash), u64::from(own.key_hash)),
+        ("version of the key hash", u64::from(peer.key_hash), u64::from(own.key_hash)),
         ("payload limit", u64::from(peer.payload_bytes_max), u64::from(own.payload_bytes_max)),
     ] {
         if theirs != ours {
             return Err(HelloRefused::Mismatch { node, what, theirs, ours });
         }
-    }
-    // Every other node adopts the seed together with the cluster.
-    if [own, peer].iter().all(|hello| !hello.joined && hello.bootstrapped.is_none())
-        && let Some((what, theirs, ours)) = peer.seed.difference(&own.seed)
-    {
-        return Err(HelloRefused::Mismatch { node, what, theirs, ours });
     }
     for (node, speaks, uses) in [
         (node, peer.feature_level, own.feature_level_used),
@@ -402,7 +391,6 @@ mod tests {
             incarnation: Incarnation(incarnation),
             process: 1,
             shard_count: 1,
-            seed: Seed { partitions: 1, replication: 3, ..Seed::default() },
             key_hash: 1,
             payload_bytes_max: 1,
             feature_level: 1,
@@ -442,17 +430,6 @@ mod tests {
         assert_eq!(replaced, HelloRefused::Replaced { node: NodeId(4) });
         let emptied = Hello { joined: false, ..hello(3, 33, false) };
         assert_eq!(refused(judge(&own, &nobody, &emptied)), HelloRefused::Incarnation { node: NodeId(3) });
-    }
-
-    #[test]
-    fn only_initial_members_must_agree_on_the_seed_and_only_before_the_bootstrap() {
-        let other = |hello: Hello| Hello { seed: Seed { retention_bytes: 9, ..hello.seed }, ..hello };
-        let book = book(4, &[44]);
-        let refused = judge(&hello(1, 101, false), &book, &other(hello(2, 102, false)));
-        assert!(matches!(refused, Err(HelloRefused::Mismatch { what: "retention.bytes", .. })));
-        for waits in [hello(2, 102, false), hello(4, 44, false)] {
-            assert_eq!(judge(&hello(1, 101, true), &book, &other(waits)), Ok(Verdict::Bootstrapping));
-        }
     }
 
     #[test]

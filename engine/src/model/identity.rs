@@ -9,7 +9,6 @@ pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name, wal_dir};
 
 use crate::model::bootstrap::{Bootstrapped, Member};
 use crate::model::openings::Opening;
-use crate::model::seed::Seed;
 use tidelog_io::Place;
 use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
 use tidelog_types::{
@@ -18,7 +17,7 @@ use tidelog_types::{
 
 const MAGIC: &[u8; 8] = b"TIDELOGI";
 /// The version of the whole data directory: it rises when any format in the directory changes.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 const EXCLUDED_LACKS: u32 = 1;
 const EXCLUDED_REPLACED: u32 = 2;
 const EXCLUDED_OLDER: u32 = 3;
@@ -26,12 +25,11 @@ const MEMBERS_AT: usize = 512;
 const MEMBER_BYTES: usize = 16;
 const MEMBERS_MAX: usize = (PAGE_BYTES - MEMBERS_AT) / MEMBER_BYTES;
 const NAME_AT: usize = 128;
-const RETENTION_AT: usize = MEMBERS_AT - 16;
 const OPENING_BYTES: usize = 24;
 const PLACE_WITH_BIRTH: u32 = 1;
 const PLACE_BY_INODE: u32 = 2;
 /// Longest cluster name in bytes.
-pub const NAME_BYTES_MAX: usize = RETENTION_AT - NAME_AT;
+pub const NAME_BYTES_MAX: usize = 368;
 
 /// The identity and recorded state of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,9 +42,7 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,
-    /// The settings with which the log `default` began. Before the bootstrap they are those of the configuration.
-    pub seed: Seed,
-    /// Version of key hash and placement ([`crate::internal::MAP_VERSION`]).
+    /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
     pub bootstrapped: Option<Bootstrapped>,
@@ -177,10 +173,6 @@ impl Identity {
         put(16, &self.node.get().to_le_bytes());
         put(24, &self.incarnation.get().to_le_bytes());
         put(32, &self.bootstrapped.as_ref().map_or(0, |f| f.cluster.get()).to_le_bytes());
-        put(40, &self.seed.partitions.to_le_bytes());
-        put(48, &self.seed.replication.to_le_bytes());
-        put(RETENTION_AT, &self.seed.retention_age_ms.to_le_bytes());
-        put(RETENTION_AT + 8, &self.seed.retention_bytes.to_le_bytes());
         put(52, &self.shard_count.to_le_bytes());
         put(56, &self.key_hash.to_le_bytes());
         put(60, &(PAYLOAD_BYTES_MAX as u32).to_le_bytes());
@@ -254,7 +246,7 @@ impl Identity {
         }
         let name_len = u32_at(page, 64) as usize;
         let name = page
-            .get(NAME_AT..RETENTION_AT)
+            .get(NAME_AT..NAME_AT + NAME_BYTES_MAX)
             .and_then(|area| area.get(..name_len))
             .and_then(|name| core::str::from_utf8(name).ok())
             .ok_or(IdentityError::Field("cluster name"))?;
@@ -287,12 +279,6 @@ impl Identity {
             node: NodeId(u64_at(page, 16)),
             incarnation: Incarnation(u64_at(page, 24)),
             shard_count: u32_at(page, 52),
-            seed: Seed {
-                partitions: u64_at(page, 40),
-                replication: u32_at(page, 48),
-                retention_age_ms: u64_at(page, RETENTION_AT),
-                retention_bytes: u64_at(page, RETENTION_AT + 8),
-            },
             key_hash: u32_at(page, 56),
             bootstrapped,
             wal_epoch,
@@ -353,7 +339,6 @@ pub(super) mod tests {
             node: NodeId(2),
             incarnation: Incarnation(77),
             shard_count: 1,
-            seed: Seed { partitions: 8, replication: 3, retention_age_ms: 11, retention_bytes: 12 },
             key_hash: 1,
             bootstrapped: Some(Bootstrapped {
                 cluster: ClusterId(5),

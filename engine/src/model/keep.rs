@@ -49,8 +49,6 @@ pub(crate) enum HeldBy {
     Apply,
     /// A read that is under way.
     Reader,
-    /// A cursor, below which a snapshot releases nothing.
-    Cursor,
     /// An entry whose effect is unknown. While it is kept, a peer can repair it.
     Repair,
     /// A replica that is behind.
@@ -68,7 +66,6 @@ impl fmt::Display for HeldBy {
             HeldBy::LogStart => f.write_str("log_start"),
             HeldBy::Apply => f.write_str("apply"),
             HeldBy::Reader => f.write_str("reader"),
-            HeldBy::Cursor => f.write_str("cursor"),
             HeldBy::Repair => f.write_str("repair"),
             HeldBy::Follower(node) => write!(f, "follower {node}"),
             HeldBy::Followers => f.write_str("followers"),

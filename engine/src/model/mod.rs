@@ -14,7 +14,6 @@ pub(crate) mod options;
 pub(crate) mod partition_name;
 pub(crate) mod roster;
 pub(crate) mod router;
-pub(crate) mod seed;
 pub(crate) mod snapshot_format;
 pub(crate) mod space;
 pub mod state_machine;

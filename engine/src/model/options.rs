@@ -4,13 +4,14 @@ use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::router;
-use crate::model::seed::Seed;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::FENCES_MAX;
-use tidelog_types::{Address, NodeId, PartitionId, ShardId};
+use tidelog_metadata::LogSpec;
+use tidelog_types::{Address, LogSettings, NodeId, PartitionId, ShardId};
 
 /// Settings of one node's shard. [`crate::config::Config`] is where they come from.
 #[derive(Clone, Debug)]
@@ -41,7 +42,7 @@ pub struct Options {
     pub zone: String,
     /// Whether a new data directory waits until a running cluster admits the node, instead of bootstrapping.
     pub joins: bool,
-    /// Partitions of the log `default` at the bootstrap. This and the next three fields form the [`Seed`].
+    /// Partitions of the log `default` at the bootstrap.
     pub partitions: u64,
     /// Replicas of each of these partitions.
     pub replication: usize,
@@ -142,21 +143,18 @@ impl Options {
         }
     }
 
-    /// The settings with which the log `default` begins.
-    pub fn seed(&self) -> Seed {
+    /// The shape with which the log `default` is created, if this node is the core's first leader.
+    pub(crate) fn default_log(&self) -> LogSpec {
         let ms = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1);
-        Seed {
-            partitions: self.partitions,
-            replication: u32::try_from(self.replication).unwrap_or(u32::MAX),
-            retention_age_ms: self.retention_age.map_or(0, ms),
-            retention_bytes: self.retention_bytes.unwrap_or(0),
+        LogSpec {
+            partitions: u32::try_from(self.partitions).unwrap_or(u32::MAX),
+            replicas: u32::try_from(self.replication).ok(),
+            settings: LogSettings {
+                retention_age_ms: self.retention_age.map(ms).and_then(NonZeroU64::new),
+                retention_bytes: self.retention_bytes.and_then(NonZeroU64::new),
+                ..LogSettings::UNTIL_TRIMMED
+            },
         }
-    }
-
-    /// Replaces the configured seed by the one with which the cluster was bootstrapped.
-    pub(crate) fn adopt(&mut self, seed: Seed) {
-        (self.partitions, self.replication) = (seed.partitions, seed.replication as usize);
-        (self.retention_age, self.retention_bytes) = (seed.age(), seed.bytes());
     }
 
     /// Returns one shard's share of the node's limit `of`, but at least `least`.
@@ -295,13 +293,13 @@ mod tests {
     fn what_is_kept_is_off_unless_it_is_said() {
         let options =
             |rest: &str| Options::from(&Config::parse(&format!("{BASE}{rest}"), "node.toml").unwrap());
-        let (seed, keep) = (options("").seed(), options("").keep);
-        assert_eq!((seed.age(), seed.bytes(), keep.snapshot_interval), (None, None, None));
+        let (log, keep) = (options("").default_log(), options("").keep);
+        assert_eq!((log.settings, keep.snapshot_interval), (LogSettings::UNTIL_TRIMMED, None));
         assert_eq!((keep.snapshot_every, keep.follower_bytes), (64 << 20, 64 << 20));
         let said = options("[snapshot]\ninterval = \"10min\"\n[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
         assert_eq!(
-            (said.seed().age(), said.seed().bytes()),
-            (Some(Duration::from_secs(7 * 3600)), Some(1 << 30))
+            (said.default_log().settings.retention_age_ms, said.default_log().settings.retention_bytes),
+            (NonZeroU64::new(7 * 3_600_000), NonZeroU64::new(1 << 30))
         );
         assert_eq!(said.keep.snapshot_interval, Some(Duration::from_secs(600)));
         assert!(Config::parse(&format!("{BASE}[retention]\nage = \"200000h\"\n"), "node.toml").is_err());

@@ -3,9 +3,7 @@
 
 use crate::config::unit::size_text;
 use crate::model::options::Options;
-use tidelog_cluster::{Placement, Ring};
 use tidelog_io::Space;
-use tidelog_types::NodeId;
 
 /// The space that a node needs on its data directory's file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,14 +76,10 @@ impl Need {
     }
 }
 
-/// Returns the number of replicas on this shard.
+/// Returns this shard's even share of the replicas of the log `default`.
 fn held(options: &Options) -> u64 {
-    let ring = Ring::new(options.nodes.iter().map(|(node, _)| *node));
-    let on = |placement: Placement, node: NodeId| {
-        placement.held_by(node).filter(|id| options.is_here(*id)).count() as u64
-    };
-    Placement::initial(&ring, options.partitions, options.replication)
-        .map_or(options.partitions, |placement| on(placement, options.node))
+    let shards = options.nodes.len().max(options.replication) as u64 * u64::from(options.shards.max(1));
+    (options.partitions * options.replication as u64).div_ceil(shards)
 }
 
 /// Formats a byte count for a message, rounded down to a whole unit.

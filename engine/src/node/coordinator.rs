@@ -314,7 +314,6 @@ impl Coordinator {
         if let Some(bootstrapped) = &hello.bootstrapped {
             let own = Member { node: self.options.node, incarnation: self.record.identity.incarnation };
             if bootstrapped.members.contains(&own) || self.record.identity.joined && admitted {
-                self.record.identity.seed = hello.seed;
                 let (bootstrapped, level) = (bootstrapped.clone(), hello.feature_level_used);
                 return self.become_bootstrapped(io, shard, bootstrapped, level);
             }

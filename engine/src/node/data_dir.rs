@@ -18,7 +18,7 @@ use tidelog_types::{Incarnation, ShardId};
 
 /// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
 /// the placement. It is fixed when a cluster is created.
-pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION | tidelog_cluster::PLACEMENT_VERSION << 16;
+pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION;
 
 /// Reads the identity of the configured data directory, and checks that it belongs to this node and is in its recorded
 /// place. An empty directory gets a new identity if the options allow that. A file with only one good copy is repaired
@@ -33,7 +33,7 @@ pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION | tidelog_cluster
 pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error> {
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
-    let mut identity = match Identity::load(&mut fg, &options.data_dir)? {
+    let identity = match Identity::load(&mut fg, &options.data_dir)? {
         Some(Loaded { found: Found { identity, flaw: None }, place })
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
@@ -59,15 +59,6 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             create(&mut fg, options, incarnation)?
         }
     };
-    if identity.bootstrapped.is_none() {
-        identity.seed = options.seed();
-    } else if let Some((what, used, configured)) = identity.seed.difference(&options.seed())
-        && !identity.joined
-    {
-        tracing::warn!(
-            "the configuration says {what} = {configured}, but the cluster was bootstrapped with {used}. The key has no effect after the bootstrap: `tidelog log alter default` changes the log"
-        );
-    }
     // The transport has not started, so no other operations are in flight.
     drop(fg.finish());
     Ok(identity)
@@ -288,7 +279,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
     for (what, directory, configured) in [
-        ("version of key hash and placement", u64::from(identity.key_hash), u64::from(MAP_VERSION)),
+        ("version of the key hash", u64::from(identity.key_hash), u64::from(MAP_VERSION)),
         ("[node] shards", u64::from(identity.shard_count), shards),
     ] {
         if directory != configured {
@@ -415,7 +406,6 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         node: options.node,
         incarnation,
         shard_count: options.shards_of_new(),
-        seed: options.seed(),
         key_hash: MAP_VERSION,
         bootstrapped: None,
         wal_epoch: 0,

@@ -1,8 +1,8 @@
 //! Removal of old entries: when a snapshot is due, and how far the low-water mark may rise.
 //!
 //! The mark may rise over entries below the committed log start, so only the log's own settings and its trims remove
-//! records. A log that never got settings, such as that of the consistent core, belongs to its state machine: there a
-//! durable snapshot releases entries too, up to the lowest cursor.
+//! records. The log of the consistent core has no settings and belongs to its state machine: there a durable snapshot
+//! releases entries too.
 //!
 //! Released entries are still held for a while: for the state machine, for reads in progress, and for
 //! replicas that are behind. Replicas hold entries only up to a bound in bytes and time, so a
@@ -196,7 +196,6 @@ impl Retainer {
         let mut first = match view.covered().next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
             covered if covered == may => (may, HeldBy::Snapshot),
-            covered if covered > may && !view.keeps_entries() => (may, HeldBy::Cursor),
             _ => (may, HeldBy::LogStart),
         };
         let mut hold = |at: Index, by: HeldBy| {
@@ -436,8 +435,7 @@ impl View<'_> {
         // The replica could never lead again with damaged entries that no replica has.
         let lost = self.hopeless().filter(|lost| lost.last < snapshot);
         let lost = lost.map_or(Index::ZERO, |lost| lost.last.next());
-        let free =
-            if self.keeps_entries() { Index::ZERO } else { self.first_for_cursors().unwrap_or(snapshot) };
+        let free = if self.keeps_entries() { Index::ZERO } else { snapshot };
         free.max(lost).min(snapshot)
     }
 
@@ -582,13 +580,11 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_removes_no_record_that_the_settings_or_a_cursor_keep() {
+    fn a_snapshot_removes_no_record_that_the_settings_keep() {
         let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
-        let cursor = Control::Cursor { name: "a".parse().unwrap(), offset: Some(Offset(4)), expiry_ms: 0 };
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
-        assert!(released_with(&[cursor]) <= Index(5));
     }
 
     /// Seed 766852096: the snapshot also released the deletion's own entry.

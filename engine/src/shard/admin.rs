@@ -172,7 +172,7 @@ impl Shard {
             }
         };
         let nodes = (self.options.node, &*self.node, &*self.addresses);
-        let routes = cache.page(self.clock.now, (around, self.options.partitions), nodes, target);
+        let routes = cache.page(self.clock.now, around, nodes, target);
         self.routes = cache;
         routes
     }

@@ -19,19 +19,17 @@ use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Positio
 pub(super) struct Mark {
     /// The version of the catalog.
     pub(super) version: u64,
-    /// Whether the log of the bootstrap was deleted. Its initial replicas begin at every opening until then.
-    pub(super) seed_deleted: bool,
 }
 
 impl From<Position> for Mark {
     fn from(stored: Position) -> Mark {
-        Mark { version: stored.index.get(), seed_deleted: stored.generation != Generation::ZERO }
+        Mark { version: stored.index.get() }
     }
 }
 
 impl From<Mark> for Position {
     fn from(mark: Mark) -> Position {
-        Position::new(Index(mark.version), Generation(mark.seed_deleted.into()))
+        Position::new(Index(mark.version), Generation::ZERO)
     }
 }
 
@@ -80,10 +78,6 @@ impl CatalogFollower {
         CatalogFollower { own, mark, map: None, steps: VecDeque::new(), unlisted: found }
     }
 
-    pub(super) fn mark(&self) -> Mark {
-        self.mark
-    }
-
     /// The catalog that the shard follows.
     pub(super) fn map(&self) -> Option<&Map> {
         self.map.as_deref()
@@ -111,12 +105,6 @@ impl CatalogFollower {
         held.since > self.mark.version && held.begins_on(self.own.0, self.own.1)
     }
 
-    /// Queues the drop of a partition that the mark itself shows to be deleted.
-    pub(super) fn drop_leftover(&mut self, id: PartitionId) {
-        self.unlisted.remove(&id);
-        self.steps.push_back(CatalogStep::Drop(id));
-    }
-
     /// Makes the steps for a newer catalog, once those of the previous one are done.
     pub(super) fn follow(&mut self, map: &Arc<Map>, presence: impl Fn(PartitionId) -> Presence) {
         if !self.steps.is_empty() || self.has_followed(Some(map)) {
@@ -138,11 +126,8 @@ impl CatalogFollower {
                 _ => _ = self.unlisted.insert(id),
             }
         }
-        let mark = Mark {
-            version: map.version().max(self.mark.version),
-            seed_deleted: self.mark.seed_deleted || map.fate(PartitionId(0)) == Fate::Deleted,
-        };
-        if !self.steps.is_empty() || !drops.is_empty() || mark.seed_deleted != self.mark.seed_deleted {
+        let mark = Mark { version: map.version().max(self.mark.version) };
+        if !self.steps.is_empty() || !drops.is_empty() {
             self.steps.push_back(CatalogStep::Mark(mark));
         }
         self.steps.extend(drops);
@@ -192,7 +177,7 @@ mod tests {
     }
 
     fn mark_of(map: &Map) -> Mark {
-        Mark { version: map.version(), seed_deleted: false }
+        Mark { version: map.version() }
     }
 
     fn steps(follower: &mut CatalogFollower, map: &Arc<Map>, presence: Presence) -> Vec<CatalogStep> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog_consensus::{Configuration, Health};
 use tidelog_io::Io;
 use tidelog_metadata::{Command, Core, Goal, Map};
-use tidelog_types::{Clock, Generation, Index, NodeId, PartitionId, Position};
+use tidelog_types::{Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
 
@@ -145,7 +145,17 @@ impl Shard {
                 disk_delay: &disk_delay,
             })
         });
-        let actions = self.controller.lead(clock.now, view);
+        let is_new = |view: &&CoreView<'_, PartitionReplica>| {
+            view.is_current && view.replica.core().is_some_and(|core| !core.map().is_bootstrapped())
+        };
+        let bootstrap = view.as_ref().filter(is_new).map(|view| Command::Bootstrap {
+            log: LogId(u128::from(io.random()) << 64 | u128::from(io.random())),
+            spec: self.options.default_log(),
+            nodes: sites(view.replica, None, view.nodes).into_keys().collect(),
+        });
+        let mut actions = self.controller.lead(clock.now, view);
+        // It follows the statements of the nodes, so that the placement knows their zones.
+        actions.commands.extend(bootstrap);
         self.perform(io, actions);
 
         let led = self.state.open().and_then(|open| open.replicas.partitions.led(CORE));

@@ -73,9 +73,7 @@ impl Shard {
     ) -> Result<Option<OpenedWal>, Error> {
         let bootstrapped =
             identity.bootstrapped.clone().expect("the WAL is opened once the cluster is bootstrapped");
-        self.options.adopt(identity.seed);
-        let initial_placement = InitialPlacement::new(&self.options, &bootstrapped)
-            .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
+        let initial_placement = InitialPlacement::new(&bootstrapped);
         let mut recovering = Recovering::new(self.options.node);
         let options = crate::shard::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
@@ -142,33 +140,27 @@ impl Shard {
         let (options, mark, origins) =
             (&self.options, Mark::from(wal.catalog_mark()), recovering.take_origins());
         let own = (options.node, directory);
-        let is_deleted = |id: PartitionId| mark.seed_deleted && initial_placement.is_of_seed(id);
-        // A joined node holds none of the bootstrap's replicas, even if it has the id of an initial member.
-        let seeded = initial_placement.held_by(options.node);
-        let seeded =
-            seeded.filter(|id| directory == Incarnation(0) && options.is_here(*id) && !is_deleted(*id));
-        let found: BTreeSet<PartitionId> = seeded
+        let core = PartitionOrigin::of_core(&initial_placement, PartitionId::CORE);
+        let has_core = core.is_some_and(|core| core.begins_on(own)) && options.is_here(PartitionId::CORE);
+        let found: BTreeSet<PartitionId> = has_core
+            .then_some(PartitionId::CORE)
+            .into_iter()
             .chain(wal.partitions())
             .chain(recovering.partitions())
             .chain(origins.keys().copied())
             .collect();
-        let mut catalog = CatalogFollower::new(own, mark, found.clone());
+        let catalog = CatalogFollower::new(own, mark, found.clone());
         let mut replicas = Replicas::new(directory, options.peer_bytes_max, origins);
         let mut starter = Starter {
             options,
             machines: &mut self.machines,
             table: &self.inbox.life_cycle.replicas,
-            placement: &initial_placement,
             report: self.report.as_ref(),
             cluster,
             excluded,
             clock,
         };
         for &id in &found {
-            if is_deleted(id) {
-                catalog.drop_leftover(id);
-                continue;
-            }
             let restored = recovering.take(id).map_err(|e| {
                 let why =
                     format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
@@ -184,7 +176,7 @@ impl Shard {
                 continue;
             }
             let stored = replicas.origins.get(&id).cloned();
-            match stored.or_else(|| PartitionOrigin::seeded(&initial_placement, id)) {
+            match stored.or_else(|| PartitionOrigin::of_core(&initial_placement, id)) {
                 Some(origin) if origin.begins_on(own) || restored.added() != Position::ZERO => {
                     replicas.partitions.insert(id, starter.resume(io, (id, &origin), restored, &mut others)?);
                 }

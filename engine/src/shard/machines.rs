@@ -1,7 +1,6 @@
 //! The source of a shard's state machines, and those that no replica holds.
 
 use super::MachineFactory;
-use super::recovery::InitialPlacement;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
@@ -9,6 +8,7 @@ use crate::replica::core_machine::CoreMachine;
 use crate::replica::{Machine, snapshot_files};
 use crate::services::ApplyThreads;
 use std::collections::BTreeMap;
+use tidelog_metadata::Core;
 use tidelog_types::PartitionId;
 
 /// Makes the state machines of a shard, and has the threads that call them.
@@ -25,14 +25,9 @@ impl Machines {
     }
 
     /// Makes the state machine of a partition, if it has one.
-    pub(super) fn make(
-        &mut self,
-        options: &Options,
-        (cluster, placement): (u32, &InitialPlacement),
-        name: &PartitionName,
-    ) -> Option<Machine> {
+    pub(super) fn make(&mut self, options: &Options, cluster: u32, name: &PartitionName) -> Option<Machine> {
         let machine: Box<dyn StateMachine> = match name.id {
-            PartitionId::CORE => Box::new(CoreMachine::new(placement.metadata(), options.core_fault)),
+            PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault)),
             _ => (self.factory)(name)?,
         };
         let dir = snapshot_files::dir(&options.data_dir, name.id);
@@ -48,7 +43,7 @@ impl Machines {
     pub(super) fn take_or_make(
         &mut self,
         options: &Options,
-        cluster: (u32, &InitialPlacement),
+        cluster: u32,
         name: &PartitionName,
     ) -> Option<Machine> {
         self.kept.remove(&name.id).unwrap_or_else(|| self.make(options, cluster, name))

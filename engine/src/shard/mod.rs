@@ -85,7 +85,6 @@ use crate::model::identity::{Excluded, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
-use crate::model::seed::Seed;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, Expelled, PeerShard, Transport};
@@ -273,7 +272,6 @@ impl Shard {
             shard: options.shard.get(),
             shard_count: identity.shard_count,
             ports: view.ports.clone(),
-            seed: identity.seed,
             key_hash: identity.key_hash,
             payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
             feature_level: options.feature_level,
@@ -380,6 +378,9 @@ impl Shard {
     /// it is given to the embedding program. A full disk also counts, because nothing can be committed then. This
     /// visits every replica, so a serving node must not call it in each turn.
     pub fn is_settled(&self) -> bool {
+        let is_followed = |map: &tidelog_metadata::Map| {
+            map.is_bootstrapped() && self.node.map.as_ref().is_some_and(|own| own.version() == map.version())
+        };
         self.state.lacks_space().is_some()
             || self.state.open().is_some_and(|open| {
                 open.replicas.full
@@ -393,6 +394,9 @@ impl Shard {
                                     && marks.high_water == replica.marks().last
                                     && marks.applied == marks.high_water
                                     && !p.is_restoring()
+                                    && p.core().is_none_or(|core| is_followed(core.map()))
+                                    && !(replica.lacks_settings()
+                                        && open.catalog.map().is_some_and(|map| map.held(p.id()).is_some()))
                         })
             })
     }
@@ -410,11 +414,6 @@ impl Shard {
     /// The partitions that have a replica in this shard, for checkers.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter().map(|(id, _)| id))
-    }
-
-    /// The settings with which the log `default` began, or is to begin.
-    pub fn seed(&self) -> Seed {
-        self.options.seed()
     }
 
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_metadata::Map;
-use tidelog_types::{Clock, LogName, Monotonic, NodeId, PartitionId, filled};
+use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 
 const COUNT_EVERY: Duration = Duration::from_millis(10);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -293,10 +293,8 @@ impl Monitor {
     fn cursor(&self, scene: &Scene<'_>) -> Option<String> {
         let bytes = self.census.last.replicas.cursor_bytes;
         let (id, name) = self.census.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
-        let (log, number) = match scene.open?.replicas.origins.get(&id) {
-            Some(origin) => (origin.log.as_str(), u64::from(origin.number)),
-            None => (LogName::DEFAULT, id.get()),
-        };
+        let origin = scene.open?.replicas.origins.get(&id)?;
+        let (log, number) = (&origin.log, origin.number);
         Some(format!("the cursor {name} holds {} of partition {number} of the log {log}", about(bytes)))
     }
 }

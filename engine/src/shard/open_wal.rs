@@ -171,9 +171,7 @@ impl OpenWal {
 
     /// Whether a partition without a replica here may get one, or become known, in a moment.
     pub(super) fn awaits(&self, id: PartitionId) -> bool {
-        self.initial_placement.replicas(id).is_none()
-            && self.replicas.presence(id) == Presence::Absent
-            && self.catalog.awaits(id)
+        id != PartitionId::CORE && self.replicas.presence(id) == Presence::Absent && self.catalog.awaits(id)
     }
 
     /// Whether no request or message is under way.

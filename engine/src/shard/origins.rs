@@ -1,7 +1,7 @@
 //! The origins of partitions: their names and their initial replicas.
 //!
-//! A replica needs its origin at every start, and must start without the consistent core. The partitions with which the
-//! cluster was bootstrapped have theirs from the identity ([`InitialPlacement`]). For every other partition the shard
+//! A replica needs its origin at every start, and must start without the consistent core. The core itself has
+//! its origin from the identity ([`InitialPlacement`]). For every other partition the shard
 //! copies the origin from the catalog into its WAL, before the replica writes anything.
 
 use super::recovery::InitialPlacement;
@@ -26,14 +26,10 @@ pub(super) struct PartitionOrigin {
 pub(super) type Origins = BTreeMap<PartitionId, PartitionOrigin>;
 
 impl PartitionOrigin {
-    /// The origin of a partition that has existed since the bootstrap.
-    pub(super) fn seeded(placement: &InitialPlacement, id: PartitionId) -> Option<PartitionOrigin> {
+    /// The origin of the consistent core, or `None` for any other partition.
+    pub(super) fn of_core(placement: &InitialPlacement, id: PartitionId) -> Option<PartitionOrigin> {
         let initial = placement.replicas(id)?.iter().map(|node| (*node, Incarnation(0))).collect();
-        Some(PartitionOrigin {
-            log: LogName::default(),
-            number: u32::try_from(id.get()).unwrap_or(0),
-            initial,
-        })
+        Some(PartitionOrigin { log: LogName::default(), number: 0, initial })
     }
 
     /// The origin of a partition in the catalog.

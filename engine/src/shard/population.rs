@@ -37,12 +37,12 @@ impl Shard {
         }
         for _ in 0..STEPS_PER_TURN {
             let Some(open) = self.state.open_mut() else { return Ok(()) };
-            let (replicas, placement) = (&open.replicas, &open.initial_placement);
+
             if let Some(map) = &self.node.map {
                 open.catalog.follow(map, |id| match self.options.is_here(id) {
                     false => Presence::OtherShard,
-                    true if placement.replicas(id).is_some() => Presence::Present,
-                    true => replicas.presence(id),
+                    true if id == PartitionId::CORE => Presence::Present,
+                    true => open.replicas.presence(id),
                 });
             }
             let is_done = match open.catalog.next() {
@@ -68,7 +68,6 @@ impl Shard {
             options: &self.options,
             machines: &mut self.machines,
             table: &self.inbox.life_cycle.replicas,
-            placement: &open.initial_placement,
             report: self.report.as_ref(),
             cluster: open.cluster,
             excluded: open.is_excluded,
@@ -180,8 +179,7 @@ impl Shard {
 impl OpenWal {
     /// Whether the shard knows that a partition was deleted.
     pub(super) fn is_deleted(&self, id: PartitionId) -> bool {
-        self.catalog.mark().seed_deleted && self.initial_placement.is_of_seed(id)
-            || self.catalog.map().is_some_and(|map| map.fate(id) == Fate::Deleted)
+        self.catalog.map().is_some_and(|map| map.fate(id) == Fate::Deleted)
     }
 
     /// Returns the origin of a partition for which a leader's message may begin a replica, and stores it if it is new.
@@ -190,7 +188,7 @@ impl OpenWal {
             return None;
         }
         let known = self.replicas.origins.get(&id).cloned();
-        let origin = match known.or_else(|| PartitionOrigin::seeded(&self.initial_placement, id)) {
+        let origin = match known.or_else(|| PartitionOrigin::of_core(&self.initial_placement, id)) {
             Some(origin) => origin,
             None => {
                 let origin = PartitionOrigin::listed(self.catalog.trusted()?, id)?;

@@ -6,11 +6,9 @@ use crate::model::bootstrap::Bootstrapped;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use std::collections::BTreeMap;
-use std::num::NonZeroU64;
-use tidelog_cluster::{Placement, PlacementError, Ring};
 use tidelog_consensus::{Configuration, DamagedRange, Restored};
-use tidelog_metadata::{Core, first_voters};
-use tidelog_types::{EntryMeta, Generation, Index, LogSettings, NodeId, PartitionId, Position, RecordKind};
+use tidelog_metadata::first_voters;
+use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
 use tidelog_wal::{Lost, RecoveryReport, Replay};
 
 /// Gathers what recovery replays, per partition, for the replicas.
@@ -142,33 +140,17 @@ impl Replay for Recovering {
     }
 }
 
-/// The initial replicas of the consistent core and of the partitions in the seed. Every initial member computes the same from the member list.
+/// The initial replicas of the consistent core. Every node computes the same from the list of initial members.
 #[derive(Debug)]
 pub(crate) struct InitialPlacement {
     initial_members: Vec<NodeId>,
-    placement: Placement,
-    /// The first voters of the consistent core.
     core: Vec<NodeId>,
-    /// The first settings of the log `default`.
-    settings: LogSettings,
 }
 
 impl InitialPlacement {
-    /// # Errors
-    /// If the members cannot hold so many replicas.
-    pub(crate) fn new(
-        options: &Options,
-        bootstrapped: &Bootstrapped,
-    ) -> Result<InitialPlacement, PlacementError> {
+    pub(crate) fn new(bootstrapped: &Bootstrapped) -> InitialPlacement {
         let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
-        let ring = Ring::new(initial_members.iter().copied());
-        let placement = Placement::initial(&ring, options.partitions, options.replication)?;
-        let settings = LogSettings {
-            retention_age_ms: NonZeroU64::new(options.seed().retention_age_ms),
-            retention_bytes: NonZeroU64::new(options.seed().retention_bytes),
-            ..LogSettings::UNTIL_TRIMMED
-        };
-        Ok(InitialPlacement { core: first_voters(&initial_members), initial_members, placement, settings })
+        InitialPlacement { core: first_voters(&initial_members), initial_members }
     }
 
     /// The initial members of the cluster.
@@ -176,29 +158,9 @@ impl InitialPlacement {
         &self.initial_members
     }
 
-    /// Returns a partition's initial replicas, the preferred leader first, or `None` if there is no such partition.
+    /// Returns the first voters of the core, or `None` for any other partition.
     pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
-        match partition {
-            PartitionId::CORE => Some(&self.core),
-            _ => self.placement.replicas(partition),
-        }
-    }
-
-    /// Whether a partition is one of those with which the log `default` began.
-    pub(crate) fn is_of_seed(&self, partition: PartitionId) -> bool {
-        partition.get() < self.placement.partitions()
-    }
-
-    /// The partitions with an initial replica on `node`.
-    pub(crate) fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
-        self.placement.held_by(node).chain(self.core.contains(&node).then_some(PartitionId::CORE))
-    }
-
-    /// The state of the consistent core before its first command.
-    pub(crate) fn metadata(&self) -> Core {
-        let partitions = (0..self.placement.partitions()).map(PartitionId);
-        let replicas = partitions.filter_map(|partition| Some(self.placement.replicas(partition)?.to_vec()));
-        Core::bootstrap(replicas, self.placement.replication()).with_default_settings(self.settings)
+        (partition == PartitionId::CORE).then_some(&self.core)
     }
 }
 

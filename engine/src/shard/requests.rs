@@ -125,7 +125,8 @@ impl Shard {
         let Some(open) = self.state.open() else { return false };
         // No client knows of a partition before the core's leader does.
         let core = self.core_replica().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
-        let is_unheard_of = core.is_some_and(|core| core.map().fate(partition) == Fate::Unknown);
+        let is_unheard_of = core
+            .is_some_and(|core| core.map().is_bootstrapped() && core.map().fate(partition) == Fate::Unknown);
         open.replicas.early.waits_for(partition)
             || open.awaits(partition) && !is_unheard_of && !self.stop.refuses_work()
     }
@@ -225,7 +226,7 @@ impl Shard {
     /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
     /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
     pub(super) fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
-        let is_known = open.initial_placement.replicas(partition).is_some()
+        let is_known = partition == PartitionId::CORE
             || open.replicas.origins.contains_key(&partition)
             || self.node.map.as_ref().is_some_and(|map| map.held(partition).is_some());
         if !is_known {

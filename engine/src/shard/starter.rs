@@ -2,7 +2,7 @@
 
 use super::machines::Machines;
 use super::origins::PartitionOrigin;
-use super::recovery::{InitialPlacement, is_suspect, place, replica_config};
+use super::recovery::{is_suspect, place, replica_config};
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
@@ -19,7 +19,6 @@ pub(super) struct Starter<'a> {
     pub(super) options: &'a Options,
     pub(super) machines: &'a mut Machines,
     pub(super) table: &'a ReplicaTable,
-    pub(super) placement: &'a InitialPlacement,
     pub(super) report: Option<&'a RecoveryReport>,
     pub(super) cluster: u32,
     /// Whether the node is excluded.
@@ -38,7 +37,7 @@ impl Starter<'_> {
     ) -> PartitionReplica {
         let config = replica_config(self.options, id, origin.configuration(), io.random());
         let replica = Replica::new(config, restored, self.clock);
-        let machine = self.machines.make(self.options, (self.cluster, self.placement), &origin.name(id));
+        let machine = self.machines.make(self.options, self.cluster, &origin.name(id));
         self.assemble(id, replica, machine)
     }
 
@@ -60,8 +59,7 @@ impl Starter<'_> {
         let header = Header { partition: id, covered: restored.snapshot(), cluster: self.cluster };
         let mut replica = Replica::new(config, restored, self.clock);
         replica.observe(self.clock.now, Observation::EarlierLeasePromises);
-        let machine =
-            self.machines.take_or_make(self.options, (self.cluster, self.placement), &origin.name(id));
+        let machine = self.machines.take_or_make(self.options, self.cluster, &origin.name(id));
         let mut fg = Foreground::new(io);
         open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica)?;
         others.extend(fg.finish());
@@ -71,7 +69,8 @@ impl Starter<'_> {
         Ok(partition)
     }
 
-    fn assemble(&self, id: PartitionId, replica: Replica, machine: Option<Machine>) -> PartitionReplica {
+    fn assemble(&self, id: PartitionId, mut replica: Replica, machine: Option<Machine>) -> PartitionReplica {
+        replica.environment_mut().expects_settings = id != PartitionId::CORE;
         let marks = self.table.hold(id);
         marks.note_cluster(self.cluster);
         let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);

@@ -15,7 +15,7 @@ use crate::services::Liveness;
 use crate::snapshot::PIECES_WAITING_MAX;
 use tidelog_consensus::{Peer, Replica, Role};
 use tidelog_io::Io;
-use tidelog_types::{LogName, NodeId, PartitionId, ShardId, filled};
+use tidelog_types::{NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::{ScrubStats, Slow, SlowCause, Wal};
 
 impl Shard {
@@ -46,8 +46,7 @@ impl Shard {
                     let lost = replica.followers().filter(|peer| peer.lost);
                     let (log, number) = match open.replicas.origins.get(&id) {
                         Some(origin) => (origin.log.to_string(), origin.number),
-                        None if id == PartitionId::CORE => (String::new(), 0),
-                        None => (LogName::DEFAULT.to_owned(), u32::try_from(id.get()).unwrap_or(u32::MAX)),
+                        None => (String::new(), 0),
                     };
                     let bounds = p.bounds();
                     filled!(PartitionStatus {
@@ -126,12 +125,12 @@ impl Shard {
                 .map(|_| self.options.cluster_name.clone())
                 .unwrap_or_default(),
             waiting: self.node.waiting.clone().unwrap_or_default(),
-            cluster_partitions: self.options.partitions,
+            cluster_partitions: self.node.map.as_ref().map_or(0, |map| map.first_partitions()),
             core_partition: Some(PartitionId::CORE),
             map_version: self.node.map.as_ref().map(|map| map.version()),
             feature_level: self.node.feature_level,
             feature_level_spoken: self.options.feature_level,
-            replication: u32::try_from(self.options.replication).unwrap_or(u32::MAX),
+            replication: self.node.map.as_ref().map_or(0, |map| map.replication() as u32),
             connected: self.connected_nodes(),
             partitions,
             next_partition,

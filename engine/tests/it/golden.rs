@@ -5,7 +5,6 @@
 #[path = "../../wal/tests/it/worked/mod.rs"]
 mod worked;
 
-use tidelog::internal::Seed;
 use tidelog::internal::identity::{Found, Identity};
 use tidelog_types::{Incarnation, NodeId};
 use worked::{crc, example, number, pinned};
@@ -19,7 +18,6 @@ fn identity() {
         node: NodeId(2),
         incarnation: Incarnation(0x4d),
         shard_count: 1,
-        seed: Seed { partitions: 8, replication: 3, retention_age_ms: 1000, retention_bytes: 1 << 20 },
         key_hash: 0x1_0001,
         bootstrapped: None,
         wal_epoch: 0,
@@ -37,13 +35,13 @@ fn identity() {
     for page in [&file[..4096], &file[4096..]] {
         assert_eq!(&page[..8], b"TIDELOGI");
         assert_eq!(number(page, 8, 4), u64::from(crc(&page[12..])));
-        let long: Vec<_> = [16, 24, 32, 40].iter().map(|at| number(page, *at, 8)).collect();
-        assert_eq!(long, [2, 0x4d, 0, 8], "node, incarnation, cluster, partitions");
-        let short: Vec<_> = [12, 48, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
+        let long: Vec<_> = [16, 24, 32].iter().map(|at| number(page, *at, 8)).collect();
+        assert_eq!(long, [2, 0x4d, 0], "node, incarnation, cluster");
+        let short: Vec<_> = [12, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
         assert_eq!(
             short,
-            [6, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
-            "version, replication, shards, hash, limit, name, members, log"
+            [7, 1, 0x1_0001, 2 << 20, 4, 0, 0],
+            "version, shards, hash, limit, name, members, log"
         );
         assert_eq!(&page[128..132], b"demo");
         assert_eq!(
@@ -52,8 +50,7 @@ fn identity() {
             "place"
         );
         assert_eq!(page[101], 1, "feature level");
-        assert_eq!((number(page, 496, 8), number(page, 504, 8)), (1000, 1 << 20), "retention");
-        assert!([96..101, 102..128, 132..496, 512..4096].into_iter().flatten().all(|at| page[at] == 0));
+        assert!([40..52, 96..101, 102..128, 132..4096].into_iter().flatten().all(|at| page[at] == 0));
     }
     assert_eq!(Found::decode(&file), Ok(Found { identity, flaw: None }));
 }

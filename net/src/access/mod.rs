@@ -90,6 +90,11 @@ impl Gate {
         self.roster.clone_from(roster);
     }
 
+    /// The node's copy of the map, however old it is.
+    pub(crate) fn map(&self) -> Option<&Map> {
+        self.map.as_deref()
+    }
+
     fn current_map(&self) -> Option<&Map> {
         self.map.as_deref().filter(|map| map.version() >= self.roster.access_version)
     }

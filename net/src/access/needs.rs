@@ -146,6 +146,7 @@ fn of_command(command: Command) -> Need {
         | Command::Assign(_)
         | Command::ReportDisk { .. }
         | Command::Tick
+        | Command::Bootstrap { .. }
         | Command::Admit { .. }
         | Command::Confirm(_)
         | Command::Attained(_) => nobody("send a command of the nodes"),

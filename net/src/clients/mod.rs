@@ -195,7 +195,7 @@ impl ClientServer {
         ServerHello {
             node: own.node,
             cluster: own.bootstrapped.as_ref().map(|f| f.cluster.tag()),
-            partitions: own.seed.partitions,
+            partitions: self.gate.map().map_or(0, |map| map.first_partitions()),
             shard: own.shard,
             shard_count: own.shard_count,
             in_flight_max: u32::try_from(self.limits.requests_in_flight_max).unwrap_or(u32::MAX),

@@ -11,7 +11,6 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{Ends, PeerShard};
 use tidelog_connection::{Key, jittered};
-use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
 /// Most connects in flight to the first address of a peer. One that gets no answer must not delay the next one. Each
@@ -232,14 +231,11 @@ impl Channel {
         self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(expected)
     }
 
-    /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of a
-    /// partition of the bootstrap.
+    /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of the
+    /// consistent core.
     pub(crate) fn speaks_as(&self, partition: PartitionId, ends: Ends) -> Result<(), WireError> {
         let joined = self.hello.as_ref().is_some_and(|hello| hello.joined);
-        match joined
-            && ends.from == Position::ZERO
-            && !(PARTITIONS_MAX..PartitionId::CORE.0).contains(&partition.0)
-        {
+        match joined && ends.from == Position::ZERO && partition == PartitionId::CORE {
             true => Err(WireError::Field("sending replica")),
             false => Ok(()),
         }

@@ -1,7 +1,6 @@
 //! The first frame between peers: a node's identity, process and settings.
 
 use tidelog::config::SHARDS_MAX;
-use tidelog::internal::Seed;
 use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::{OPENINGS_MAX, Opening};
@@ -41,6 +40,9 @@ const ADMITTED: u64 = 2;
 const INTRODUCES: u64 = 4;
 /// The node has several shards, and the hello has their ports.
 const SHARDED: u64 = 8;
+/// The version of everything that peers send to each other, in the upper half of that field. Version 0.1 has 0 there.
+const FORMAT: u64 = 1;
+const FORMAT_SHIFT: u32 = 32;
 
 impl PeerHello {
     /// Appends the frame.
@@ -52,14 +54,13 @@ impl PeerHello {
         let members = h.bootstrapped.as_ref().map_or(&[][..], |f| &f.members);
         assert!(members.len() <= NODES_MAX, "the configuration bounds the number of nodes");
         let mut meta = Vec::with_capacity(96 + 16 * members.len() + h.cluster_name.len());
-        for word in [h.node.0, h.incarnation.0, h.process, h.seed.partitions] {
+        for word in [h.node.0, h.incarnation.0, h.process] {
             meta.extend_from_slice(&word.to_le_bytes());
         }
         let name_len = u32::try_from(h.cluster_name.len()).unwrap_or(u32::MAX);
         for word in [
             h.shard,
             h.shard_count,
-            h.seed.replication,
             h.key_hash,
             h.payload_bytes_max,
             h.feature_level & LEVEL_MAX | h.feature_level_used << LEVEL_SHIFT,
@@ -71,9 +72,6 @@ impl PeerHello {
         meta.extend_from_slice(&h.bootstrapped.as_ref().map_or(0, |f| f.cluster.0).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(members.len()).unwrap_or(u32::MAX).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(h.openings.len()).unwrap_or(u32::MAX).to_le_bytes());
-        for word in [h.seed.retention_age_ms, h.seed.retention_bytes] {
-            meta.extend_from_slice(&word.to_le_bytes());
-        }
         for member in members {
             meta.extend_from_slice(&member.node.0.to_le_bytes());
             meta.extend_from_slice(&member.incarnation.0.to_le_bytes());
@@ -105,7 +103,8 @@ impl PeerHello {
             (self.introduces, INTRODUCES),
             (sharded, SHARDED),
         ];
-        let marks = marks.iter().filter(|(set, _)| *set).fold(0, |all, (_, mark)| all | mark);
+        let marks =
+            marks.iter().filter(|(set, _)| *set).fold(FORMAT << FORMAT_SHIFT, |all, (_, mark)| all | mark);
         put_frame(
             out,
             FrameKind::Hello,
@@ -119,20 +118,22 @@ impl PeerHello {
     /// # Errors
     /// If the frame is not a valid hello.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<PeerHello, WireError> {
-        let [attempt, to_shard, to_process, excluded @ (0 | 1), marks @ 0..=15] = header.fields else {
+        let [attempt, to_shard, to_process, excluded, marks] = header.fields;
+        if marks >> FORMAT_SHIFT != FORMAT {
+            return Err(WireError::PeerFormat { found: marks >> FORMAT_SHIFT, own: FORMAT });
+        }
+        let (0 | 1, marks @ 0..=15) = (excluded, marks ^ FORMAT << FORMAT_SHIFT) else {
             return Err(WireError::Field("unused fields of a hello"));
         };
         let to_shard = u32::try_from(to_shard).map_err(|_| WireError::Field("shard spoken to"))?;
         let mut r = Reader::new(meta);
-        let (node, incarnation, process, partitions) =
-            (NodeId(r.u64()?), Incarnation(r.u64()?), r.u64()?, r.u64()?);
-        let (shard, shard_count, replication, key_hash) = (r.u32()?, r.u32()?, r.u32()?, r.u32()?);
+        let (node, incarnation, process) = (NodeId(r.u64()?), Incarnation(r.u64()?), r.u64()?);
+        let (shard, shard_count, key_hash) = (r.u32()?, r.u32()?, r.u32()?);
         let (payload_bytes_max, levels, heartbeat_ms) = (r.u32()?, r.u32()?, r.u32()?);
         let name_len = r.len()?;
         let cluster = ClusterId(r.u64()?);
         let member_count = r.len()?;
         let opening_count = r.len()?;
-        let seed = Seed { partitions, replication, retention_age_ms: r.u64()?, retention_bytes: r.u64()? };
         if member_count > NODES_MAX {
             return Err(WireError::Field("number of members"));
         }
@@ -198,7 +199,6 @@ impl PeerHello {
             shard,
             shard_count,
             ports,
-            seed,
             key_hash,
             payload_bytes_max,
             feature_level: levels & LEVEL_MAX,

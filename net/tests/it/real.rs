@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
-use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
@@ -46,7 +45,6 @@ impl Server {
                 incarnation: Incarnation(1),
                 process: io.random(),
                 shard_count: 1,
-                seed: Seed { partitions: 1, replication: 1, ..Seed::default() },
                 key_hash: 1,
                 payload_bytes_max: 2 << 20,
                 feature_level: 1,
@@ -243,7 +241,6 @@ fn an_address_in_use_is_said() {
         incarnation: Incarnation(1),
         process: 1,
         shard_count: 1,
-        seed: Seed { partitions: 1, replication: 1, ..Seed::default() },
         key_hash: 1,
         payload_bytes_max: 2 << 20,
         feature_level: 1,

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
-use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
@@ -184,12 +183,6 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                     Vec::new()
                 } else {
                     (0..=h[1] % 64).map(|shard| (h[7] % 60_000 + shard) as u16).collect()
-                },
-                seed: Seed {
-                    partitions: w[3],
-                    replication: h[2],
-                    retention_age_ms: w[0],
-                    retention_bytes: w[1],
                 },
                 key_hash: h[3],
                 payload_bytes_max: h[4],

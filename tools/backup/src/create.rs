@@ -176,7 +176,7 @@ impl Backup<'_> {
         let end = remote.read(Start::End, None, 1).await?.bounds.end;
         let pieces: Vec<_> = repeat(is_lost, || remote.snapshot(end).try_collect()).await?;
         let bytes = Vec::from_iter(pieces.iter().map(|(_, piece)| piece.payload())).concat();
-        let mut core = Core::bootstrap([], 1);
+        let mut core = Core::default();
         let other =
             |error| Error::Refused(format!("{error}: take the backup with the version that the nodes run"));
         core.restore(&mut &bytes[..]).map_err(other)?;

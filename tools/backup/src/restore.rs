@@ -15,9 +15,9 @@ use futures_util::future::{OptionFuture, join};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_client::{Client, LogInfo, LogRefusal, LogState};
-use tidelog_metadata::{Command, DEFAULT_LOG_ID, LogSpec};
+use tidelog_metadata::{Command, LogSpec};
 use tidelog_protocol::{Bounds, Operation};
-use tidelog_types::{Era, LogSettings, Offset, Offsets, Suspended};
+use tidelog_types::{Era, LogName, LogSettings, Offset, Offsets, Suspended};
 
 /// The eras between a backup and its restoration. The original cluster may have gone through two recoveries since.
 const ERAS_SKIPPED: u64 = 8;
@@ -213,7 +213,7 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Fails unless a log is being deleted, or is the bootstrap's and has never had a record.
+/// Fails unless a log is being deleted, or is `default` and has never had a record.
 async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
     if log.state == LogState::Deleting {
         return Ok(());
@@ -222,7 +222,7 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
             "another restore has begun the log {0}. Repeat that one with its --backup and --until, or run `tidelog log delete {0}`",
             log.name
         )));
-    } else if log.id == DEFAULT_LOG_ID {
+    } else if log.name == LogName::DEFAULT {
         let all = each(REQUESTS_MAX, Remote::all_of(client, log).map(async |remote| remote.describe().await))
             .await?;
         if all.iter().all(|partition| partition.bounds.end == Offset::ZERO) {

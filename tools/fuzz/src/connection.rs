@@ -9,7 +9,7 @@ use tidelog::config::{Config, InitialMember};
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::request::{Request, RequestError};
 use tidelog::internal::transport::{Event, Transport};
-use tidelog::internal::{Commands, Node, Options, Seed, Turn};
+use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog_connection::{ByteLayer, LayerFactory};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, RecvBuffer, Wait};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
@@ -152,7 +152,6 @@ pub fn peer_hello(node: u64) -> PeerHello {
         incarnation: Incarnation(node),
         process: node,
         shard_count: 1,
-        seed: Seed { partitions: 8, replication: 3, ..Seed::default() },
         feature_level: 1,
         heartbeat_ms: 50,
         bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members }),

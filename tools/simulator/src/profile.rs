@@ -240,6 +240,10 @@ impl Profile {
         let wild = profile.leases.is_none() && random.below(4) == 0;
         profile.wild_clocks = wild.then(|| random.between((10_000, 100_000)));
         profile.fences_kept = [0, 1, 1024][random.below(3) as usize];
+        // Only a log that is shortened makes a state machine depend on its snapshots.
+        if profile.machines && !profile.takes_new_nodes() && !profile.has_retention() {
+            profile.retention.bytes = Some(96 << 10);
+        }
         profile
     }
 

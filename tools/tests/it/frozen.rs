@@ -1,4 +1,4 @@
-//! Every build must read what each release wrote: data directories, a backup and frames.
+//! Every build must restore the backup of version 0.1, understand its clients' frames, and refuse its directories and peers.
 //!
 //! `tools/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
 
@@ -96,24 +96,34 @@ fn includes(found: &Value, expected: &Value) -> bool {
     }
 }
 
+/// The content of all files below a path.
+fn files(path: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
+    match path.is_dir() {
+        true => entries(path).flat_map(|path| files(&path)).collect(),
+        false => [(path.into(), fs::read(path).unwrap())].into(),
+    }
+}
+
+fn points_to_a_restore(message: &str) -> bool {
+    message.contains("`tidelog backup create`") && message.contains("`tidelog restore`")
+}
+
 #[test]
-fn a_node_goes_on_with_the_directory_of_each_release() {
+fn a_directory_of_an_earlier_format_is_refused_untouched() {
     for release in Release::all() {
-        release.done("wal verify data1");
-        let records = release.done("wal dump data1");
-        for kind in ["checkpoint_end", "summary", "snapshot_mark"] {
-            assert!(records.iter().any(|record| record["kind"] == kind), "the WAL has no {kind}");
+        let directory = release.dir.path().join("data1");
+        let before = files(&directory);
+        for line in [
+            "serve --config data1.toml",
+            "node adopt data1",
+            "wal verify data1",
+            "wal dump data1",
+            "wal repair data1",
+        ] {
+            let said = run(&mut release.command(line), Vec::new());
+            assert!(said.code == 1 && points_to_a_restore(&said.stderr), "{line}: {said:?}");
+            assert!(files(&directory) == before, "{line} has changed the directory");
         }
-        let nodes = release.serve();
-        release.expected.iter().for_each(|expected| release.compare(expected));
-        release.done("append --log orders --session import --first-sequence 8");
-        for node in nodes {
-            node.signal(nix::sys::signal::SIGKILL);
-            // A node also starts without its checkpoints and its small files. Only its log shows that.
-            let (_, log) = node.wait_end();
-            assert!(log.contains("from the checkpoint") && !log.contains("damaged"), "{log}");
-        }
-        release.done("wal verify data1");
     }
 }
 
@@ -152,19 +162,11 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
     match header.kind {
         FrameKind::Keepalive => {}
         FrameKind::Hello => {
-            let hello = wire::PeerHello::decode(header, meta)?.hello;
-            parts.push(format!("node {} of {}", hello.node, hello.cluster_name));
-            parts.extend(hello.statement.map(|statement| statement.address.to_string()));
+            assert!(points_to_a_restore(&wire::PeerHello::decode(header, meta).unwrap_err().to_string()));
         }
         FrameKind::Refused => parts.push(format!("{:?}", wire::Refusal::decode(header, meta)?.code)),
-        FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
-        FrameKind::Append => {
-            for append in wire::decode_appends(meta, payload) {
-                parts.extend(texts(&append?.1));
-            }
-        }
-        FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
-        FrameKind::ShardHeartbeat => _ = wire::decode_shard_heartbeat(header, meta)?,
+        // A peer of that version does not get so far.
+        FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat => {}
         FrameKind::ClientHello => parts.push(wire::decode_client_hello(header, meta)?),
         FrameKind::ServerHello => {
             parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
@@ -210,8 +212,7 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
 }
 
 /// Kinds of frames, and content, that the lines `TALK` of the script cause.
-const TALK: &str = "Hello node 2 of frozen, Hello 127.63.0.1:7102, Messages, ShardHeartbeat, Append plain, \
-    Append in-session, Append conditional, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
+const TALK: &str = "Hello, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
     AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
     Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, Snapshot, Transfer, \
     Drain, AcceptTime, Admit, Query, Routes, Operate, Export, Import, Forget, PrepareRecovery, Recover";

@@ -4,7 +4,6 @@ use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use tidelog::internal::Seed;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
@@ -466,11 +465,6 @@ fn with_identity(data_dir: &Path, replication: u64) {
         node: NodeId(1),
         incarnation: Incarnation(7),
         shard_count: 1,
-        seed: Seed {
-            partitions: 2,
-            replication: u32::try_from(replication).expect("few"),
-            ..Seed::default()
-        },
         key_hash: tidelog::internal::MAP_VERSION,
         bootstrapped: Some(Bootstrapped { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
         wal_epoch: 1,

@@ -11,6 +11,8 @@ pub struct Environment {
     /// The number of the next shard heartbeat, which is sent after all current input. Set it before reads, and before
     /// messages to a leader.
     pub next_shard_heartbeat: u64,
+    /// Whether the partition belongs to a log, whose settings precede its records. The consistent core has none.
+    pub expects_settings: bool,
     /// Whether the partition has a state machine on this node, which needs every entry or a snapshot.
     pub has_state_machine: bool,
     /// Whether that state machine is behind the log's base, and waits for a peer's snapshot. The replica does not stand

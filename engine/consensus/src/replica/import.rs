@@ -13,7 +13,6 @@ use super::rules::Rules;
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::Refused;
 use crate::state::partition::ImportedState;
-use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{
     Clock, Control, EntryMeta, Era, Fence, Generation, Import, Index, Offset, PartitionId, RecordKind,
     ReplicatedMs, ResourceId,
@@ -29,14 +28,11 @@ const ERA_STEP_MAX: u64 = 12;
 const NOT_RESTORING: Refused = Refused::Import("the log is not being restored");
 
 impl Replica {
-    /// Whether this is a created partition whose log has no settings yet. The partitions of the bootstrap have lower
-    /// ids, and need none.
+    /// Whether this is a partition of a log that has no settings yet.
     #[inline]
     pub fn lacks_settings(&self) -> bool {
         let state = || self.log.newest_state();
-        (PARTITIONS_MAX..PartitionId::CORE.0).contains(&self.partition.0)
-            && state().settings_version().is_none()
-            && !state().is_deleted()
+        self.environment.expects_settings && state().settings_version().is_none() && !state().is_deleted()
     }
 
     /// Admits an entry of a backup, and orders [`LogOpKind::Append`] for it. Returns `None` if the log has it already.
@@ -196,14 +192,10 @@ mod tests {
 
     /// Returns the only voter of a created partition with its first settings.
     fn leader(suspended: Suspended) -> Replica {
-        let config = Config {
-            partition: PartitionId(PARTITIONS_MAX),
-            uncommitted_entries_max: 99,
-            uncommitted_bytes_max: 9999,
-            ..config()
-        };
+        let config = Config { uncommitted_entries_max: 99, uncommitted_bytes_max: 9999, ..config() };
         let (mut replica, mut effects) =
             (Replica::new(config, Restored::default(), CLOCK), Effects::default());
+        replica.environment_mut().expects_settings = true;
         replica.campaign_now(CLOCK, &mut effects);
         replica.durable(CLOCK, effects.append[0].ticket, &mut effects);
         let settings = LogSettings { suspended, ..LogSettings::default() };

@@ -6,14 +6,14 @@
 
 use super::Map;
 use crate::catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
-use crate::command::Outcome;
+use crate::command::{ITEMS_MAX, Outcome};
 use crate::ids::PartitionIds;
 use crate::plan::Site;
 use crate::query::LogView;
 use crate::table::Held;
 use std::collections::BTreeMap;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{Incarnation, LogId, NodeId, PartitionId, PrincipalId};
+use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalId};
 
 /// The number of replicas of a log whose creator names none, unless the cluster began with more.
 const REPLICAS_USUAL: u32 = 3;
@@ -25,6 +25,22 @@ impl Map {
     /// Returns the outcome of a command for a log. A log that is gone by now is described as it was.
     pub(super) fn outcome(&self, result: Result<LogInfo, LogRefusal>) -> Outcome {
         result.map_or_else(Outcome::LogRefused, |log| Outcome::Log(LogView::with_pending(self, &log)))
+    }
+
+    /// Creates the log `default`, once in the life of a cluster. Returns whether the map changed.
+    pub(super) fn create_first_log(&mut self, id: LogId, spec: LogSpec, nodes: &[NodeId]) -> bool {
+        if self.is_bootstrapped() {
+            return false;
+        }
+        let sites = nodes.iter().take(ITEMS_MAX).map(|node| (*node, Site { is_up: true })).collect();
+        let hosts = u32::try_from(self.hosts(&sites).count()).unwrap_or(u32::MAX);
+        self.replication = spec.replicas.unwrap_or(REPLICAS_USUAL).min(hosts).max(1);
+        self.version += 1;
+        let spec = LogSpec { replicas: Some(self.replication), ..spec };
+        // The configuration has checked the shape. A refusal must not keep other logs from being created.
+        _ = self.create_log(id, PrincipalId::NONE, LogName::DEFAULT.into(), spec, &sites);
+        self.ids.rise_above(PARTITIONS_MAX);
+        true
     }
 
     /// Creates a log. A repetition finds its own id, and changes nothing.

@@ -2,7 +2,6 @@ use super::*;
 use crate::register::tests::set_zone;
 use crate::{Command, Stall, stalls};
 use proptest::prelude::*;
-use tidelog_cluster::Placement;
 use tidelog_types::{Generation, Index};
 
 /// A cluster whose partitions carry out every order at once.
@@ -16,12 +15,17 @@ struct Cluster {
 
 impl Cluster {
     fn new(initial_members: u64, partitions: u64, replication: usize) -> Cluster {
-        let ring = Ring::new((1..=initial_members).map(NodeId));
-        let placement = Placement::initial(&ring, partitions, replication).unwrap();
-        let voters = (0..partitions).map(|p| placement.replicas(PartitionId(p)).unwrap().to_vec());
-        let mut map = Map::bootstrap(voters, replication);
-        let reports = map.all().map(|(partition, held)| (partition, held.members.clone())).collect();
-        map.apply(Command::Report(reports));
+        let spec = crate::LogSpec {
+            partitions: partitions as u32,
+            replicas: Some(replication as u32),
+            ..Default::default()
+        };
+        let mut map = Map::default();
+        map.apply(Command::Bootstrap {
+            log: Default::default(),
+            spec,
+            nodes: (1..=initial_members).map(NodeId).collect(),
+        });
         let sites = (1..=initial_members).map(|node| (NodeId(node), Site { is_up: true })).collect();
         Cluster { map, sites, entries: 0, moved: 0 }
     }

@@ -107,7 +107,7 @@ pub struct ServerHello {
     /// The tag of the node's cluster, which every record also carries, or `None` before bootstrap. Clients never get
     /// the cluster's id.
     pub cluster: Option<u32>,
-    /// Number of partitions of the cluster.
+    /// Number of the partitions whose ids begin at 0, or 0 if the node does not know it yet.
     pub partitions: u64,
     /// The shard that was reached.
     pub shard: u32,

@@ -52,6 +52,16 @@ pub enum WireError {
     /// The frame has another version.
     #[error("frame version {0} is not known to this version ({VERSION})")]
     Version(u8),
+    /// A peer runs a version with other formats.
+    #[error(
+        "nodes with the peer formats {found} and {own} cannot run together (version 0.1 has format 0). Run `tidelog backup create` with the older version, and `tidelog restore` into a new cluster of the newer one"
+    )]
+    PeerFormat {
+        /// The peer's format.
+        found: u64,
+        /// This program's format.
+        own: u64,
+    },
     /// The frame has a kind that this version does not know.
     #[error("frame kind {0} is not known to this version")]
     Kind(u8),

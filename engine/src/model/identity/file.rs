@@ -183,7 +183,7 @@ impl Identity {
             let next = match why {
                 FileError::NotKnown { why: IdentityError::Version(found @ ..VERSION), .. } => {
                     let why = format!(
-                        "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Read its records with the version that wrote them, or use another [node] data_dir"
+                        "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
                     );
                     return Error::Directory { path: directory.to_owned(), why };
                 }

@@ -34,9 +34,9 @@ pub(super) const ROUTES_MIN: usize = 4096;
 /// The time for which an unused route is kept in any case.
 const ROUTE_LASTS: Duration = Duration::from_secs(30);
 
-/// Whether a partition can exist in a cluster whose bootstrap created `seeded` ones. Later ids begin at the limit.
-pub(super) fn may_exist(seeded: Option<NonZeroU64>, partition: PartitionId) -> bool {
-    seeded.is_some_and(|count| partition.0 < count.get() || partition.0 >= PARTITIONS_MAX)
+/// Whether a partition can exist in a cluster whose first log began with `first` ones. Later ids begin at the limit.
+pub(super) fn may_exist(first: Option<NonZeroU64>, partition: PartitionId) -> bool {
+    first.is_none_or(|count| partition.0 < count.get() || partition.0 >= PARTITIONS_MAX)
 }
 
 /// Statistics of a client's routing.
@@ -99,9 +99,8 @@ impl ClientCore {
         // A route with requests under way stays as it is: later requests would overtake them.
         let placed = self.requests.iter().filter(|(_, asked)| asked.place != Place::Waiting);
         let in_use: FixedSet<RouteKey> = placed.map(|(_, asked)| asked.route).collect();
-        let seeded = self.partitions;
-        for (partition, way, address) in
-            routes.known().filter(|(partition, ..)| may_exist(seeded, *partition))
+        let first = self.partitions;
+        for (partition, way, address) in routes.known().filter(|(partition, ..)| may_exist(first, *partition))
         {
             let (key, address) = (RouteKey::Leader(partition), self.met.meant(address, from));
             if let Way::Replica(host) | Way::Leader(host) = way {

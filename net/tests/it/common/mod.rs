@@ -7,7 +7,6 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::Seed;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
@@ -215,7 +214,6 @@ pub(crate) fn hello(node: u64) -> Hello {
         node: NodeId(node),
         incarnation: directory(node),
         shard_count: 1,
-        seed: Seed { partitions: 8, replication: 3, ..Seed::default() },
         key_hash: 1,
         payload_bytes_max: 2 << 20,
         feature_level: 1,

@@ -4,7 +4,7 @@ pub(crate) mod cluster;
 
 use crate::common::{MS, PORT, SECOND};
 use cluster::Cluster;
-use tidelog_metadata::{Command, DEFAULT_LOG_ID, LogRefusal, LogSpec, LogState};
+use tidelog_metadata::{Command, LogRefusal, LogSpec, LogState};
 use tidelog_net::client::Error;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_protocol::{Level, Reply, Request, RequestError};
@@ -96,7 +96,8 @@ fn a_restart_keeps_the_live_logs_and_brings_no_deleted_one_back() {
         let ((log, deleted), (_, kept)) = (cluster.create("deleted"), cluster.create("kept"));
         cluster.append(deleted, "a").unwrap();
         cluster.delete(log);
-        cluster.delete(DEFAULT_LOG_ID);
+        let first = cluster.log("default").unwrap().info.id;
+        cluster.delete(first);
         let is_gone =
             |c: &Cluster| (1..=size).all(|node| !c.has(node, deleted) && !c.has(node, PartitionId(0)));
         cluster.until("the replicas to go", is_gone);

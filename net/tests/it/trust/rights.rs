@@ -3,7 +3,7 @@
 use super::*;
 use crate::common::{PORT, SECOND};
 use Right::*;
-use tidelog_metadata::{DEFAULT_LOG_ID as LOG, LogSpec, Query};
+use tidelog_metadata::{LogSpec, Query};
 use tidelog_net::Target;
 use tidelog_protocol::{Export, Level, Operation, Request};
 use tidelog_types::*;
@@ -12,7 +12,7 @@ const BY_PREFIX: [Right; 7] =
     [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
 /// Requests about names that begin with `def`, each with the rights below `admin` that allow it.
-fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
+fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
     let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
@@ -29,8 +29,8 @@ fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
             vec![
                 operate(P, Operation::Describe),
                 query(Query::Log("default".into())),
-                query(Query::LogById(LOG)),
-                query(Query::Settled(LOG)),
+                query(Query::LogById(log)),
+                query(Query::Settled(log)),
             ],
         ),
         (
@@ -43,8 +43,8 @@ fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(P, Operation::TakeOver { key: SessionKey(2), token: None }),
                 operate(P, Operation::Seal { fence: None }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
-                command(Command::alter_log(LOG, None, LogSpec { partitions: 2, ..LogSpec::default() })),
-                command(Command::DeleteLog { log: LOG, force: true }),
+                command(Command::alter_log(log, None, LogSpec { partitions: 2, ..LogSpec::default() })),
+                command(Command::DeleteLog { log, force: true }),
             ],
         ),
         (
@@ -148,6 +148,7 @@ fn each_request_needs_its_right_and_a_denied_one_changes_nothing() {
     let pki = Pki::new();
     for right in BY_PREFIX.into_iter().chain([Observe]) {
         let mut cluster = pki.cluster(1);
+        let log = cluster.log("default").unwrap().info.id;
         cluster.change("shop", AccountChange::Grant(grants(&BY_PREFIX, "other")));
         cluster.enrol(&pki, "shop", &[right], if right == Observe { "" } else { "def" });
         let state = |cluster: &mut Cluster| {
@@ -160,7 +161,7 @@ fn each_request_needs_its_right_and_a_denied_one_changes_nothing() {
         };
         let (logs, mut denials) = state(&mut cluster);
         let (allowed, denied): (Vec<_>, Vec<_>) =
-            requests().into_iter().partition(|(rights, _)| rights.contains(&right));
+            requests(log).into_iter().partition(|(rights, _)| rights.contains(&right));
         for request in denied.into_iter().flat_map(|(_, requests)| requests) {
             let result = cluster.ask(request.clone());
             assert!(is_denied(&result), "{right:?} allows {request:?}: {result:?}");
@@ -258,7 +259,9 @@ fn the_core_checks_the_right_to_a_log_that_the_node_did_not_know() {
     let grant =
         Command::Account { name: "shop".into(), change: AccountChange::Grant(grants(&[OwnLogs], "shop")) };
     core.apply(Position::ZERO, &grant.encode());
-    let delete =
-        Command::with_author(&Command::DeleteLog { log: LOG, force: true }.encode(), PrincipalId::of("shop"));
+    let delete = Command::with_author(
+        &Command::DeleteLog { log: LogId(0), force: true }.encode(),
+        PrincipalId::of("shop"),
+    );
     assert!(matches!(core.apply(Position::ZERO, &delete), Outcome::Denied(_)));
 }

@@ -114,10 +114,7 @@ fn records_that_the_log_has_lost_do_not_enter_a_later_backup() {
     let cut = old.run(old.client().cluster().open_log("cut")).unwrap();
     append(&mut old, &cut.partition(0), 3, 20);
     for (path, content) in place.files() {
-        place.set(
-            &path.replace(&tidelog_metadata::DEFAULT_LOG_ID.to_string(), &cut.id().to_string()),
-            Some(content),
-        );
+        place.set(&path.replace(&log.id().to_string(), &cut.id().to_string()), Some(content));
     }
     place.back_up(&mut old);
     place.restore(&mut old, only("cut", "copy")).unwrap();

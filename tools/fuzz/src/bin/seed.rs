@@ -2,7 +2,6 @@
 
 use core::time::Duration;
 use std::path::Path;
-use tidelog::internal::Seed;
 use tidelog::internal::address_book::put_statement;
 use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
@@ -105,7 +104,6 @@ fn main() {
         node: NodeId(2),
         incarnation: Incarnation(72),
         shard_count: 1,
-        seed: Seed { partitions: 8, replication: 3, ..Seed::default() },
         key_hash: tidelog::internal::MAP_VERSION,
         bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,

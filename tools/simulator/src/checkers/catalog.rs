@@ -122,7 +122,7 @@ impl Catalog {
     /// Learns the partitions of a map. No id passes to another log or comes back, and none goes without a deletion.
     pub(super) fn learn(&mut self, map: &Map, now: u64, commits: &mut Commits) -> Verdict {
         let is_newest = self.versions.last() < Some(&map.version());
-        if !self.versions.insert(map.version()) {
+        if !map.is_bootstrapped() || !self.versions.insert(map.version()) {
             return Ok(());
         }
         for (id, held) in map.all() {

@@ -4,7 +4,6 @@
 //! read shows the entries that were acknowledged longer ago than its staleness, by true time. The result of an append
 //! is that of its own entry.
 
-use super::catalog::is_created;
 use super::commit::{Commits, Committed};
 use super::ledger::appends;
 use super::violation::{Verdict, broken, ensure};
@@ -232,11 +231,9 @@ impl History {
         Ok(())
     }
 
-    /// Checks that a reader is told of no start that the log does not have. In the log `default`, a snapshot may have
-    /// removed more than that.
+    /// Checks that a reader is told of no start that the log does not have.
     pub(crate) fn begins_at(&self, partition: u64, first: u64, commits: &Commits) -> Verdict {
-        let by_snapshot = self.machines && !is_created(partition);
-        ensure(42, by_snapshot || commits.is_trimmed_to(partition, first), || {
+        ensure(42, commits.is_trimmed_to(partition, first), || {
             format!(
                 "partition {partition}: a client is told that the records below {first} are removed; committed is {:?}",
                 commits.state(partition)

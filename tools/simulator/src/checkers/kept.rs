@@ -74,7 +74,7 @@ impl Kept {
         ensure(10, low <= covered, || {
             format!("{}: it keeps entries from {low} on, {covered} is covered", here())
         })?;
-        ensure(42, low.0 <= newest || !super::catalog::is_created(partition), || {
+        ensure(42, low.0 <= newest || partition == tidelog_types::PartitionId::CORE.get(), || {
             let state = commits.state(partition);
             format!("{}: it keeps entries from {low} on, and the log begins at {newest}: {state:?}", here())
         })?;

@@ -84,7 +84,7 @@ impl Hostile {
     pub(crate) fn new(
         world: &World,
         id: u64,
-        hello: Hello,
+        (hello, partitions): (Hello, u64),
         others: Vec<(u64, SocketAddr)>,
         habits: Habits,
         random: Random,
@@ -98,7 +98,7 @@ impl Hostile {
             io,
             random,
             habits,
-            partitions: hello.seed.partitions,
+            partitions,
             hello,
             others,
             listener: None,

@@ -212,7 +212,7 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
         0 => hello.incarnation = Incarnation(random.bits()),
         1 => hello.bootstrapped = None,
         2 => hello.excluded = true,
-        3 => hello.seed.partitions = random.below(6),
+        3 => hello.key_hash = random.below(6) as u32,
         4 => hello.shard = random.below(3) as u32,
         5 => said.to_shard = random.below(3) as u32,
         6 => said.to_process = random.bits(),

@@ -82,7 +82,8 @@ impl Run {
         let mut random = Random::new(self.random.bits());
         let habits = self.habits.take().unwrap_or_else(|| Habits::draw(&mut random));
         self.outlived.runs = 1;
-        self.hostile = Some(Hostile::new(&self.world, liar, hello, others, habits, random));
+        self.hostile =
+            Some(Hostile::new(&self.world, liar, (hello, self.profile.partitions), others, habits, random));
         let began = self.world.now();
         self.let_it_act(liar)?;
         let acted = self.world.now() - began;

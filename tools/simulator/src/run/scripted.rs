@@ -544,7 +544,9 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
     assert!(is_full(&stage) && lag(&stage) > 30, "it stays full, and behind");
     let settings = LogSettings { retention_bytes: NonZeroU64::new(64 << 10), ..LogSettings::default() };
     let spec = LogSpec { partitions: 1, replicas: None, settings };
-    stage.run.workload.command_core(&Command::alter_log(tidelog_metadata::DEFAULT_LOG_ID, None, spec));
+    let map = stage.run.cluster.nodes[&leader].process.as_ref().unwrap().node().shard().partition_map();
+    let log = map.unwrap().held(PARTITION).unwrap().log;
+    stage.run.workload.command_core(&Command::alter_log(log, None, spec));
     assert!(stage.until(5_000, |stage| stage.replica(leader).state().settings() == settings));
     for id in [1, 2, 3] {
         stage.crash(id);

@@ -1,6 +1,6 @@
 use super::*;
 use crate::register::tests::{admission, set_zone};
-use crate::{ANSWER_BYTES_MAX, Answer, Command, Core, DEFAULT_LOG_ID, Fate, Members, Query, Reason, plan};
+use crate::{ANSWER_BYTES_MAX, Answer, Command, Core, Fate, Members, Query, Reason, plan};
 use std::num::NonZeroU64;
 use tidelog_types::{Generation, Index, LogSettings, Position};
 
@@ -137,10 +137,7 @@ fn bad_input_is_refused_and_changes_nothing() {
     ] {
         assert!(matches!(create(spec), LogRefusal::Invalid(_)), "{spec:?}");
     }
-    assert!(matches!(
-        cluster.order(Command::alter_log(DEFAULT_LOG_ID, None, usual)),
-        Err(LogRefusal::Invalid(_))
-    ));
+    assert!(matches!(cluster.order(Command::alter_log(LogId(0), None, usual)), Err(LogRefusal::Invalid(_))));
     assert_eq!(cluster.order(Command::alter_log(LogId(9), None, usual)), Err(LogRefusal::NotFound));
     assert_eq!(cluster.delete(LogId(9)), Err(LogRefusal::NotFound));
 }
@@ -184,15 +181,23 @@ fn an_alteration_can_be_repeated_and_does_not_undo_a_later_one() {
 }
 
 #[test]
-fn the_seed_of_the_default_log_is_older_than_its_first_alteration() {
-    let mut cluster = Cluster::new(3);
-    assert_eq!(cluster.core.clone().with_default_settings(aged(0)), cluster.core, "no entry is needed");
-    cluster.core = cluster.core.with_default_settings(aged(5));
-    let seeded = cluster.describe("default").unwrap().info;
-    assert_eq!((seeded.version, seeded.settings, seeded.pending), (1, aged(5), 2));
-    let altered =
-        cluster.order(Command::alter_log(seeded.id, None, LogSpec { settings: aged(0), ..seeded.spec() }));
-    assert!(altered.unwrap().version > seeded.version);
+fn the_first_log_is_created_once_and_before_all_others() {
+    let mut cluster = Cluster { core: Core::default(), ..Cluster::new(3) };
+    let spec = LogSpec { partitions: 2, replicas: Some(5), settings: aged(5) };
+    let bootstrap = |log| Command::Bootstrap { log: LogId(log), spec, nodes: [1, 2, 3].map(NodeId).into() };
+    assert!(matches!(cluster.apply(Command::create_log(LogId(9), "early", spec)), Outcome::NotYet(_)));
+    assert_eq!(
+        cluster.core.answer(&Query::Log("default".into())),
+        None,
+        "the absence of a log is not known yet"
+    );
+    cluster.apply(bootstrap(7));
+    let first = cluster.describe("default").unwrap().info;
+    assert_eq!((first.id, first.replicas, first.settings, first.pending), (LogId(7), 3, aged(5), 2));
+    assert!(first.partitions.iter().eq([0, 1].map(PartitionId)));
+    cluster.apply(Command::DeleteLog { log: first.id, force: true });
+    cluster.apply(bootstrap(8));
+    assert_eq!(cluster.describe("default"), None);
 }
 
 #[test]
