@@ -8,7 +8,7 @@ use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use tidelog_types::{LogId, LogName, LogSettings, PrincipalId};
+use tidelog_types::{Era, LogId, LogName, LogSettings, NodeId, PartitionId, PrincipalId};
 
 /// The number of deleted logs whose ids are remembered, so that a late copy of their creation is refused.
 const DELETED_MAX: usize = 1024;
@@ -76,6 +76,13 @@ pub struct LogInfo {
 }
 
 impl LogInfo {
+    /// Returns a log without partitions, whose settings remove nothing.
+    pub(crate) fn new(id: LogId, name: String, owner: PrincipalId, version: u64, replicas: u32) -> LogInfo {
+        let (state, settings, partitions) =
+            (LogState::Creating, LogSettings::UNTIL_TRIMMED, PartitionIds::default());
+        LogInfo { id, name, state, version, settings, replicas, partitions, pending: 0, owner }
+    }
+
     /// The log's shape, as the start of an alteration.
     pub fn spec(&self) -> LogSpec {
         LogSpec { partitions: self.partitions.len(), replicas: Some(self.replicas), settings: self.settings }
@@ -83,7 +90,12 @@ impl LogInfo {
 
     /// The state that each of its partitions is to reach.
     pub fn goal(&self) -> Goal {
-        Goal { version: self.version, settings: self.settings, deleted: self.state == LogState::Deleting }
+        Goal {
+            version: self.version,
+            settings: self.settings,
+            deleted: self.state == LogState::Deleting,
+            era: Era(0),
+        }
     }
 }
 
@@ -96,6 +108,8 @@ pub struct Goal {
     pub settings: LogSettings,
     /// Whether there is a `Delete` entry.
     pub deleted: bool,
+    /// In a report: the era of the partition.
+    pub era: Era,
 }
 
 impl Goal {
@@ -103,6 +117,15 @@ impl Goal {
     pub fn meets(&self, goal: &Goal) -> bool {
         self.deleted || !goal.deleted && self.version >= goal.version
     }
+}
+
+/// A partition whose creation the core has lost, as one of its replicas describes it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OrphanPartition {
+    /// Its id.
+    pub id: PartitionId,
+    /// Its initial replicas, each with the [tag](crate::directory_tag) of its data directory.
+    pub initial: Vec<(NodeId, u32)>,
 }
 
 /// The reason why a log was not created, altered or deleted. Nothing has changed.

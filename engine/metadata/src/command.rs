@@ -3,7 +3,7 @@
 //! The order of the variants is part of the format: new ones come last.
 
 use crate::access::AccountChange;
-use crate::catalog::{Goal, LogRefusal, LogSpec};
+use crate::catalog::{Goal, LogRefusal, LogSpec, OrphanPartition};
 use crate::groups::Assignment;
 use crate::map::{Map, Members};
 use crate::plan::{Planned, Site};
@@ -181,6 +181,17 @@ pub enum Command {
         spec: LogSpec,
         /// The nodes of the cluster.
         nodes: Vec<NodeId>,
+    },
+    /// Makes orphans the partitions of a new log, or the next partitions of the log that has the name.
+    NameOrphans {
+        /// The id of the log, if it is new.
+        log: LogId,
+        /// Its name.
+        name: String,
+        /// The number that the first orphan gets in the log.
+        first: u32,
+        /// At most [`ITEMS_MAX`] orphans, in the order of their ids.
+        orphans: Vec<OrphanPartition>,
     },
 }
 

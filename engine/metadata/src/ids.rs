@@ -129,6 +129,18 @@ impl IdSource {
         Some(PartitionId(first))
     }
 
+    /// Counts an orphan's id as given out, so that its deletion drops its replicas.
+    pub(crate) fn adopt(&mut self, PartitionId(id): PartitionId) {
+        let at = self.issued.partition_point(|(_, end)| *end < id);
+        match self.issued.get_mut(at) {
+            Some((_, end)) if *end == id => *end += 1,
+            _ => self.issued.insert(at, (id, id + 1)),
+        }
+        if self.issued.len() > RANGES_MAX {
+            self.issued.remove(1);
+        }
+    }
+
     /// Judges an id that no live partition has.
     pub(crate) fn fate_of_absent(&self, PartitionId(id): PartitionId) -> Fate {
         let range = self.issued.get(self.issued.partition_point(|(_, end)| *end <= id));

@@ -216,6 +216,11 @@ pub(crate) fn floor(generation: Generation) -> u64 {
     (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
 }
 
+/// Returns the era of the core in which a token or a version was given out.
+pub(crate) fn era_of(number: u64) -> tidelog_types::Era {
+    tidelog_types::Era(number >> INDEX_BITS)
+}
+
 /// Returns the token that the entry at `at` grants. Tokens rise with the log.
 pub(crate) fn token(at: Position) -> u64 {
     floor(at.generation) | at.index.0 & ((1 << INDEX_BITS) - 1)

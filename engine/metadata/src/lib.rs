@@ -52,7 +52,7 @@ mod table;
 mod voters;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-pub use catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
+pub use catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name};
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
@@ -73,7 +73,7 @@ pub use query::{
 pub use register::{Register, Registered, Stated, Statement};
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;
-pub use table::Held;
+pub use table::{Eras, Held};
 pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
 
 use keys::Keys;

@@ -7,6 +7,7 @@
 //! Reports are ordered by the position of their configuration entry, so a late one changes nothing.
 
 mod logs;
+mod recovered;
 
 use crate::access::Access;
 use crate::catalog::{Catalog, Goal, LogInfo, LogState};
@@ -22,7 +23,7 @@ use crate::table::{Held, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
-use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionId, Position, PrincipalId};
+use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, Position, PrincipalId};
 
 /// The number of versions and of ids that are left out behind skipped entries.
 const SKIPPED_GAP: u64 = 1 << 32;
@@ -156,17 +157,8 @@ impl Map {
         if count > 0 {
             let mut partitions = PartitionIds::default();
             partitions.push(PartitionId(0), count);
-            catalog.put(LogInfo {
-                id: LogId(0),
-                name: LogName::DEFAULT.into(),
-                state: LogState::Live,
-                version: 0,
-                settings: LogSettings::default(),
-                replicas: replication,
-                partitions,
-                pending: 0,
-                owner: PrincipalId::NONE,
-            });
+            let log = LogInfo::new(LogId(0), LogName::DEFAULT.into(), PrincipalId::NONE, 0, replication);
+            catalog.put(LogInfo { state: LogState::Live, partitions, ..log });
         }
         let mut ids = IdSource::default();
         ids.take(count);
@@ -212,6 +204,11 @@ impl Map {
     /// The map's version, which rises with every change. It is not an index of the core's log.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The era of the core in which this copy was made.
+    pub fn era(&self) -> tidelog_types::Era {
+        crate::leases::era_of(self.version)
     }
 
     /// Raises the version and the next id to `floor`, because lower ones may have been given out in maps that are lost.
@@ -456,6 +453,10 @@ impl Map {
             Command::DeleteLog { log, force } => {
                 let deleted = self.delete_log(log, force);
                 return self.outcome(deleted);
+            }
+            Command::NameOrphans { log, name, first, orphans } => {
+                let named = self.name_orphans(log, name, first, &orphans);
+                return self.outcome(named);
             }
             Command::Attained(reports) => {
                 let mut changed = false;

@@ -1,10 +1,11 @@
 //! The table of live partitions, and the load that they put on each node.
 
+use crate::leases::era_of;
 use crate::map::{Members, directory_tag};
 use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog_types::{Incarnation, LogId, NodeId, PartitionId};
+use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId};
 
 /// The map's entry for a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -13,7 +14,7 @@ pub struct Held {
     pub log: LogId,
     /// Its number in that log.
     pub number: u32,
-    /// The version of the map that created it, or 0 if the cluster began with it.
+    /// The version of the map that created it, or 0 if a recovery has lost its creation.
     pub since: u64,
     /// The data directories of its initial replicas, the preferred leader first. The incarnation 0 stands for the
     /// directory with which a node took part in the bootstrap.
@@ -28,6 +29,29 @@ pub struct Held {
     pub reported: bool,
     /// Whether it has yet to report the log's settings, or its deletion.
     pub pending: bool,
+    /// The eras in which the catalog last had the partition's settings, or newer ones.
+    pub compared: Eras,
+}
+
+/// The eras of a partition and of the consistent core.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Eras {
+    /// The era of the partition.
+    pub partition: Era,
+    /// The era of the core.
+    pub core: Era,
+}
+
+impl Eras {
+    /// Whether either log may have lost its end since `before`.
+    pub fn any_after(self, before: Eras) -> bool {
+        self.partition > before.partition || self.core > before.core
+    }
+
+    /// Whether both may have. An acknowledged alteration can then be in neither of them.
+    pub fn both_after(self, before: Eras) -> bool {
+        self.partition > before.partition && self.core > before.core
+    }
 }
 
 impl Held {
@@ -36,7 +60,18 @@ impl Held {
         let tag = |node| initial.iter().find(|(of, _)| *of == node).map_or(0, |(_, it)| tag_of(*it));
         let members = Members::new(initial.iter().map(|(node, _)| *node).collect(), Vec::new(), tag);
         let replicas = u32::try_from(initial.len()).unwrap_or(u32::MAX);
-        Held { log, number, since, initial, replicas, shrinks: false, members, reported: true, pending: true }
+        Held {
+            log,
+            number,
+            since,
+            initial,
+            replicas,
+            shrinks: false,
+            members,
+            reported: true,
+            pending: true,
+            compared: Eras { partition: Era(0), core: era_of(since) },
+        }
     }
 
     /// Whether this data directory is to begin an initial replica. `directory` is 0 unless the node has joined after the

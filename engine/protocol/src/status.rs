@@ -307,6 +307,9 @@ pub struct PartitionStatus {
     /// The partition's number in its log.
     #[serde(default)]
     pub number: u32,
+    /// Only if the node's map lacks the partition: the nodes of its initial replicas, with the tags of their directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub initial: Vec<(NodeId, u32)>,
     /// The first offset that can be read.
     #[serde(default)]
     pub start: Offset,

@@ -87,6 +87,7 @@ impl Controller {
 
     /// Records that the map has changed for a partition that this shard leads.
     pub(crate) fn note_entry(&mut self, partition: PartitionId) {
+        self.members.watch(partition);
         self.goals.watch(partition);
     }
 

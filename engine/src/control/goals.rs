@@ -6,7 +6,7 @@
 
 use super::{NEVER, REPEAT_AFTER, REPORT_AFTER, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_metadata::{Command, Goal, ITEMS_MAX, Map};
+use tidelog_metadata::{Command, Eras, Goal, ITEMS_MAX, Map};
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The partitions that may differ from the catalog.
@@ -101,7 +101,8 @@ fn next_step(partition: PartitionId, map: &Map, replicas: &impl ReplicaSet) -> O
     };
     // The core may have lost a deletion or newer settings with the end of its log.
     let is_ahead = attained.deleted || attained.version > goal.version;
-    (held.pending || is_ahead).then_some(Step::Report(attained))
+    let has_new_era = Eras { partition: attained.era, core: map.era() }.any_after(held.compared);
+    (held.pending || is_ahead || has_new_era).then_some(Step::Report(attained))
 }
 
 #[cfg(test)]

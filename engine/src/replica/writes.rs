@@ -18,7 +18,7 @@ use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_metadata::{Goal, Quota};
+use tidelog_metadata::{Eras, Goal, Quota};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
@@ -373,12 +373,18 @@ impl PartitionReplica {
         self.resume_early(cx);
     }
 
-    /// Whether the catalog has newer settings than the log. A recovery can lose an acknowledged alteration, and the
-    /// older retention must not remove records that the newer one keeps.
+    /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged alteration, and the older
+    /// retention must not remove records that the newer one keeps.
     pub(super) fn trails_catalog(&self, cx: &Context<'_>) -> bool {
-        let goal = cx.catalog.and_then(|map| map.goal(self.id));
-        let written = self.replica.log().newest_state().settings_version().unwrap_or(0);
-        goal.is_some_and(|goal| goal.version > written)
+        let state = self.replica.log().newest_state();
+        let listed = cx.catalog.and_then(|map| Some((map.era(), map.held(self.id)?, map.goal(self.id)?)));
+        let Some((core, held, goal)) = listed else { return state.era().get() > 0 };
+        // A copy of the catalog that has heard of this era is not older than the recovery. A full disk takes no report.
+        let is_unconfirmed = match cx.wal.is_full() {
+            true => Eras { partition: state.era(), core }.both_after(held.compared),
+            false => state.era() > held.compared.partition,
+        };
+        is_unconfirmed || goal.version > state.settings_version().unwrap_or(0)
     }
 
     /// The committed settings and deletion, or `None` while damage hides them.
@@ -388,6 +394,7 @@ impl PartitionReplica {
             version: state.settings_version().unwrap_or(0),
             settings: state.settings(),
             deleted: state.is_deleted(),
+            era: state.era(),
         })
     }
 

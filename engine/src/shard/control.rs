@@ -46,7 +46,9 @@ impl Shard {
         self.node.map.iter().for_each(|map| self.transport.follow_map(map));
         self.controller.hasten(self.clock.now);
         if let (Some(open), Some(map)) = (self.state.open(), &self.node.map) {
-            let changed = map.changes_since(before.map.as_deref()).into_iter();
+            // In a new era the core may have lost anything.
+            let changed =
+                map.changes_since(before.map.as_deref().filter(|old| old.era() == map.era())).into_iter();
             let led = changed.filter(|id| open.replicas.partitions.led(*id).is_some());
             led.for_each(|id| self.controller.note_entry(id));
         }

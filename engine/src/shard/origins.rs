@@ -8,7 +8,7 @@ use super::recovery::InitialPlacement;
 use crate::model::partition_name::PartitionName;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, JoinedNode};
-use tidelog_metadata::Map;
+use tidelog_metadata::{Map, directory_tag};
 use tidelog_protocol::frame::Reader;
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{Incarnation, LogName, NodeId, PartitionId};
@@ -54,6 +54,12 @@ impl PartitionOrigin {
     /// The nodes of the initial replicas, the preferred leader first.
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.initial.iter().map(|(node, _)| *node)
+    }
+
+    /// The initial replicas, as clients may see them.
+    pub(super) fn tagged(&self) -> Vec<(NodeId, u32)> {
+        let tag = |directory: Incarnation| directory_tag(Some(directory).filter(|it| *it != Incarnation(0)));
+        self.initial.iter().map(|&(node, directory)| (node, tag(directory))).collect()
     }
 
     /// Whether the node is to be the first leader.

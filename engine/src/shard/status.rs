@@ -48,11 +48,14 @@ impl Shard {
                         Some(origin) => (origin.log.to_string(), origin.number),
                         None => (String::new(), 0),
                     };
+                    let is_listed = self.node.map.as_ref().is_some_and(|map| map.held(id).is_some());
+                    let unlisted = open.replicas.origins.get(&id).filter(|_| !is_listed);
                     let bounds = p.bounds();
                     filled!(PartitionStatus {
                         partition: id,
                         log,
                         number,
+                        initial: unlisted.map(|origin| origin.tagged()).unwrap_or_default(),
                         start: bounds.start,
                         end: bounds.end,
                         bytes: p.bytes(),

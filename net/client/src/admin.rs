@@ -35,10 +35,14 @@ use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Pending, Rep
 use core::time::Duration;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_metadata::ITEMS_MAX;
+use tidelog_metadata::{Command, ITEMS_MAX, LogInfo, LogRefusal, OrphanPartition};
+use tidelog_types::LogId;
 
 /// Time that a node has for one answer.
 const ANSWER: Duration = Duration::from_secs(5);
+
+/// The orphans of one command, which has to fit a frame.
+const NAMED_AT_ONCE: usize = 128;
 
 /// Nodes, by their ids.
 pub type Nodes = BTreeSet<u64>;
@@ -156,6 +160,26 @@ impl Admin {
                 }
             }
             Ok(survey)
+        })
+    }
+
+    /// Makes [orphans](RecoveryPlan::orphans) the partitions of the log `name`, from the number `first` on. With 0 the
+    /// log is new, and has the settings that the orphans have. The call can be repeated.
+    ///
+    /// Fails with [`Error::Log`](crate::Error::Log) unless the log has exactly `first` partitions so far.
+    pub fn name_orphans(&self, name: &str, first: u32, orphans: &[Orphan]) -> Pending<LogInfo> {
+        let listed =
+            |it: &Orphan| OrphanPartition { id: PartitionId(it.partition), initial: it.initial.clone() };
+        let (cluster, name, orphans) =
+            (self.client.cluster(), name.to_owned(), Vec::from_iter(orphans.iter().map(listed)));
+        Pending::from_future(async move {
+            let (log, mut named) = (LogId(cluster.backend().clock().unique()), None);
+            for (some, first) in orphans.chunks(NAMED_AT_ONCE).zip((first..=u32::MAX).step_by(NAMED_AT_ONCE))
+            {
+                let command = Command::NameOrphans { log, name: name.clone(), first, orphans: some.to_vec() };
+                named = cluster.command_log(command).await?;
+            }
+            named.ok_or(LogRefusal::NotFound.into())
         })
     }
 

@@ -135,6 +135,7 @@ fn of_command(command: Command) -> Need {
         Command::Drain { .. } => admin("drain a node"),
         Command::Remove { .. } => admin("remove a node"),
         Command::Move { .. } | Command::Cancel(_) | Command::Freeze(_) => admin("direct moves"),
+        Command::NameOrphans { .. } => admin("name orphans"),
         Command::Skip(_) => admin("skip an entry"),
         Command::Account { .. } => admin("change rights or quotas"),
         Command::Report(_)

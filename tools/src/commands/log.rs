@@ -160,7 +160,7 @@ pub(crate) struct SettingsArgs {
 pub(crate) struct AlterArgs {
     #[command(flatten)]
     settings: SettingsArgs,
-    /// Resume the retention that a restore has suspended. Records that are too old by now are removed at once
+    /// Resume the retention that a restore or a recovery has suspended. Records that are too old by now are removed at once
     #[arg(long)]
     resume_retention: bool,
 }
@@ -412,7 +412,7 @@ impl LogLine<'_> {
 }
 
 /// Describes the settings that the partitions of a log enforce.
-pub(super) fn settings_words(settings: &LogSettings) -> String {
+pub(crate) fn settings_words(settings: &LogSettings) -> String {
     let size = |bytes: NonZeroU64| about(bytes.get());
     let age = settings
         .retention_age_ms

@@ -7,7 +7,6 @@
 use super::Map;
 use crate::catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 use crate::command::{ITEMS_MAX, Outcome};
-use crate::ids::PartitionIds;
 use crate::plan::Site;
 use crate::query::LogView;
 use crate::table::Held;
@@ -65,9 +64,8 @@ impl Map {
         }
         let nodes = u32::try_from(self.hosts(sites).count()).unwrap_or(u32::MAX);
         let replicas = self.replication.max(REPLICAS_USUAL).min(nodes.max(1));
-        let (state, settings, partitions) = (LogState::Creating, spec.settings, PartitionIds::default());
         self.shape(
-            LogInfo { id, name, state, version: 0, settings, replicas, partitions, pending: 0, owner },
+            LogInfo { settings: spec.settings, ..LogInfo::new(id, name, owner, 0, replicas) },
             spec,
             sites,
         )
@@ -212,7 +210,7 @@ impl Map {
     /// partition: older settings could remove records that the newer ones keep.
     pub(super) fn attain(&mut self, partition: PartitionId, attained: Goal) -> bool {
         let Some(log) = self.held(partition).and_then(|held| self.log(held.log)) else { return false };
-        let (id, mut goal) = (log.id, log.goal());
+        let (id, goal) = (log.id, log.goal());
         let is_newer = goal.version < attained.version && attained.version <= self.version;
         if !goal.deleted && (attained.deleted || is_newer) {
             let mut log = log.clone();
@@ -221,10 +219,12 @@ impl Map {
                 false => (log.version, log.settings) = (attained.version, attained.settings),
             }
             self.renew_goal(&mut log);
-            goal = log.goal();
         }
-        if !attained.meets(&goal) || self.held(partition).is_none_or(|held| !held.pending) {
-            return false;
+        let has_changed = self.note_eras(partition, attained.era);
+        if self.goal(partition).is_none_or(|goal| !attained.meets(&goal))
+            || self.held(partition).is_none_or(|held| !held.pending)
+        {
+            return has_changed;
         }
         match attained.deleted {
             true => self.forget(partition),

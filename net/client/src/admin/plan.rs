@@ -46,7 +46,7 @@ pub struct DamagedEntry {
 }
 
 /// A partition that has replicas, and that the catalog does not know: the core has lost the creation of its log. Its
-/// replicas are kept and go on working, but no name leads to them.
+/// replicas are kept and go on working, but no name leads to them until [`Admin::name_orphans`](super::Admin::name_orphans).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Orphan {
@@ -58,6 +58,8 @@ pub struct Orphan {
     pub number: u32,
     /// The nodes that have a replica.
     pub nodes: Nodes,
+    #[serde(skip)]
+    pub(super) initial: Vec<(tidelog_types::NodeId, u32)>,
 }
 
 /// Returns the orphans among the replicas of the nodes that have answered.
@@ -66,8 +68,12 @@ fn orphans(survey: &Survey) -> Vec<Orphan> {
     for (node, p) in survey.answered.iter().flat_map(|node| node.partitions.iter().map(|p| (node.node, p))) {
         let partition = p.partition.get();
         if matches!(survey.fates.get(&partition), Some(Fate::Orphan | Fate::Unknown)) {
-            let new = || Orphan { partition, log: p.log.clone(), number: p.number, nodes: Nodes::new() };
-            orphans.entry(partition).or_insert_with(new).nodes.insert(node.get());
+            let new = || Orphan { partition, log: p.log.clone(), number: p.number, ..Orphan::default() };
+            let orphan = orphans.entry(partition).or_insert_with(new);
+            orphan.nodes.insert(node.get());
+            if orphan.initial.is_empty() {
+                orphan.initial.clone_from(&p.initial);
+            }
         }
     }
     orphans.into_values().collect()

@@ -296,6 +296,9 @@ fn a_deleted_partition_is_not_recovered_and_an_orphan_is_listed() {
     }
     let fates = [(0, Fate::Live), (7, Fate::Deleted), (8, Fate::Orphan)].into();
     let plan = RecoveryPlan::new(Survey { answered: vec![left], fates, ..Survey::default() }, None).unwrap();
-    assert_eq!(plan.orphans, [Orphan { partition: 8, log: "log-8".into(), number: 0, nodes: [1].into() }]);
+    assert_eq!(
+        plan.orphans,
+        [Orphan { partition: 8, log: "log-8".into(), nodes: [1].into(), ..Orphan::default() }]
+    );
     assert_eq!(plan.accept_losing([2, 3]).unwrap().partitions(), [0, 8]);
 }

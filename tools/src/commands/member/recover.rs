@@ -4,7 +4,7 @@
 //! [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints the plan, and waits.
 
 use crate::commands::ClusterArgs;
-use crate::commands::log::{LogArgs, named};
+use crate::commands::log::{LogArgs, named, settings_words};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
@@ -17,7 +17,7 @@ use tidelog_bench::clock;
 use tidelog_net::client::admin::{
     Admin, Consent, DamagedEntry, Nodes, PartitionPlan, Prospect, RecoveryError, RecoveryPlan, names,
 };
-use tidelog_types::PartitionId;
+use tidelog_types::{LogName, PartitionId};
 
 /// The most partitions of the usual kind that a plan describes without `--verbose`.
 const USUAL_MAX: u64 = 3;
@@ -32,7 +32,7 @@ const PLAN_EXAMPLES: &str = "Example:
 Start every node that can still run first, and give the addresses of all nodes. \
 A partition needs this only if a majority of its voters is lost for good, or if nobody has the bytes of an entry that may have \
 been committed. Nothing changes until `tidelog recover apply`. The last line is the command for this plan. \
-The plan also lists orphans: partitions whose creation a recovery of the consistent core has lost. They keep their records. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
+The plan also lists orphans: partitions whose creation a recovery of the consistent core has lost. They keep their records, and `tidelog recover name` makes them a log again. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
@@ -44,7 +44,16 @@ The replica with the newest log goes on without the lost nodes, and the other re
 Give the command again if it was interrupted. If the missing nodes have come back instead, the command ends the wait of \
 replicas that were prepared; it needs no --lost if all nodes answer. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
-clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).";
+clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).
+
+If both the consistent core and a partition are recovered, the retention of that log is suspended, because a change of it may \
+be lost. Check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`.";
+const NAME_EXAMPLES: &str = "Example:
+  tidelog recover name OLD --as NEW --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+
+`tidelog recover plan` lists the orphans with their old names. They keep their records, settings and numbers. Partitions \
+that had been added to a log return to it. Existing replicas show the old name in the status, and give it to the factory \
+of state machines.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -54,6 +63,9 @@ pub(crate) enum Command {
     /// Recover partitions that have lost their quorum, or that wait for an entry which no replica has
     #[command(after_help = APPLY_EXAMPLES)]
     Apply(ApplyArgs),
+    /// Give a log its name back, after a recovery of the consistent core has lost its creation
+    #[command(after_help = NAME_EXAMPLES)]
+    Name(NameArgs),
     /// Make the consistent core skip an entry that no node can apply
     #[command(after_help = crate::commands::skip_entry::EXAMPLES)]
     SkipEntry(crate::commands::skip_entry::Args),
@@ -94,6 +106,23 @@ pub(crate) struct ApplyArgs {
     of: PlanArgs,
 }
 
+#[derive(clap::Args, Debug)]
+pub(crate) struct NameArgs {
+    /// The name that the log had
+    #[arg(value_name = "NAME")]
+    name: LogName,
+    /// Make a new log of this name, whose partitions are numbered from 0
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<LogName>,
+    /// Only the orphans with these ids
+    #[arg(long, value_name = "ID,ID", value_delimiter = ',')]
+    partitions: Vec<u64>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
 /// A line of the JSON output.
 #[derive(Serialize)]
 struct Line<'a> {
@@ -120,6 +149,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Plan(args) => plan(&args),
         Command::Apply(args) => apply(&args),
+        Command::Name(args) => name(args),
         Command::SkipEntry(args) => crate::commands::skip_entry::run(&args),
     }
 }
@@ -176,6 +206,9 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         let why = format!("this command does not recover partition {}{more}", PartitionId(*first));
         return Err(Failure::failed(why).advise("`tidelog recover plan` says why"));
     }
+    if !args.dry_run && changed.contains(&PartitionId::CORE.get()) {
+        args.of.output.sum_up("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
+    }
     args.of.output.sum_up(match args.dry_run {
         true => format!(
             "dry run: {} would be recovered. Nothing was changed",
@@ -183,6 +216,37 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         ),
         false => format!("partitions recovered: {}. No other one needs it", changed.len()),
     })?;
+    Ok(Exit::Done)
+}
+
+fn name(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> Result<Exit, Failure> {
+    let all = PlanArgs { cluster, log: LogArgs { log: None }, partition: None, verbose: false, output };
+    let (admin, RecoveryPlan { mut orphans, .. }, _) = survey(&all)?;
+    orphans.retain(|it| {
+        it.log == name.as_str() && (partitions.is_empty() || partitions.contains(&it.partition))
+    });
+    let fails =
+        |why: String, advice| Failure::failed(format!("cannot name the log {name}: {why}")).advise(advice);
+    let Some(first) = orphans.first().map(|it| if new_name.is_some() { 0 } else { it.number }) else {
+        return Err(fails("no such orphan was found".into(), "`tidelog recover plan` lists the orphans"));
+    };
+    let anew = "start the nodes that are down, or make a new log with --as";
+    if !orphans.is_sorted_by(|a, b| a.number < b.number) {
+        return Err(fails(
+            "several logs had this name".into(),
+            "choose the orphans of one with --partitions",
+        ));
+    } else if let Some((_, missing)) =
+        orphans.iter().zip(first..).find(|(it, number)| new_name.is_none() && it.number != *number)
+    {
+        return Err(fails(format!("its partition {missing} is missing"), anew));
+    }
+    let named = admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first, &orphans).wait();
+    let log = named.map_err(|error| fails(error.to_string(), anew))?;
+    let (partitions, settings) =
+        (count(log.partitions.len().into(), "partition"), settings_words(&log.settings));
+    let json = serde_json::json!({ "name": log.name, "partition_count": log.partitions.len() });
+    output.print(&json, format!("named {}: {partitions}, {settings}", log.name))?;
     Ok(Exit::Done)
 }
 
@@ -281,7 +345,7 @@ fn say(
             out.line(format!("{}: {}", named(id, log, number), text(partition)))?;
             if orphan {
                 out.line(format!(
-                    "  it is an orphan: the consistent core has lost its creation, so no log has it. Its records are kept: `tidelog read --partition {id}` prints them"
+                    "  it is an orphan: the consistent core has lost its creation, so no log has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
                 ))?;
             }
         }
