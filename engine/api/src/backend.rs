@@ -5,6 +5,7 @@
 pub use crate::answer::{Answer, Answers, Responder, channel, queue};
 pub use crate::clock::Clock;
 pub use crate::line::Line;
+pub use crate::open_logs::OpenLogs;
 pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
 pub use crate::permit::Grant;
 pub use crate::writer::WriterCore;
@@ -59,6 +60,9 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
 
     /// The source of time and of random numbers.
     fn clock(&self) -> &Clock;
+
+    /// The logs to which the program has handles.
+    fn open_logs(&self) -> &OpenLogs;
 }
 
 /// Sends one request at once.

@@ -114,8 +114,7 @@ impl Cluster {
     }
 
     /// Changes a log, and waits until every partition enforces the new settings. [`Error::Incomplete`] names the
-    /// partitions that do not yet when the time is up. A log whose partitions all answer that they are sealed gets no
-    /// further ones.
+    /// partitions that do not yet when the time is up. A sealed log gets no further partitions.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
         let (call, name) = (self.call(), name.parse::<LogName>());
         Pending::started(async move {
@@ -124,9 +123,7 @@ impl Cluster {
                 let info = call.find(&name).await?;
                 let spec = change.applied_to(info.spec())?;
                 if spec.partitions > info.partitions.len() && call.is_sealed(&info).await {
-                    let why =
-                        format!("the log {name} is sealed and takes no more partitions: create another log");
-                    return Err(LogRefusal::Invalid(why).into());
+                    return Err(LogRefusal::Sealed { name: info.name }.into());
                 }
                 match call.command(Command::alter_log(info.id, Some(info.version), spec)).await {
                     // Another change came first, and this one must not undo it.
@@ -208,6 +205,16 @@ impl Cluster {
     pub async fn command_log(&self, command: Command) -> Result<Option<LogInfo>, Error> {
         let call = self.call();
         call.settle(call.command(command).await?).await
+    }
+
+    /// Bars further partitions of a log, and returns the log with all that it has.
+    pub(crate) async fn bar_partitions(&self, log: LogId) -> Result<LogInfo, Error> {
+        Ok(self.call().command(Command::SealLog { log }).await?.info)
+    }
+
+    pub(crate) fn ask(&self, query: Query) -> Pending<Answer> {
+        let call = self.call();
+        Pending::started(async move { call.ask(query).await })
     }
 
     fn call(&self) -> Call {
@@ -304,7 +311,7 @@ impl Call {
         }
     }
 
-    /// Whether every partition answers that it is sealed. The catalog does not know of seals.
+    /// Whether every partition answers that it is sealed. The catalog knows only of the seal of a whole log.
     async fn is_sealed(&self, info: &LogInfo) -> bool {
         let log = Log::new(self.cluster.clone().within(ASKED_AGAIN_AFTER), info.clone());
         // An open log costs one request.

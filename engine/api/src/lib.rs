@@ -38,6 +38,7 @@ mod error;
 mod line;
 mod log;
 mod log_options;
+mod open_logs;
 mod own_thread;
 mod partition;
 mod pending;

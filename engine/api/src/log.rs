@@ -1,17 +1,20 @@
 //! [`Log`]: a named log, and its partitions.
 
+use crate::open_logs::Layout;
 use crate::{Cluster, Error, Partition, Pending};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
-use tidelog_metadata::LogInfo;
+use tidelog_metadata::{LogInfo, PartitionIds};
 use tidelog_protocol::{Bounds, Description};
 use tidelog_types::LogId;
 
 /// The most partitions that one call asks at a time.
 const ASKED_AT_ONCE: usize = 256;
 
-/// A log: a handle, cheap to clone, usable from any thread. It knows the partitions that the log had when it was
-/// opened. It never reaches a later log of the same name.
+/// A log: a handle, cheap to clone, usable from any thread. It never reaches a later log of the same name.
+///
+/// The handle learns of added partitions: at once if its own client or engine adds them, and otherwise within about a
+/// second, while the consistent core answers.
 ///
 /// # Examples
 /// ```
@@ -28,6 +31,7 @@ const ASKED_AT_ONCE: usize = 256;
 pub struct Log {
     cluster: Cluster,
     info: Arc<LogInfo>,
+    layout: Arc<Layout>,
     /// The handles that were asked for. Making one takes a lock, and a program may ask for every record.
     partitions: Arc<[OnceLock<Box<Partition>>]>,
 }
@@ -35,7 +39,8 @@ pub struct Log {
 impl Log {
     pub(crate) fn new(cluster: Cluster, info: LogInfo) -> Log {
         let partitions = (0..info.partitions.len()).map(|_| OnceLock::new()).collect();
-        Log { cluster, info: Arc::new(info), partitions }
+        let layout = cluster.backend().open_logs().layout(&cluster, &info);
+        Log { cluster, info: Arc::new(info), layout, partitions }
     }
 
     /// The name of the log.
@@ -53,9 +58,9 @@ impl Log {
         &self.info
     }
 
-    /// The number of partitions.
+    /// The number of partitions. It can rise between two calls.
     pub fn partition_count(&self) -> u32 {
-        self.info.partitions.len()
+        self.layout.with(PartitionIds::len)
     }
 
     /// Returns the partition with this number. Every log has a partition 0.
@@ -74,8 +79,11 @@ impl Log {
 
     /// Returns the partition with this number, if the log has it.
     pub fn get_partition(&self, number: u32) -> Option<Partition> {
-        let (id, known) = (self.info.partitions.get(number)?, self.partitions.get(number as usize)?);
-        Some(Partition::clone(known.get_or_init(|| Box::new(self.cluster.partition(self.id(), id)))))
+        let id = self.layout.with(|partitions| partitions.get(number))?;
+        let make = || self.cluster.partition(self.id(), id);
+        let known =
+            self.partitions.get(number as usize).map(|known| &**known.get_or_init(|| Box::new(make())));
+        Some(known.filter(|known| known.id() == id).map_or_else(make, Partition::clone))
     }
 
     /// Returns all partitions, in the order of their numbers.
@@ -99,7 +107,8 @@ impl Log {
         self.each(Partition::describe).without_effect()
     }
 
-    /// Seals every partition: see [`Partition::seal`]. A partition that fails does not stop the others, and the call can
+    /// Bars new partitions in the catalog, which needs the consistent core, and then seals every partition: see
+    /// [`Partition::seal`]. A partition that fails does not stop the others, and the call can
     /// be repeated.
     ///
     /// # Examples
@@ -116,7 +125,12 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn seal(&self) -> Pending<PerPartition<Bounds>> {
-        self.each(Partition::seal)
+        let log = self.clone();
+        Pending::started(async move {
+            let info = log.cluster.bar_partitions(log.id()).await?;
+            log.layout.learn(Some(&info), info.version);
+            log.each(Partition::seal).await
+        })
     }
 
     fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<PerPartition<T>> {

@@ -298,7 +298,7 @@ pub(crate) fn check(
             within(by, Quota::Logs, &|| logs_of(by).count() as u64 + 1)
                 .and(adds_partitions(by, spec.partitions))
         }
-        Command::AlterLog { log, .. } | Command::DeleteLog { log, .. } => {
+        Command::AlterLog { log, .. } | Command::DeleteLog { log, .. } | Command::SealLog { log } => {
             let Some(log) = map.log(*log) else { return Ok(()) };
             // The node that took the command may not have known the name of the log yet.
             if !access.accounts.get(&by).is_some_and(|it| it.has(Right::OwnLogs, Some(log.name.as_bytes()))) {

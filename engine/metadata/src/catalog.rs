@@ -73,6 +73,8 @@ pub struct LogInfo {
     pub pending: u32,
     /// The client that has created it or added partitions last, whose quota it counts for.
     pub owner: PrincipalId,
+    /// Whether a seal of the whole log has begun. No partition can be added then.
+    pub sealed: bool,
 }
 
 impl LogInfo {
@@ -80,7 +82,7 @@ impl LogInfo {
     pub(crate) fn new(id: LogId, name: String, owner: PrincipalId, version: u64, replicas: u32) -> LogInfo {
         let (state, settings, partitions) =
             (LogState::Creating, LogSettings::UNTIL_TRIMMED, PartitionIds::default());
-        LogInfo { id, name, state, version, settings, replicas, partitions, pending: 0, owner }
+        LogInfo { id, name, state, version, settings, replicas, partitions, pending: 0, owner, sealed: false }
     }
 
     /// The log's shape, as the start of an alteration.
@@ -176,6 +178,12 @@ pub enum LogRefusal {
     /// A number or a setting is not allowed, for this reason.
     #[error("{0}")]
     Invalid(String),
+    /// Partitions were to be added to a sealed log.
+    #[error("the log {name} is sealed and takes no more partitions: create another log")]
+    Sealed {
+        /// Its name.
+        name: String,
+    },
 }
 
 /// Checks the name of a log.
@@ -196,6 +204,8 @@ pub(crate) struct Catalog {
     names: Pages<LogId>,
     /// The logs that were deleted last, the oldest first.
     deleted: Arc<VecDeque<LogId>>,
+    /// The version of the map that last added partitions to an existing log.
+    pub(crate) grown: u64,
 }
 
 impl Catalog {

@@ -193,6 +193,11 @@ pub enum Command {
         /// At most [`ITEMS_MAX`] orphans, in the order of their ids.
         orphans: Vec<OrphanPartition>,
     },
+    /// Bars further partitions of a log. The sender then seals those that the outcome names.
+    SealLog {
+        /// The log.
+        log: LogId,
+    },
 }
 
 impl Command {

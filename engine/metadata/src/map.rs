@@ -454,6 +454,10 @@ impl Map {
                 let deleted = self.delete_log(log, force);
                 return self.outcome(deleted);
             }
+            Command::SealLog { log } => {
+                let sealed = self.seal_log(log);
+                return self.outcome(sealed);
+            }
             Command::NameOrphans { log, name, first, orphans } => {
                 let named = self.name_orphans(log, name, first, &orphans);
                 return self.outcome(named);

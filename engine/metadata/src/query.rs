@@ -74,6 +74,8 @@ pub enum Query {
     Fates(Vec<PartitionId>),
     /// The accounts of clients, from this id on.
     Accounts(PrincipalId),
+    /// When partitions were last added to any log.
+    Growth,
 }
 
 /// The answer to a [`Query`].
@@ -158,6 +160,8 @@ pub enum Answer {
         /// The first id of the next answer.
         next: Option<PrincipalId>,
     },
+    /// The version of the map that last added partitions to an existing log, or 0.
+    Growth(u64),
 }
 
 /// A log in an answer.
@@ -398,6 +402,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
             let (accounts, next) = fitting(map.access().from(first).cloned());
             Answer::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
         }
+        Query::Growth => Answer::Growth(map.grown()),
         Query::FullNodes => Answer::FullNodes(map.full().collect()),
         &Query::Partitions(first) => {
             let views = map.from(first).map(|(partition, held)| PartitionView {

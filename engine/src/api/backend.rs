@@ -11,7 +11,7 @@ use crate::mailbox::reserve::{Reserved, ask_for_room};
 use crate::request::{InvalidReason, Request, RequestError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidelog_api::backend::{Backend, Clock, Grant, Responder, Via};
+use tidelog_api::backend::{Backend, Clock, Grant, OpenLogs, Responder, Via};
 use tidelog_api::{Cluster, Error, Target};
 use tidelog_consensus::Role;
 use tidelog_io::Waker;
@@ -31,6 +31,7 @@ pub(crate) struct Shared {
     pub(crate) inboxes: Inboxes,
     pub(crate) clock: Clock,
     pub(crate) forwarder: OnceLock<Forwarder>,
+    open_logs: OpenLogs,
 }
 
 /// The client through which a node forwards. It is started for the first request that needs it.
@@ -72,7 +73,7 @@ impl Forwarder {
 
 impl Shared {
     pub(crate) fn new(inboxes: Inboxes, clock: Clock) -> Arc<Shared> {
-        Arc::new(Shared { inboxes, clock, forwarder: OnceLock::new() })
+        Arc::new(Shared { inboxes, clock, forwarder: OnceLock::new(), open_logs: OpenLogs::default() })
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
@@ -171,6 +172,10 @@ impl Backend for Embedded {
         let of_core = || self.inbox.life_cycle().replicas.marks(PartitionId::CORE).cluster();
         let of_client = || self.shared.forwarder.get()?.client.get()?.backend().cluster_tag();
         self.marks.cluster().or_else(of_core).or_else(of_client)
+    }
+
+    fn open_logs(&self) -> &OpenLogs {
+        &self.shared.open_logs
     }
 
     fn clock(&self) -> &Clock {

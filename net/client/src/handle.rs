@@ -130,7 +130,15 @@ impl Client {
         options: &ClientOptions,
     ) -> Client {
         let (commands, cluster, keeper) = (Some(commands), OnceLock::new(), Mutex::default());
-        let shared = Arc::new(Shared { commands, waker, cluster, thread, keeper, clock });
+        let shared = Arc::new(Shared {
+            commands,
+            waker,
+            cluster,
+            thread,
+            keeper,
+            clock,
+            open_logs: Default::default(),
+        });
         Client {
             shared,
             contacts: options.addresses[..].into(),

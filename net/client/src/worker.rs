@@ -8,7 +8,7 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
-use tidelog_api::backend::{Backend, Clock, Grant, Responder, Via};
+use tidelog_api::backend::{Backend, Clock, Grant, OpenLogs, Responder, Via};
 use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::Request;
@@ -44,6 +44,7 @@ pub(crate) struct Shared {
     /// Keeps the leases, if there are any.
     pub(crate) keeper: Mutex<Weak<Keeper>>,
     pub(crate) clock: Clock,
+    pub(crate) open_logs: OpenLogs,
 }
 
 /// A name that no other program has.
@@ -135,6 +136,10 @@ impl Backend for Shared {
     fn cluster_tag(&self) -> Option<u32> {
         let asked = || self.ask(Command::Cluster).flatten().map(|tag| *self.cluster.get_or_init(|| tag));
         self.cluster.get().copied().or_else(asked)
+    }
+
+    fn open_logs(&self) -> &OpenLogs {
+        &self.open_logs
     }
 
     fn clock(&self) -> &Clock {

@@ -132,6 +132,7 @@ fn of_command(command: Command) -> Need {
         Command::CreateLog { name, .. } => own("create a log", named(name)),
         Command::AlterLog { log, .. } => own("alter a log", Subject::Log(log)),
         Command::DeleteLog { log, .. } => own("delete a log", Subject::Log(log)),
+        Command::SealLog { log } => own("seal a log", Subject::Log(log)),
         Command::Drain { .. } => admin("drain a node"),
         Command::Remove { .. } => admin("remove a node"),
         Command::Move { .. } | Command::Cancel(_) | Command::Freeze(_) => admin("direct moves"),
@@ -169,6 +170,7 @@ fn of_query(query: Query) -> Need {
         Query::Leases(_) => need("list the leases", SEE_RESOURCE, named("")),
         Query::Log(name) => need("open a log", SEE_LOG, named(name)),
         Query::LogById(log) | Query::Settled(log) => need("open a log", SEE_LOG, Subject::Log(log)),
+        Query::Growth => need("ask for added partitions", ANY, Subject::Any),
         Query::Logs { .. } => need("list the logs", &[Observe], Subject::Any),
         Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Progress(_) | Query::Fates(_) => {
             need("see the partition map", &[Observe], Subject::Any)

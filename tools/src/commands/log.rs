@@ -47,8 +47,8 @@ const SEAL_EXAMPLES: &str = "Examples:
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
 Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
-partition does not answer: the others are sealed, and the command can be repeated. `log alter` adds no partition to a log whose \
-partitions all answer that they are sealed.";
+partition does not answer: the others are sealed, and the command can be repeated. The command first bars new partitions, \
+which needs the consistent core.";
 const DELETE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log delete region-7 --cluster 127.0.0.1:7101

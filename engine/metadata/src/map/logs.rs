@@ -114,6 +114,9 @@ impl Map {
             });
         }
         if let Some(first) = first {
+            if before > 0 {
+                self.catalog.grown = self.version;
+            }
             log.partitions.push(first, added);
             for (partition, number) in (first.get()..).map(PartitionId).zip(before..spec.partitions) {
                 let held = Held::new(log.id, number, self.version, self.place(&hosts, replicas));
@@ -136,6 +139,9 @@ impl Map {
         let Some(added) = spec.partitions.checked_sub(before) else {
             return invalid(format!("the log {} has {before} partitions, and none can be removed", log.name));
         };
+        if added > 0 && log.sealed {
+            return Err(LogRefusal::Sealed { name: log.name.clone() });
+        }
         if added > 0 && !log.partitions.can_grow() {
             return invalid(format!("partitions were added to the log {} too often", log.name));
         }
@@ -186,6 +192,21 @@ impl Map {
         }
         chosen.sort_by_key(|&(node, unfit)| (unfit, self.table.load(node).preferred, node));
         chosen.into_iter().map(|(node, _)| (node, self.directory(node).unwrap_or_default())).collect()
+    }
+
+    /// The version that last added partitions to an existing log.
+    pub(crate) fn grown(&self) -> u64 {
+        self.catalog.grown
+    }
+
+    /// Bars further partitions of a log.
+    pub(super) fn seal_log(&mut self, id: LogId) -> Result<LogInfo, LogRefusal> {
+        let mut log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+        if !std::mem::replace(&mut log.sealed, true) {
+            self.version += 1;
+            self.catalog.put(log.clone());
+        }
+        Ok(log)
     }
 
     /// Begins the deletion of a log. With `force`, its partitions are forgotten at once.

@@ -60,6 +60,8 @@ impl Map {
         let placed = log.partitions.iter().skip(first as usize).take(orphans.len());
         if placed.eq(orphans.iter().map(|orphan| orphan.id)) {
             return Ok(log);
+        } else if log.sealed && first > 0 {
+            return Err(LogRefusal::Sealed { name: log.name });
         } else if first > log.partitions.len() {
             return invalid(format!("partition {} of the log {} is missing", log.partitions.len(), log.name));
         } else if first < log.partitions.len() || log.partitions.iter().last() >= Some(head.id) {
@@ -89,6 +91,7 @@ impl Map {
             self.table.insert(id, held);
         }
         self.version += 1;
+        self.catalog.grown = self.version;
         self.renew_goal(&mut log);
         Ok(log)
     }
