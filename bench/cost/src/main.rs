@@ -27,7 +27,7 @@ static ALLOCATOR: tidelog_io::conformance::Counting = tidelog_io::conformance::C
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const COMMAND: &str = "cargo run --profile cost -p tidelog-cost";
+const COMMAND: &str = "cargo run --release -p tidelog-cost";
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
 
 fn main() -> ExitCode {
