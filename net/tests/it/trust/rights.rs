@@ -6,6 +6,7 @@ use Right::*;
 use tidelog_metadata::{LogSpec, Query};
 use tidelog_net::Target;
 use tidelog_protocol::{Export, Level, Operation, Request};
+use tidelog_types::LogId;
 use tidelog_types::*;
 
 const BY_PREFIX: [Right; 7] =
@@ -44,6 +45,7 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(P, Operation::Seal { fence: None }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
                 command(Command::alter_log(log, None, LogSpec { partitions: 2, ..LogSpec::default() })),
+                command(Command::SealLog { log }),
                 command(Command::DeleteLog { log, force: true }),
             ],
         ),
@@ -133,6 +135,8 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                     name: "shop".into(),
                     change: AccountChange::Grant(grants(&[Admin], "")),
                 }),
+                command(Command::NameOrphans { log, name: name(), first: 0, orphans: vec![] }),
+                command(Command::Bootstrap { log, spec: LogSpec::default(), nodes: vec![one] }),
                 command(Command::Tick),
                 R::new(Request::Command {
                     command: Command::with_author(&put("def", 0).encode(), PrincipalId(7)).into(),

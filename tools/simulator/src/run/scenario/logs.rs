@@ -258,3 +258,55 @@ fn the_retention_in_a_node_s_file_removes_nothing() {
         assert_eq!(s.wait(client.partition(P0).describe()).unwrap().bounds.start, Offset::ZERO);
     });
 }
+
+#[test]
+fn a_handle_learns_of_partitions_that_another_client_has_added() {
+    scenario(|s| {
+        let old = create(s, &s.client(), LogOptions::until_trimmed());
+        for count in [4, 9] {
+            s.pass(secs(3));
+            let new = s
+                .wait(s.client().handle.cluster().alter_log("wal", LogChange::new().partitions(count)))
+                .unwrap();
+            s.pass(ms(1200));
+            assert!((0..100).all(|key| old.partition_for([key]).id() == new.partition_for([key]).id()));
+        }
+    });
+}
+
+#[test]
+fn a_seal_bars_new_partitions_and_reaches_those_that_its_handle_did_not_know() {
+    scenario(|s| {
+        let (other, client) = (s.client().handle.cluster(), s.client());
+        let grow = |count| s.wait(other.alter_log("wal", LogChange::new().partitions(count)));
+        let old = create(s, &client, LogOptions::until_trimmed().replicas(1));
+        grow(3).unwrap();
+        assert_eq!(old.partition_count(), 1, "the handle has not heard of them yet");
+        let ends = s.wait(old.seal()).unwrap().all().unwrap();
+        assert!(ends.len() == 3 && ends.iter().all(|bounds| bounds.sealed));
+        // No partition has to answer for the refusal.
+        s.kill(s.leader(old.partition(0).id()));
+        assert!(matches!(grow(4), Err(Error::Log(tidelog_metadata::LogRefusal::Sealed { .. }))));
+    });
+}
+
+/// Regression: the log `default` had no settings, so its new replica began at the snapshot, behind the cursor.
+#[test]
+fn a_move_of_the_first_log_keeps_the_records_behind_its_snapshot() {
+    scenario_with(
+        |profile| (profile.machines, profile.replication) = (true, 1),
+        |s| {
+            let (client, from) = (s.client(), s.leader(P0));
+            let to = s.others(from)[0];
+            (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
+            s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();
+            s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::Target::Leader))).unwrap();
+            s.pass(secs(2));
+            let order = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
+            s.insist(ClientRequest::command(&order)).unwrap();
+            s.until(PATIENCE, "the partition has moved", || s.leading(P0) == Some(to));
+            let bounds = s.wait(client.partition(P0).describe()).unwrap().bounds;
+            assert_eq!((bounds.start, bounds.end), (Offset(0), Offset(20)));
+        },
+    );
+}

@@ -5,7 +5,9 @@ use crate::platter::{self, Item, kind};
 use tidelog_net::client::admin::{
     Admin, Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryError, RecoveryPlan,
 };
-use tidelog_net::client::{Generation, Index, PartitionStatus, Sequence, SessionKey, SessionRef};
+use tidelog_net::client::{
+    Generation, Index, LogChange, LogOptions, PartitionStatus, Sequence, SessionKey, SessionRef,
+};
 
 fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
     move |profile| profile.nodes = (1..=count).collect()
@@ -496,7 +498,6 @@ fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
 /// The survivor has missed the end of a log's retention. It used to apply the old one just before it wrote the new one.
 #[test]
 fn a_recovered_partition_does_not_apply_a_retention_that_was_ended() {
-    use tidelog_net::client::{LogChange, LogOptions};
     scenario(|s| {
         let cluster = s.client().handle.cluster();
         let log =
@@ -517,5 +518,71 @@ fn a_recovered_partition_does_not_apply_a_retention_that_was_ended() {
         s.pass(secs(3));
         let bounds = s.wait(s.client().partition(id).describe()).unwrap().bounds;
         assert_eq!((bounds.start.0, bounds.end.0), (0, 10));
+    });
+}
+
+#[test]
+fn a_retention_whose_end_is_lost_everywhere_waits_for_the_operator() {
+    scenario(|s| {
+        let cluster = || s.client_with(s.options(&running(s))).handle.cluster();
+        let log =
+            s.wait(cluster().create_log("kept", LogOptions::until_trimmed().retention_age(secs(8)))).unwrap();
+        let (client, id) = (s.client(), log.partition(0).id());
+        (0..10).for_each(|_| _ = s.wait(client.append(id)).unwrap());
+        s.pass(secs(1));
+        s.kill(3);
+        s.wait(cluster().alter_log("kept", LogChange::new().retention_age(None))).unwrap();
+        give_up_records(s);
+        [1, 2].into_iter().for_each(|node| s.kill(node));
+        s.start(3);
+        s.pass(secs(10));
+        apply(s, [1, 2]).unwrap();
+        let start = || {
+            s.pass(secs(10));
+            s.wait(cluster().partition_by_id(id).describe()).unwrap().bounds.start.0
+        };
+        assert_eq!(start(), 0);
+        s.wait(cluster().alter_log("kept", LogChange::new().resume_retention())).unwrap();
+        assert_eq!(start(), 10);
+    });
+}
+
+#[test]
+fn an_orphan_gets_its_name_back_and_is_a_log_like_any_other() {
+    scenario(|s| {
+        s.pass(secs(1));
+        let client = s.client();
+        let options = LogOptions::until_trimmed().partitions(2).quota(1 << 20);
+        s.make_leader(1, CORE);
+        s.run.borrow().cluster.make_deaf(3, Some(CORE));
+        let log = s.wait(client.handle.cluster().create_log("orders", options)).unwrap();
+        let id = log.partition(1).id();
+        s.wait(client.append(id)).unwrap();
+        give_up_records(s);
+        // The core goes on at the node that has missed the creation. Another one returns with its replicas.
+        [1, 2].into_iter().for_each(|node| s.kill(node));
+        s.run.borrow().cluster.make_deaf(3, None);
+        apply(s, [1, 2]).unwrap();
+        s.start(2);
+        s.admit(2, false).unwrap();
+        s.pass(secs(5));
+        apply(s, [1]).unwrap();
+
+        let operator = s.client_with(s.options(&running(s))).handle;
+        let (cluster, admin, orphans) = (operator.cluster(), Admin::new(operator.clone()), plan(s).orphans);
+        assert!(matches!(s.wait(cluster.open_log("orders")), Err(Error::NoSuchLog { .. })));
+        assert!(s.wait(admin.name_orphans("default", 0, &orphans)).is_err(), "another log has this name");
+        for _ in 0..2 {
+            let named = s.wait(admin.name_orphans("orders", 0, &orphans)).unwrap();
+            assert_eq!((&named.partitions, named.settings), (&log.info().partitions, log.info().settings));
+        }
+        assert_eq!(plan(s).orphans, []);
+        s.until(PATIENCE, "a new replica has the record", || {
+            replica(s, 3, id).is_some_and(|it| it.end.0 == 1)
+        });
+        s.wait(cluster.delete_log("orders")).unwrap();
+        s.until(PATIENCE, "the replicas go", || {
+            running(s).iter().all(|node| replica(s, *node, id).is_none())
+        });
     });
 }
