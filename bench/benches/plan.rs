@@ -19,6 +19,10 @@ fn core() -> Core {
     let bootstrap = Command::Bootstrap { log: LogId(1), spec, nodes: (1..NODES).map(NodeId).collect() };
     let mut core = Core::default();
     core.apply(Position::new(Index(1), Generation(1)), &bootstrap.encode());
+    let attained = Vec::from_iter(core.map().all().filter_map(|(id, _)| Some((id, core.map().goal(id)?))));
+    for (some, index) in attained.chunks(tidelog_metadata::ITEMS_MAX).zip(2..) {
+        core.apply(Position::new(Index(index), Generation(1)), &Command::Attained(some.into()).encode());
+    }
     core
 }
 

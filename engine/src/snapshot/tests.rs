@@ -196,12 +196,15 @@ impl Process {
         self.append_in(None, payload)
     }
 
-    /// Begins a snapshot, appends meanwhile, and waits for it.
+    /// Begins a snapshot, appends meanwhile, waits for it, and trims the records that it covers.
     fn snapshot(&mut self, acked: &mut Vec<u64>) -> Option<Index> {
         let mut answer = self.inbox.request(Request::Snapshot { partition: P });
         loop {
             match answer.poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Ok(Reply::Snapshot { covered, .. })) => return Some(covered.index),
+                Poll::Ready(Ok(Reply::Snapshot { covered, .. })) => {
+                    self.trim(offset_at(acked, covered.index.0 + 1))?;
+                    return Some(covered.index);
+                }
                 Poll::Ready(other) => panic!("{other:?}"),
                 Poll::Pending => {
                     let at = self.append(&payload(acked.len()))?;
@@ -209,6 +212,18 @@ impl Process {
                 }
             }
         }
+    }
+
+    /// Trims, and gives the low-water mark the time to follow.
+    fn trim(&mut self, before: u64) -> Option<()> {
+        let operation = Operation::Trim { before: Offset(before).into(), by: Default::default() };
+        self.ask(Request::Operate { partition: P, operation })?.unwrap();
+        self.run_for(Duration::from_millis(200))
+    }
+
+    /// Trims all records, so that only the snapshot decides which entries stay.
+    fn trim_all(&mut self) {
+        self.trim(self.node.status().partitions[0].end.0).unwrap();
     }
 
     fn low_water(&self) -> u64 {
@@ -432,7 +447,7 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
         Ok(Reply::Snapshot { covered, .. }) => covered,
         other => panic!("{other:?}"),
     };
-    life.run_for(Duration::from_millis(20)).unwrap();
+    life.trim_all();
     assert_eq!(life.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
     world.crash(1);
     drop(life);
@@ -523,32 +538,4 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
     world.crash(1);
     drop(life);
     whole(&opened(&world, keep), &acked);
-}
-
-#[test]
-fn a_cursor_holds_the_log_that_a_snapshot_lets_go() {
-    let world = World::new(8);
-    let mut life = opened(&world, keep());
-    let mut acked = Vec::new();
-    append_all(&mut life, &mut acked, 20).unwrap();
-    let set = |life: &mut Process, offset| {
-        let (name, expiry) = ("backup".parse().unwrap(), Some(Duration::from_secs(60)));
-        let operation = Operation::SetCursor { name, at: Offset(offset).into(), expiry };
-        life.ask(Request::Operate { partition: P, operation }).unwrap()
-    };
-    set(&mut life, 3).unwrap();
-    life.snapshot(&mut acked).unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    assert_eq!(life.low_water(), acked[3], "the snapshot lets more go");
-    assert_eq!(life.node.status().partitions[0].low_water_held_by, "cursor");
-    assert!(life.read(3).unwrap().is_ok());
-    set(&mut life, 7).unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    assert_eq!(life.low_water(), acked[7]);
-    assert_eq!(set(&mut life, 6), Err(truncated(7)));
-    life.run_for(Duration::from_secs(70)).unwrap();
-    life.append(b"its timestamp ends the cursor").unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    assert_eq!(life.low_water(), life.covered() + 1);
-    assert_eq!(life.node.status().partitions[0].low_water_held_by, "snapshot");
 }

@@ -89,15 +89,16 @@ fn payload(n: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_cursor_holds_what_a_snapshot_would_let_go() {
-    let mut node = Node::start(|_| {});
+fn a_cursor_holds_what_the_retention_and_a_snapshot_would_let_go() {
+    let mut node = Node::start(|config| config.retention.bytes = 1);
+    node.turned.run(node.log.set_cursor("backup", Offset(0))).unwrap();
     let at = node.append(100);
     let set = |node: &mut Node, name, offset| node.turned.run(node.log.set_cursor(name, Offset(offset)));
     set(&mut node, "backup", 19).unwrap();
     let covered = node.snapshot();
     assert!(covered >= at[99].index, "{covered:?}");
     let status = node.wait_low_water(at[19].index);
-    assert_eq!((status.snapshot, status.low_water_held_by.as_str()), (covered, "cursor"));
+    assert_eq!((status.snapshot, status.low_water_held_by.as_str()), (covered, "log_start"));
     assert_eq!(node.read_from(Offset(19)).unwrap(), 81);
     let gone = RequestError::Truncated { first: Offset(19) };
     assert_eq!(set(&mut node, "late", 18).unwrap_err(), gone);
@@ -115,6 +116,7 @@ fn a_cursor_holds_what_a_snapshot_would_let_go() {
     node.wait_low_water(at[79].index);
     assert_eq!(node.read_from(Offset(79)).unwrap(), 21);
     node.turned.run(node.log.delete_cursor("backup")).unwrap();
+    node.append(20);
     assert_eq!(node.wait_low_water(covered.next()).low_water_held_by, "snapshot");
 }
 

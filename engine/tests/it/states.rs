@@ -157,6 +157,12 @@ impl Turned {
         String::from_utf8(results.last().unwrap().unwrap().into()).unwrap()
     }
 
+    /// Trims, and waits until the entries are released.
+    fn trim(&mut self, before: u64) {
+        self.run(self.log().trim(Offset(before))).unwrap();
+        self.run_for(2 * SECOND);
+    }
+
     /// Cuts the power, and begins another process.
     fn restart(self, options: Options, store: &Store) -> Turned {
         let world = self.world.clone();
@@ -189,6 +195,8 @@ fn a_state_on_disk_is_flushed_and_never_copied() {
     let mut node = Turned::open_with(World::new(1), options(), store.factory());
     node.append(110);
     node.run_for(2 * SECOND);
+    let flushed = store.shared().flushed.records;
+    node.trim(flushed);
     let (marks, flushed) = (node.log().marks(), store.shared().flushed.at.unwrap().position.index);
     assert!(Index(80) < marks.flushed && marks.flushed <= flushed && flushed < marks.applied, "{marks:?}");
     assert_eq!((marks.low_water, store.calls("snapshot")), (marks.flushed.next(), 0));
@@ -243,7 +251,7 @@ fn a_current_state_is_not_replaced_and_needs_no_snapshot() {
     node.append(3);
     let mut node = node.restart(options(), &store).settled();
     let covered = node.run(node.log().snapshot()).unwrap().index;
-    node.run_for(2 * SECOND);
+    node.trim(3);
     assert!(
         store.shared().flushed.at.unwrap().position.index < covered && node.log().marks().low_water > covered
     );
@@ -256,8 +264,7 @@ fn a_current_state_is_not_replaced_and_needs_no_snapshot() {
 #[test]
 fn a_damaged_snapshot_is_replaced_while_the_log_has_its_entries() {
     let store = Store::in_memory();
-    // The settings of this log keep its records.
-    let options = Options { retention_bytes: Some(1 << 30), ..turned::options() };
+    let options = turned::options();
     let mut node = Turned::open_with(World::new(3), options.clone(), store.factory());
     node.append(5);
     let covered = node.run(node.log().snapshot()).unwrap().index;
@@ -277,7 +284,7 @@ fn a_lost_state_that_the_log_cannot_restore_ends_a_single_node() {
     let store = Store::default();
     let mut node = Turned::open_with(World::new(4), options(), store.factory());
     node.append(50);
-    node.run_for(2 * SECOND);
+    node.trim(50);
     node.restart(options(), &Store::default()).is_refused("No other replica can help");
 }
 
@@ -384,6 +391,7 @@ fn a_flush_that_has_failed_releases_no_entry() {
     let mut node = Turned::open_with(World::new(10), turned::options(), store.factory());
     node.append(3);
     store.shared().fails = Some(("flush", MachineError::StopPartition("EIO".into())));
+    node.run(node.log().trim(Offset(3))).unwrap();
     assert!(node.run(node.log().snapshot()).is_err());
     node.run_for(20 * SECOND);
     assert_eq!((store.calls("flush"), node.log().marks().low_water), (1, Index(1)));
@@ -409,7 +417,7 @@ fn a_read_barrier_waits_for_a_state_machine_that_is_being_restored() {
     let store = Store::in_memory();
     let mut node = Turned::open_with(World::new(12), options(), store.factory());
     node.append(30);
-    node.run_for(2 * SECOND);
+    node.trim(30);
     store.shared().fails = Some(("install", MachineError::RetryAfter(5 * SECOND)));
     let mut node = node.restart(options(), &store);
     node.run_for(SECOND);

@@ -22,7 +22,11 @@ fn once(sequence: u64) -> ClientRequest {
 
 fn cluster(seed: u64, leader: u64) -> Cluster {
     let mut cluster = Cluster::of_three(seed);
+    let map = std::sync::Arc::new(
+        tidelog_metadata::Core::bootstrap(vec![vec![NodeId(leader)]; 8], 1).map().clone(),
+    );
     for node in 1..=3 {
+        tidelog::internal::transport::Transport::follow_map(&mut cluster.node(node).net, &map);
         cluster.node(node).mood = if node == leader { Mood::Leads } else { Mood::Follows(Some(leader)) };
     }
     cluster.plain_client(CLIENT);

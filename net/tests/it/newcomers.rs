@@ -141,13 +141,13 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
     cluster.bootstrap(4, &bootstrapped(&[1, 2, 3]));
     assert!(cluster.run_until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
 
-    // The joined node may send as a replica that an entry has added, but not as an initial replica.
+    // The joined node may send as a replica that an entry has added, but not as an initial replica of the core.
     let added = Position::new(Index(1), Generation(1));
     let ends = Ends { from: added, ..Ends::default() };
     cluster.send(4, 1, PeerMessage { ends, ..heartbeat(7) });
     assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [7]));
     let downs = cluster.nodes[&1].downs;
-    cluster.send(4, 1, heartbeat(8));
+    cluster.send(4, 1, PeerMessage { partition: tidelog_types::PartitionId::CORE, ..heartbeat(8) });
     assert!(cluster.run_until(SECOND, |c| c.nodes[&1].downs > downs));
     assert_eq!(cluster.nodes[&1].rounds(), [7]);
     assert!(cluster.run_until(10 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));

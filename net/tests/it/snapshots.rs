@@ -67,7 +67,7 @@ fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
     let initial_member = |id: usize| format!("{{ id = {id}, address = \"{}\" }}", addresses[id - 1]);
     let text = format!(
         "profile = [\"laptop\", \"tiny\"]\n[node]\nid = {id}\ndata_dir = {:?}\ncreate = true\n[cluster]\nname = \"snapshots\"\n\
-         partitions = 1\nnodes = [{}]\n[replication]\nstall_timeout = \"10s\"\n[snapshot]\nevery = \"1MiB\"\n[retention]\nfollower_bytes = \"64KiB\"\n\
+         partitions = 1\nnodes = [{}]\n[replication]\nstall_timeout = \"10s\"\n[snapshot]\nevery = \"1MiB\"\n[retention]\nbytes = \"64KiB\"\nfollower_bytes = \"64KiB\"\n\
          follower_age = \"1s\"\n",
         dir.join(format!("n{id}")),
         [1, 2, 3].map(initial_member).join(", ")
@@ -81,7 +81,7 @@ fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
 
 impl Node {
     fn status(&self) -> Option<PartitionStatus> {
-        self.engine.status().wait().ok()?.partitions.into_iter().next()
+        self.engine.status().wait().ok()?.partitions.into_iter().find(|it| it.partition == P)
     }
 
     fn sum(&self) -> Sum {
@@ -103,7 +103,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     };
     let leader = wait_for("a leader", || [1, 2, 3].into_iter().find(leads));
     let behind = leader % 3 + 1;
-    let last = nodes[&behind].status().unwrap().last;
+    let last = wait_for("its replica", || nodes[&behind].status()).last;
     nodes.remove(&behind).unwrap().engine.close().unwrap();
 
     wait_for("the others to remove what it lacks", || {

@@ -328,11 +328,14 @@ impl<'a, S: Subject> Run<'a, S> {
             .ok_or_else(|| self.stuck(&format!("node {node} is not replaced")))
     }
 
-    /// Runs the cluster for a random time up to `ms_max`, and makes a node store its state now and then.
+    /// Runs the cluster for a random time up to `ms_max`, and now and then trims the log and makes a node store its state.
     fn pass(&mut self, ms_max: u64) -> Verdict {
         for _ in 0..2 {
             let time = Duration::from_millis(self.random.below(ms_max / 2 + 1));
             self.until(time, |_| false)?;
+            if let Some((_, last)) = self.acknowledged.last().filter(|_| self.random.coin()) {
+                drop(self.log.trim(last.offsets.end));
+            }
             for node in NODES.into_iter().filter(|node| self.cluster.is_up(*node) && self.random.coin()) {
                 drop(self.cluster.replica(node, PARTITION).snapshot());
             }

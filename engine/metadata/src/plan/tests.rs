@@ -26,6 +26,7 @@ impl Cluster {
             spec,
             nodes: (1..=initial_members).map(NodeId).collect(),
         });
+        map.apply(Command::Attained(map.all().map(|(id, _)| (id, map.goal(id).unwrap())).collect()));
         let sites = (1..=initial_members).map(|node| (NodeId(node), Site { is_up: true })).collect();
         Cluster { map, sites, entries: 0, moved: 0 }
     }
@@ -445,7 +446,7 @@ fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
 
 #[test]
 fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
-    let mut cluster = Cluster::new(5, 4 * MOVES_PER_NODE as u64, 3);
+    let mut cluster = Cluster::new(5, 6 * MOVES_PER_NODE as u64, 3);
     cluster.map.apply(Command::Freeze(true));
     cluster.sites.insert(NodeId(5), Site { is_up: false });
     admit(&mut cluster, 3, 33);

@@ -43,13 +43,13 @@ fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
     owners
 }
 
-/// A node with a snapshot, and entries after it.
+/// A node with a snapshot, and entries after it that the next snapshot releases.
 fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
     let mut life = opened(world, keep());
     append_all(&mut life, acked, 40).unwrap();
     assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
     append_all(&mut life, acked, 20).unwrap();
-    life.run_for(Duration::from_millis(50)).unwrap();
+    life.trim_all();
     life.machine.0.lock().unwrap().padding = 1200 << 10;
     life
 }
@@ -119,6 +119,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             }
             life.run_for(Duration::from_secs(6)).unwrap();
             assert!(life.covered() > covered, "{what}: the next attempt succeeds");
+            life.trim_all();
             assert_eq!(life.low_water(), life.covered() + 1, "{what}");
             world.crash(1);
             drop(life);
@@ -166,6 +167,7 @@ fn a_disk_without_room_for_a_snapshot() {
     assert_eq!(life.node.shard().failures(), 0);
     world.set_capacity(1, None);
     life.run_for(Duration::from_secs(6)).unwrap();
+    life.trim_all();
     assert!(life.covered() > covered && life.low_water() == life.covered() + 1);
     world.crash(1);
     drop(life);
@@ -263,7 +265,8 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
                 life.run_for(Duration::from_secs(2)).unwrap();
             }
             assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok(), "{what}");
-            life.run_for(Duration::from_millis(100)).unwrap();
+            append_all(&mut life, &mut acked, 1).unwrap();
+            life.trim_all();
             assert!(life.covered() > covered && life.low_water() == life.covered() + 1, "{what}");
             world.crash(1);
             drop(life);
@@ -291,7 +294,7 @@ fn a_snapshot_is_due_by_time() {
     assert_eq!((life.covered(), snapshots(&world).len()), (0, 0), "not yet");
     life.run_for(Duration::from_secs(15)).unwrap();
     let first = life.covered();
-    assert_eq!((first, life.low_water()), (acked[9], acked[9] + 1), "all that was applied");
+    assert_eq!((first, life.low_water()), (acked[9], 1), "it covers all, and removes nothing");
     assert_eq!(snapshots(&world).len(), 1);
 
     // Without new entries, nothing is written, however long it takes.
@@ -338,7 +341,7 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
         let first = append(&life, b"fails");
         life.turn().unwrap();
         let second = append(&life, b"beside it");
-        while life.node.shard().wal().is_some() {
+        while life.node.shard().failures() == 0 {
             life.turn().unwrap();
         }
         world.hang_disk(1, Duration::from_secs(30));

@@ -38,6 +38,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder =
         Config::builder("sqlite").node(id.into(), dir.join("log")).set("node.create", mode == "new");
     let builder = (1..=3).fold(builder, |builder, node| builder.initial_member(node.into(), address(node)));
+    // The database has everything, so the log keeps only its newest statements, and those that are not flushed.
+    let builder = builder.set("retention.bytes", "1MiB");
     let mut config = builder.set("cluster.partitions", 1).set("node.shards", 1).build()?;
     config.joins = mode == "replace";
     let machines = tidelog::machines(move |_| Some(Database::new(&dir.join("state"))));

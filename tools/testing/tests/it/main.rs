@@ -143,10 +143,13 @@ fn sums_with(root: &Path, nodes: u64, seed: u64, settings: &[(&str, &str)]) -> T
     })
 }
 
-/// Appends `count` records of the value 1, and lets every node that has the partition remove them.
+/// Appends `count` records of the value 1, and lets these nodes remove them.
 fn append_and_flush(cluster: &mut TestCluster, nodes: &[u64], count: u64) {
     let log = cluster.client().partition_by_id(P);
-    (0..count).for_each(|_| drop(cluster.run(log.append(vec![1])).unwrap()));
+    let end = (0..count).fold(None, |_, _| Some(cluster.run(log.append(vec![1])).unwrap().offsets.end));
+    if let Some(end) = end.filter(|_| !nodes.is_empty()) {
+        cluster.run(log.trim(end)).unwrap();
+    }
     cluster.run_for(Duration::from_secs(1));
     nodes.iter().for_each(|node| _ = cluster.run(cluster.replica(NodeId(*node), P).snapshot()).unwrap());
     cluster.run_for(Duration::from_secs(3));

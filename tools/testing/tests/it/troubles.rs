@@ -32,7 +32,7 @@ fn assert_none_stands(cluster: &mut TestCluster, nodes: &[u64]) {
 
 /// A log of 15 records that is trimmed to `start`. Node 3 is down. It has applied 10, and has not stored the last commit.
 fn third_node_lags(root: &Path, start: u64) -> TestCluster {
-    let mut cluster = sums_with(root, 3, 6, &[("retention.bytes", "1GiB")]);
+    let mut cluster = sums(root, 3, 6);
     append_and_flush(&mut cluster, &[], 9);
     let tenth = cluster.run(cluster.client().partition_by_id(P).append(vec![1])).unwrap().index;
     cluster.until(|cluster| (marks(cluster, 3).applied >= tenth).then_some(()));
@@ -49,7 +49,10 @@ fn last_commit_is_untold(root: &Path) -> (TestCluster, u64) {
     let mut cluster = sums(root, 2, 7);
     append_and_flush(&mut cluster, &[1, 2], 9);
     let leader = cluster.leader(P).0;
-    let last = cluster.run(cluster.replica(NodeId(leader), P).append(vec![1])).unwrap().index;
+    let log = cluster.replica(NodeId(leader), P);
+    let (append, trim) = (log.append(vec![1]), log.trim(Offset(10)));
+    let last = cluster.run(append).unwrap().index;
+    cluster.run(trim).unwrap();
     assert!(marks(&cluster, 3 - leader).high_water < last);
     cluster.kill(NodeId(3 - leader));
     (cluster, leader)
@@ -62,7 +65,7 @@ fn a_lost_state_is_rebuilt_from_a_leader_that_has_applied_less() {
     let (mut cluster, old) = last_commit_is_untold(root.path());
     append_and_flush(&mut cluster, &[old], 0);
     let Marks { low_water, applied, .. } = marks(&cluster, old);
-    assert!(low_water > applied, "no earlier snapshot is of use");
+    assert_eq!(low_water, applied, "only the trim is left, so no earlier snapshot is of use");
     lose_state(&mut cluster, root.path(), old);
     cluster.start(NodeId(3 - old));
     assert_eq!(sum_on(&mut cluster, old), "10");
