@@ -25,7 +25,7 @@
 //! let done = writer.send(Batch::from_iter(["put a 1", "put b 2"])).wait()?;
 //! let offsets = done.wait()?; // durable on a majority
 //! assert_eq!(wal.read(offsets).wait()?[1].payload, "put b 2");
-//! wal.trim(offsets.end).wait()?;
+//! writer.trim(offsets.end).wait()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -75,9 +75,9 @@ pub mod public {
         Traffic, TransferReason, UnavailableReason, WaitStatus,
     };
     pub use tidelog_types::{
-        Address, AppendOptions, At, CursorName, Era, Fence, Generation, Index, InvalidName, LogId, LogName,
-        LogSettings, NodeId, Offset, Offsets, PartitionId, Position, ReplicatedMs, ResourceId, Sequence,
-        SessionId, SessionKey, SessionRef, Suspended,
+        Address, AppendOptions, At, Authority, CursorName, Era, Fence, Generation, Index, InvalidName, LogId,
+        LogName, LogSettings, NodeId, Offset, Offsets, PartitionId, Position, ReplicatedMs, ResourceId,
+        Sequence, SessionId, SessionKey, SessionRef, Suspended,
     };
 }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use tidelog_metadata::LogInfo;
 use tidelog_protocol::{Bounds, Description};
-use tidelog_types::LogId;
+use tidelog_types::{Authority, LogId};
 
 /// The most partitions that one call asks at a time.
 const ASKED_AT_ONCE: usize = 256;
@@ -116,10 +116,19 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn seal(&self) -> Pending<PerPartition<Bounds>> {
-        self.each(Partition::seal)
+        self.seal_with(Authority::None)
     }
 
-    fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<PerPartition<T>> {
+    /// Seals as [`Self::seal`] does, with a fence or by force. Each partition judges the fence by itself.
+    pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
+        let by = by.into();
+        self.each(move |partition| partition.seal_with(by))
+    }
+
+    fn each<T: Send + 'static>(
+        &self,
+        call: impl Fn(&Partition) -> Pending<T> + Send + 'static,
+    ) -> Pending<PerPartition<T>> {
         let log = self.clone();
         Pending::started(async move {
             let (mut numbers, mut asked, mut all) = (0..log.partition_count(), VecDeque::new(), Vec::new());

@@ -13,7 +13,7 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
-    AppendOptions, At, CursorName, Fence, Index, LogId, NodeId, Offset, PartitionId, Position, SessionId,
+    AppendOptions, At, Authority, CursorName, Index, LogId, NodeId, Offset, PartitionId, Position, SessionId,
     SessionKey, SessionRef,
 };
 
@@ -69,8 +69,8 @@ impl Partition {
 
     // --- writing -----------------------------------------------------------------------------------------
 
-    /// Takes the partition over: from now on it refuses the appends of every earlier writer, and those without a
-    /// fence. [`Writer::end`] is the end of the log at that moment. See [`Writer`] for an example.
+    /// Takes the partition over: from now on it refuses the appends, trims and seals of every earlier writer, and those
+    /// without a fence. [`Writer::end`] is the end of the log at that moment. See [`Writer`] for an example.
     pub fn take_over(&self) -> Pending<Writer> {
         self.writer_with(WriterOptions::take_over())
     }
@@ -256,6 +256,8 @@ impl Partition {
     /// Removes the records below an offset or a place, on all replicas. The call can be repeated. It is refused beyond
     /// the end of the log, and beyond a cursor.
     ///
+    /// A partition that requires fences or was taken over refuses this call. Use [`Writer::trim`] or [`Self::trim_with`].
+    ///
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -272,40 +274,57 @@ impl Partition {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn trim(&self, before: impl Into<At>) -> Pending<Bounds> {
-        self.operate(Operation::Trim { before: before.into(), fence: None }, bounds)
+        self.trim_with(Authority::None, before)
     }
 
-    /// Trims as [`Self::trim`] does, unless the fence is outdated.
-    pub fn trim_with(&self, fence: Fence, before: impl Into<At>) -> Pending<Bounds> {
-        self.operate(Operation::Trim { before: before.into(), fence: Some(fence) }, bounds)
+    /// Trims as [`Self::trim`] does: with a fence that is not outdated, or with [`Authority::Force`].
+    pub fn trim_with(&self, by: impl Into<Authority>, before: impl Into<At>) -> Pending<Bounds> {
+        self.operate(Operation::Trim { before: before.into(), by: by.into() }, bounds)
     }
 
     /// Ends the partition for ever, and returns its extent. Tails are told. The call can be repeated.
+    ///
+    /// A partition that requires fences or was taken over refuses this call. Use [`Writer::seal`] or [`Self::seal_with`].
     pub fn seal(&self) -> Pending<Bounds> {
-        self.operate(Operation::Seal { fence: None }, bounds)
+        self.seal_with(Authority::None)
     }
 
-    /// Seals as [`Self::seal`] does, unless the fence is outdated.
-    pub fn seal_with(&self, fence: Fence) -> Pending<Bounds> {
-        self.operate(Operation::Seal { fence: Some(fence) }, bounds)
+    /// Seals as [`Self::seal`] does: with a fence that is not outdated, or with [`Authority::Force`].
+    pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<Bounds> {
+        self.operate(Operation::Seal { by: by.into() }, bounds)
     }
 
     /// Creates or moves a cursor: a durable, named place. Neither a trim nor the retention removes a record from there
     /// on. [`Self::trim`] has an example.
     pub fn set_cursor(&self, name: &str, at: impl Into<At>) -> Pending<()> {
-        let at = at.into();
-        self.change_cursor(name, |name| Operation::SetCursor { name, at, expiry: None })
+        self.set_cursor_with(Authority::None, name, at, None)
     }
 
     /// Sets a cursor that is deleted after `expiry`, unless it is set again. It suits a long read or a backup.
     pub fn set_cursor_for(&self, name: &str, at: impl Into<At>, expiry: Duration) -> Pending<()> {
-        let at = at.into();
-        self.change_cursor(name, |name| Operation::SetCursor { name, at, expiry: Some(expiry) })
+        self.set_cursor_with(Authority::None, name, at, Some(expiry))
+    }
+
+    /// Sets a cursor with a fence, such as [`Writer::fence`] or that of a consumer's lease. A caller with a lower token, or
+    /// without one, can then neither move nor delete it. [`Authority::Force`] moves any cursor, and leaves its token.
+    pub fn set_cursor_with(
+        &self,
+        by: impl Into<Authority>,
+        name: &str,
+        at: impl Into<At>,
+        expiry: Option<Duration>,
+    ) -> Pending<()> {
+        self.change_cursor(name, |name| Operation::SetCursor { name, at: at.into(), expiry, by: by.into() })
     }
 
     /// Deletes a cursor, if it exists.
     pub fn delete_cursor(&self, name: &str) -> Pending<()> {
-        self.change_cursor(name, |name| Operation::DeleteCursor { name })
+        self.delete_cursor_with(Authority::None, name)
+    }
+
+    /// Deletes a cursor that may have been [set with a token](Self::set_cursor_with).
+    pub fn delete_cursor_with(&self, by: impl Into<Authority>, name: &str) -> Pending<()> {
+        self.change_cursor(name, |name| Operation::DeleteCursor { name, by: by.into() })
     }
 
     fn change_cursor(&self, name: &str, operation: impl FnOnce(CursorName) -> Operation) -> Pending<()> {

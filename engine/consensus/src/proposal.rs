@@ -3,8 +3,8 @@
 use crate::state::sessions::{FENCES_MAX, SESSIONS_MAX};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    At, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset, Position,
-    Sequence, SessionKey, SessionRef,
+    At, Authority, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset,
+    Position, Sequence, SessionKey, SessionRef,
 };
 
 /// A request to append an entry.
@@ -43,13 +43,13 @@ pub enum Proposal {
         below: At,
         /// An entry at or before the one that holds that offset, or [`Index::ZERO`].
         hint: Index,
-        /// The fencing token, which is checked if it is given.
-        fence: Option<Fence>,
+        /// The caller's fence, or force.
+        by: Authority,
     },
     /// Ends the log.
     Seal {
-        /// The fencing token, which is checked if it is given.
-        fence: Option<Fence>,
+        /// The caller's fence, or force.
+        by: Authority,
     },
     /// Deletes the partition.
     Delete,
@@ -68,6 +68,8 @@ pub enum Proposal {
         at: Option<At>,
         /// Its lifetime in ms of replicated time, or 0 if it never expires.
         expiry_ms: u64,
+        /// The caller's fence, or force.
+        by: Authority,
     },
 }
 
@@ -173,7 +175,8 @@ pub enum Refused {
         /// The caller's records below this offset are still the log's.
         end: Offset,
     },
-    /// The settings require a fence, or the request has a writer's fence although nobody has taken the partition over.
+    /// The request lacks a fence that it needs. Or it has a writer's fence, and nobody has taken the partition over since
+    /// its creation or its restore.
     #[error("the request needs a fence: take the partition over first")]
     FenceRequired,
     /// The partition is sealed.

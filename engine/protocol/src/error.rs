@@ -43,7 +43,7 @@ pub enum RequestError {
     /// The log has a higher token of the resource, which another holder has acquired since. Nothing was appended.
     #[error(
         "the token is too old: {}. Stop writing, and acquire the resource again",
-        match .newest { 0 => "its lease is over".into(), newest => format!("another holder has appended under token {newest}") }
+        match .newest { 0 => "its lease is over".into(), newest => format!("another holder has written under token {newest}") }
     )]
     TokenTooOld {
         /// The highest token of the resource in the log, or 0 if the consistent core says that the lease has ended.
@@ -105,8 +105,9 @@ pub enum RequestError {
         /// The quota in bytes.
         limit: u64,
     },
-    /// The append lacks a fence: the log requires one, or a writer has taken the partition over. Nothing was appended.
-    #[error("the log takes only appends with its writer's fence: take the partition over, or name the fence")]
+    /// The request lacks a valid fence: the log requires one, a writer has taken the partition over, or the cursor was set
+    /// with a token. After a restore, a writer needs a new take-over. Nothing was changed.
+    #[error("the request needs the current fence: take the partition over, or name the fence")]
     FenceRequired,
     /// A cursor holds records that the trim would remove. Nothing was removed.
     #[error(

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{At, CursorName, Era, Fence, LogSettings, NodeId, Offset, SessionId, SessionKey};
+use tidelog_types::{At, Authority, CursorName, Era, LogSettings, NodeId, Offset, SessionId, SessionKey};
 
 /// An operation that the leader of a partition carries out. It is answered when its effect is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -11,13 +11,13 @@ pub enum Operation {
     Trim {
         /// The new start of the log. A place at or below the present start changes nothing.
         before: At,
-        /// A fence that must not be outdated.
-        fence: Option<Fence>,
+        /// The caller's fence, or force.
+        by: Authority,
     },
     /// Ends the log for ever. The answer is [`Bounds`].
     Seal {
-        /// A fence that must not be outdated.
-        fence: Option<Fence>,
+        /// The caller's fence, or force.
+        by: Authority,
     },
     /// Opens a session, and refuses the appends of all earlier writers from now on. The answer is [`TakenOver`].
     TakeOver {
@@ -34,11 +34,17 @@ pub enum Operation {
         at: At,
         /// The replicated time after which the cursor is deleted, unless it is set again.
         expiry: Option<Duration>,
+        /// The caller's fence, or force. A frame has it as an optional tail.
+        #[serde(skip)]
+        by: Authority,
     },
     /// Deletes a cursor, if it exists. The answer is [`Bounds`].
     DeleteCursor {
         /// The cursor.
         name: CursorName,
+        /// The caller's fence, or force. A frame has it as an optional tail.
+        #[serde(skip)]
+        by: Authority,
     },
     /// Changes nothing. The answer is a linearizable [`Description`].
     Describe,
@@ -65,7 +71,7 @@ pub struct Bounds {
 pub struct TakenOver {
     /// The session that the take-over has opened.
     pub session: SessionId,
-    /// The token for [`Fence::writer`].
+    /// The token for [`Fence::writer`](tidelog_types::Fence::writer).
     pub token: u64,
     /// The end of the log at the take-over. No earlier writer has a record from there on.
     pub end: Offset,

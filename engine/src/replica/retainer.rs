@@ -586,7 +586,12 @@ mod tests {
         let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
-        let cursor = Control::Cursor { name: "a".parse().unwrap(), offset: Some(Offset(4)), expiry_ms: 0 };
+        let cursor = Control::Cursor {
+            name: "a".parse::<tidelog_types::CursorName>().unwrap().pack(),
+            offset: Some(Offset(4)),
+            expiry_ms: 0,
+            token: 0,
+        };
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
         assert!(released_with(&[cursor]) <= Index(5));
     }

@@ -202,18 +202,20 @@ impl PartitionReplica {
                     Err(refused) => self.refuse(cx, origin, refused, None),
                 };
             }
-            Operation::Trim { before, fence } => (
-                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), fence },
+            Operation::Trim { before, by } => (
+                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), by },
                 Some(before),
             ),
-            Operation::Seal { fence } => (Proposal::Seal { fence }, None),
+            Operation::Seal { by } => (Proposal::Seal { by }, None),
             Operation::TakeOver { key, token } => (Proposal::TakeOver { key, token }, None),
-            Operation::SetCursor { name, at, expiry } => {
+            Operation::SetCursor { name, at, expiry, by } => {
                 // 0 would mean that the cursor never expires.
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms) }, Some(at))
+                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms), by }, Some(at))
             }
-            Operation::DeleteCursor { name } => (Proposal::Cursor { name, at: None, expiry_ms: 0 }, None),
+            Operation::DeleteCursor { name, by } => {
+                (Proposal::Cursor { name, at: None, expiry_ms: 0, by }, None)
+            }
         };
         if let Some(error) = self.refusal_of_operation(cx, &operation) {
             return self.refuse_with(cx, origin, error);
@@ -289,12 +291,15 @@ impl PartitionReplica {
         }
         let first = self.bounds().start;
         match *operation {
-            Operation::Trim { fence, .. } | Operation::Seal { fence } => self.refusal_of_grant(cx, fence),
             Operation::TakeOver { key, .. } => self.refusal_of_session(cx, key),
             // A snapshot has removed records above the log start.
             Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
                 Some(RequestError::Truncated { first })
             }
+            Operation::Trim { by, .. }
+            | Operation::Seal { by }
+            | Operation::SetCursor { by, .. }
+            | Operation::DeleteCursor { by, .. } => self.refusal_of_grant(cx, by.fence()),
             _ => None,
         }
     }

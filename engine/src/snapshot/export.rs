@@ -195,11 +195,20 @@ fn check_leader(cx: &Context<'_>, replica: &PartitionReplica, end: Offset) -> Re
     if replica.bounds().end < end { Err(RequestError::busy(LATER)) } else { Ok(()) }
 }
 
+/// Returns the tokens of the program's own resources, and an entry for each cursor that has a token.
 fn tokens(replica: &PartitionReplica) -> Response {
-    let entry = |fence| {
-        RecordHeader::of_control(Control::Import(Import::Token(fence)), Offset::ZERO).with_payload(&[])
-    };
-    answer(replica.replica().log().own_tokens().flat_map(entry).collect())
+    let log = replica.replica().log();
+    let guarded = replica.replica().state().cursors(log.newest_timestamp()).filter(|cursor| cursor.token > 0);
+    let cursors = guarded.map(|it| Control::Cursor {
+        name: it.name.pack(),
+        offset: Some(it.offset),
+        expiry_ms: 0,
+        token: it.token,
+    });
+    let all = log.own_tokens().map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
+    answer(
+        all.flat_map(|control| RecordHeader::of_control(control, Offset::ZERO).with_payload(&[])).collect(),
+    )
 }
 
 fn answer(entries: Bytes) -> Response {

@@ -533,7 +533,8 @@ fn a_cursor_holds_the_log_that_a_snapshot_lets_go() {
     append_all(&mut life, &mut acked, 20).unwrap();
     let set = |life: &mut Process, offset| {
         let (name, expiry) = ("backup".parse().unwrap(), Some(Duration::from_secs(60)));
-        let operation = Operation::SetCursor { name, at: Offset(offset).into(), expiry };
+        let operation =
+            Operation::SetCursor { name, at: Offset(offset).into(), expiry, by: Default::default() };
         life.ask(Request::Operate { partition: P, operation }).unwrap()
     };
     set(&mut life, 3).unwrap();

@@ -209,6 +209,9 @@ fn a_take_over_fences_every_earlier_writer() {
     assert_eq!(node.refusal(|log| log.append_with(fenced(old), "old")), outdated);
     assert_eq!(node.refusal(|log| log.trim_with(old, Offset(5))), outdated);
     assert_eq!(node.refusal(|log| log.seal_with(old)), outdated);
+    assert_eq!(node.refusal(|log| log.set_cursor_with(old, "a", Offset(5), None)), outdated);
+    assert_eq!(node.refusal(|log| log.trim(Offset(5))), RequestError::FenceRequired);
+    assert_eq!(node.refusal(|log| log.seal()), RequestError::FenceRequired);
     assert_eq!(node.refusal(|log| log.append("unfenced")), RequestError::FenceRequired);
     assert_eq!(
         node.run(|log| log.append_with(fenced(new).expect(Offset(10)), "new")).offsets.end,

@@ -110,6 +110,39 @@ impl Fence {
     }
 }
 
+/// The ground on which a caller trims, seals, or changes a cursor. Each partition judges it in its own log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub enum Authority {
+    /// The caller has no token. It cannot trim or seal a partition that requires fences or was taken over. It cannot
+    /// change a cursor that was set with a token.
+    #[default]
+    None,
+    /// The caller has this fence, which must not be outdated.
+    Fence(Fence),
+    /// No token is checked. This is for operators, and for collectors that run outside the writer. A forced trim still
+    /// stops at cursors.
+    Force,
+}
+
+impl Authority {
+    /// The fence, if there is one.
+    pub const fn fence(self) -> Option<Fence> {
+        if let Authority::Fence(fence) = self { Some(fence) } else { None }
+    }
+}
+
+impl From<Fence> for Authority {
+    fn from(fence: Fence) -> Authority {
+        Authority::Fence(fence)
+    }
+}
+
+impl From<Option<Fence>> for Authority {
+    fn from(fence: Option<Fence>) -> Authority {
+        fence.map_or(Authority::None, Authority::Fence)
+    }
+}
+
 /// The options of an append. An append whose conditions do not hold is refused, and nothing is appended.
 ///
 /// # Examples

@@ -11,7 +11,7 @@ pub enum Import {
         /// The offset after the entry, at which the log now starts.
         end: Offset,
     },
-    /// Raises the token of a resource, or that of the writer.
+    /// Raises the token of a resource, or that of the writer. The writer's token admits nobody until a take-over.
     Token(Fence),
     /// Announces the snapshot of a state machine. Its pieces follow the records that it holds.
     State {

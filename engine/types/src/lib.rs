@@ -29,7 +29,7 @@ pub use address::{Address, InvalidAddress};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, framed_bytes};
 pub use checksum::checksum;
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
-pub use conditions::{AppendOptions, Fence, ResourceId};
+pub use conditions::{AppendOptions, Authority, Fence, ResourceId};
 pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};
 pub use ids::{
@@ -37,7 +37,7 @@ pub use ids::{
 };
 pub use import::Import;
 pub use little_endian::{u32_at, u64_at};
-pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, Suspended};
+pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, PackedName, Suspended};
 pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use principal::{DirectoryKey, Principal, PrincipalId};

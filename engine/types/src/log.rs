@@ -134,15 +134,38 @@ impl CursorName {
         core::str::from_utf8(&self.0).unwrap_or_default().trim_end_matches('\0')
     }
 
-    /// The name as formats have it: followed by zeros, in little-endian numbers.
-    pub fn to_numbers(&self) -> [u64; 5] {
-        core::array::from_fn(|at| crate::u64_at(&self.0, 8 * at))
+    /// The name as entries have it.
+    pub fn pack(&self) -> PackedName {
+        let digit = |byte: &u8| DIGITS.partition_point(|digit| digit < byte) as u64;
+        let number = |part: &[u8]| part.iter().rev().fold(0, |number, byte| number * BASE + digit(byte));
+        PackedName(core::array::from_fn(|at| number(&self.0[10 * at..][..10])))
+    }
+}
+
+/// The filler and the characters of names, ascending.
+const DIGITS: &[u8] = b"\0-.0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz";
+const BASE: u64 = DIGITS.len() as u64;
+
+/// A valid [`CursorName`] in four numbers of ten characters each. The extension of an entry thus has room for a token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PackedName([u64; 4]);
+
+impl PackedName {
+    /// The name.
+    pub fn unpack(self) -> CursorName {
+        let digit = |at: usize| self.0[at / 10] / BASE.pow(at as u32 % 10) % BASE;
+        CursorName(core::array::from_fn(|at| DIGITS[digit(at) as usize]))
+    }
+
+    /// The numbers, as formats have them.
+    pub fn to_numbers(self) -> [u64; 4] {
+        self.0
     }
 
     /// Reads the result of [`Self::to_numbers`]. Returns `None` if the numbers are not a valid name.
-    pub fn from_numbers(numbers: [u64; 5]) -> Option<CursorName> {
-        let bytes = numbers.map(u64::to_le_bytes);
-        core::str::from_utf8(bytes.as_flattened()).ok()?.trim_end_matches('\0').parse().ok()
+    pub fn from_numbers(numbers: [u64; 4]) -> Option<PackedName> {
+        let name: CursorName = PackedName(numbers).unpack().as_str().parse().ok()?;
+        Some(name.pack()).filter(|packed| packed.0 == numbers)
     }
 }
 
@@ -168,7 +191,7 @@ pub struct LogSettings {
     pub quota_bytes: Option<NonZeroU64>,
     /// The largest record in bytes, at most [`PAYLOAD_BYTES_MAX`].
     pub record_bytes_max: u32,
-    /// Whether appends without a fence are refused.
+    /// Whether appends, trims and seals without a fence are refused.
     pub require_fence: bool,
     /// The work of the log that a restore has suspended.
     pub suspended: Suspended,
@@ -262,15 +285,18 @@ mod tests {
 
     #[test]
     fn a_cursor_name_has_one_encoding() {
-        for name in ["a", "_backup.1", &"x".repeat(40)] {
+        for name in ["a", "_backup.1", "09-AZ", &"z".repeat(40)] {
             let cursor: CursorName = name.parse().unwrap();
             assert_eq!(
-                (cursor.as_str(), CursorName::from_numbers(cursor.to_numbers())),
+                (
+                    cursor.as_str(),
+                    PackedName::from_numbers(cursor.pack().to_numbers()).map(PackedName::unpack)
+                ),
                 (name, Some(cursor))
             );
         }
-        for numbers in [[0; 5], [0x61, 0x61, 0, 0, 0], [0xff, 0, 0, 0, 0]] {
-            assert_eq!(CursorName::from_numbers(numbers), None);
+        for numbers in [[0; 4], [40, 40, 0, 0], [1, 0, 0, 0], [40 + BASE.pow(10), 0, 0, 0]] {
+            assert_eq!(PackedName::from_numbers(numbers), None);
         }
     }
 }

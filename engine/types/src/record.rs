@@ -13,7 +13,7 @@
 
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    BatchHead, CursorName, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
+    BatchHead, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets, PackedName,
     PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
 };
 
@@ -258,11 +258,13 @@ pub enum Control {
     /// Sets or deletes a cursor.
     Cursor {
         /// The cursor.
-        name: CursorName,
+        name: PackedName,
         /// The first record that it holds, or `None` to delete it.
         offset: Option<Offset>,
         /// The ms of replicated time after this entry at which the cursor expires, or 0 if it never does.
         expiry_ms: u64,
+        /// The lowest token that may change the cursor, or 0 if it needs none.
+        token: u64,
     },
     /// Brings back a part of a backup that is no record.
     Import(Import),
@@ -310,9 +312,9 @@ impl Control {
                 let [a, b, c, d, e] = settings.to_numbers();
                 [version, a, b, c, d, e, 0]
             }
-            Control::Cursor { name, offset, expiry_ms } => {
-                let [a, b, c, d, e] = name.to_numbers();
-                [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, a, b, c, d, e]
+            Control::Cursor { name, offset, expiry_ms, token } => {
+                let [a, b, c, d] = name.to_numbers();
+                [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, a, b, c, d, token]
             }
         }))
     }
@@ -332,9 +334,10 @@ impl Control {
                 Control::Settings { version: a, settings: LogSettings::from_numbers([b, c, d, e, f])? }
             }
             RecordKind::Cursor => Control::Cursor {
-                name: CursorName::from_numbers([c, d, e, f, g])?,
+                name: PackedName::from_numbers([c, d, e, f])?,
                 offset: (a != NO_OFFSET).then_some(Offset(a)),
                 expiry_ms: b,
+                token: g,
             },
             _ => return None,
         })

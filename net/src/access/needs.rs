@@ -7,7 +7,7 @@
 use tidelog_metadata::Right::{self, *};
 use tidelog_metadata::{Command, Query};
 use tidelog_protocol::{Operation, Request};
-use tidelog_types::{LogId, PartitionId, ResourceId};
+use tidelog_types::{Authority, LogId, PartitionId, ResourceId};
 
 /// The thing whose name a grant must cover.
 #[derive(Debug)]
@@ -93,6 +93,7 @@ pub(super) fn of_request(request: &Request) -> Need {
         Request::Query { .. } => need("query a state", &[ReadLogs], log),
         Request::Operate { operation, .. } => match operation {
             Operation::Describe => need("describe a log", SEE_LOG, log),
+            Operation::SetCursor { by: Authority::Force, .. } => own("set a cursor", log),
             Operation::SetCursor { .. } => need("set a cursor", &[OwnLogs], log),
             Operation::DeleteCursor { .. } => own("delete a cursor", log),
             Operation::Trim { .. } => own("trim", log),

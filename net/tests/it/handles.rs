@@ -43,7 +43,7 @@ fn live_and_die(cluster: &Cluster) {
             .all(|partition| partition.settings.require_fence)
     );
     let grow = |partitions| cluster.alter_log("wal", LogChange::new().partitions(partitions)).wait();
-    assert_eq!(grow(3).unwrap().seal().wait().unwrap().all().unwrap().len(), 3);
+    assert_eq!(grow(3).unwrap().seal_with(tidelog::Authority::Force).wait().unwrap().all().unwrap().len(), 3);
     assert!(grow(4).unwrap_err().to_string().contains("is sealed"));
     cluster.delete_log("wal").wait().unwrap();
     assert!(matches!(cluster.delete_log("wal").wait(), Err(Error::NoSuchLog { .. })));

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tidelog_client::{Client, LogInfo, LogState, Target};
 use tidelog_metadata::Core;
 use tidelog_protocol::{Bounds, Export, InvalidReason, RequestError, Start};
-use tidelog_types::{Era, Fence, Monotonic, Offset, Offsets, PartitionId, RecordHeader, RecordKind};
+use tidelog_types::{Control, Era, Fence, Monotonic, Offset, Offsets, PartitionId, RecordHeader, RecordKind};
 
 /// A chunk ends with the read that brings it to this size.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -237,6 +237,13 @@ impl Backup<'_> {
         let bounds = Bounds { start: held.bounds.start, ..now.bounds };
         now.cursors.retain(|cursor| !cursor.name.as_str().starts_with(holds::PREFIX));
         let tokens = remote.export(bounds.end, Export::Tokens).await?;
+        let cursor_tokens = tokens
+            .iter()
+            .filter_map(|it| match it.header.control() {
+                Control::Cursor { name, token, .. } => Some((name.unpack(), token)),
+                _ => None,
+            })
+            .collect();
         let tokens = tokens
             .iter()
             .filter_map(|it| it.header.fence())
@@ -264,8 +271,15 @@ impl Backup<'_> {
         });
         let chunks = stored.try_buffered(WRITES_MAX).try_collect().await?;
         self.holds.release(remote).await?;
-        let saved =
-            SavedPartition { dir: held.dir.clone(), bounds, tokens, cursors: now.cursors, chunks, state };
+        let saved = SavedPartition {
+            dir: held.dir.clone(),
+            bounds,
+            tokens,
+            cursors: now.cursors,
+            cursor_tokens,
+            chunks,
+            state,
+        };
         if saved.is_whole() { Ok(saved) } else { Err(remote.garbled()) }
     }
 

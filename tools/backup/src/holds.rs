@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tidelog_client::Client;
 use tidelog_protocol::{Operation, RequestError};
-use tidelog_types::{CursorName, Offset, PartitionId, checksum};
+use tidelog_types::{Authority, CursorName, Offset, PartitionId, checksum};
 
 /// The beginning of the names of these cursors.
 pub(crate) const PREFIX: &str = "tidelog-backup-";
@@ -28,7 +28,14 @@ impl Holds {
     }
 
     async fn set(&self, remote: &Remote, from: Offset) -> Result<()> {
-        remote.operate(Operation::SetCursor { name: self.name, at: from.into(), expiry: Some(EXPIRY) }).await
+        remote
+            .operate(Operation::SetCursor {
+                name: self.name,
+                at: from.into(),
+                expiry: Some(EXPIRY),
+                by: Authority::None,
+            })
+            .await
     }
 
     /// Keeps the records from `from` on. A partition without room for a cursor is copied without one.
@@ -60,7 +67,7 @@ impl Holds {
 
     pub(crate) async fn release(&self, remote: &Remote) -> Result<()> {
         self.held.borrow_mut().remove(&remote.id);
-        remote.operate(Operation::DeleteCursor { name: self.name }).await
+        remote.operate(Operation::DeleteCursor { name: self.name, by: Authority::None }).await
     }
 
     /// Deletes the remaining cursors, as long as the cluster answers.

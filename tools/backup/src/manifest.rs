@@ -1,8 +1,9 @@
 //! The manifest: everything that one backup consists of. `docs/formats/backup.md` describes it.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tidelog_protocol::{Bounds, Cursor};
-use tidelog_types::{Era, Fence, LogSettings, Offset, Offsets, RecordHeader, checksum};
+use tidelog_types::{CursorName, Era, Fence, LogSettings, Offset, Offsets, RecordHeader, checksum};
 
 const FORMAT: u32 = 1;
 
@@ -35,6 +36,9 @@ pub(crate) struct SavedPartition {
     /// The writer's token is among them.
     pub(crate) tokens: Vec<Fence>,
     pub(crate) cursors: Vec<Cursor>,
+    /// The tokens of the cursors that have one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cursor_tokens: BTreeMap<CursorName, u64>,
     /// They follow each other without a gap, from the start or an earlier offset to the end.
     pub(crate) chunks: Vec<Chunk>,
     pub(crate) state: Option<State>,

@@ -210,9 +210,10 @@ impl<'a> PartitionPlan<'a> {
         let seal = (self.saved.bounds.sealed && end == self.saved.bounds.end).then_some(Control::Seal);
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursors = self.saved.cursors.iter().map(|cursor| Control::Cursor {
-            name: cursor.name,
+            name: cursor.name.pack(),
             offset: Some(cursor.offset.clamp(start, end)),
             expiry_ms: cursor.expires_in.map_or(0, ms),
+            token: self.saved.cursor_tokens.get(&cursor.name).copied().unwrap_or(0),
         });
         let all = tokens.chain([trim]).chain(seal).chain(cursors);
         all.flat_map(|control| RecordHeader::of_control(control, end).with_payload(&[])).collect()

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use tidelog_client::{Client, LogInfo, LogRefusal, LogState};
 use tidelog_metadata::{Command, DEFAULT_LOG_ID, LogSpec};
 use tidelog_protocol::{Bounds, Operation};
-use tidelog_types::{Era, LogSettings, Offset, Offsets, Suspended};
+use tidelog_types::{Authority, Era, LogSettings, Offset, Offsets, Suspended};
 
 /// The eras between a backup and its restoration. The original cluster may have gone through two recoveries since.
 const ERAS_SKIPPED: u64 = 8;
@@ -176,8 +176,11 @@ impl<'a> Target<'a> {
     /// The seal comes before the last check, so that no record is acknowledged between that and the deletion.
     async fn remove_unused(&self, log: &LogInfo) -> Result<()> {
         let live = Remote::all_of(self.client, log).filter(|_| log.state != LogState::Deleting);
-        each(REQUESTS_MAX, live.map(async |remote| remote.operate(Operation::Seal { fence: None }).await))
-            .await?;
+        each(
+            REQUESTS_MAX,
+            live.map(async |remote| remote.operate(Operation::Seal { by: Authority::Force }).await),
+        )
+        .await?;
         check_unused(self.client, log).await?;
         match self.command(&log.name, Command::DeleteLog { log: log.id, force: false }).await {
             Err(Error::Cluster { error: tidelog_client::Error::Log(LogRefusal::NotFound), .. }) => Ok(()),

@@ -87,7 +87,7 @@ pub(crate) struct Fenced {
     token: u64,
 }
 
-fn fence(text: &str) -> Result<Fenced, String> {
+pub(super) fn fence(text: &str) -> Result<Fenced, String> {
     let parts = text.rsplit_once(':').and_then(|(resource, token)| {
         let token = token.parse().ok().filter(|token| *token > 0)?;
         (!resource.is_empty() && resource.parse() != Ok(0u128))
@@ -100,7 +100,7 @@ fn fence(text: &str) -> Result<Fenced, String> {
 
 impl Fenced {
     /// Builds the fence, and looks up a named resource's number in the consistent core.
-    fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
+    pub(super) fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
         let Fenced { resource, token } = self;
         let number = match resource.parse().ok().and_then(ResourceId::new) {
             _ if resource == "@writer" => ResourceId::WRITER,

@@ -1,6 +1,6 @@
 //! `tidelog cursor`: named places in a partition, which hold its records back.
 
-use super::log::{self, CommonArgs, PartitionArgs};
+use super::log::{self, AuthorityArgs, CommonArgs, PartitionArgs};
 use crate::failure::{Exit, Failure, unless_left};
 use crate::flag;
 use crate::output::about;
@@ -13,7 +13,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
   tidelog cursor list --log default --cluster 127.0.0.1:7101
 
-A cursor is a durable name for an offset. No trim and no retention removes a record at or behind a cursor.";
+A cursor is a durable name for an offset. No trim and no retention removes a record at or behind a cursor. A cursor that was set \
+with --fence is moved or deleted only with that token, a higher one, or --force.";
 const SET_EXAMPLES: &str = "Examples:
   tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
   tidelog cursor set backup --log default --offset 0 --expires 6h --cluster 127.0.0.1:7101";
@@ -42,6 +43,8 @@ pub(crate) struct NameArgs {
     name: CursorName,
     #[command(flatten)]
     partition: PartitionArgs,
+    #[command(flatten)]
+    by: AuthorityArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -115,14 +118,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn change(args: &NameArgs, to: Option<(At, Option<Duration>)>) -> Result<(), Failure> {
     let found = args.partition.find(&args.common.connect()?, args.common.timeout)?;
     let (partition, name) = (&found.partition, args.name.as_str());
+    let by = args.by.resolve(&args.common)?;
     let changed = match to {
-        Some((at, Some(expiry))) => partition.set_cursor_for(name, at, expiry),
-        Some((at, None)) => partition.set_cursor(name, at),
-        None => partition.delete_cursor(name),
+        Some((at, expiry)) => partition.set_cursor_with(by, name, at, expiry),
+        None => partition.delete_cursor_with(by, name),
     };
     changed
         .wait()
-        .map_err(|error| Failure::failed(format!("cannot change the cursor {name} of {found}: {error}")))?;
+        .map_err(|error| log::refused(format!("cannot change the cursor {name} of {found}"), &error))?;
     let offset = to.map(|(at, _)| at.offset);
     let json =
         serde_json::json!({ "log": found.log, "partition": found.number, "name": name, "offset": offset });

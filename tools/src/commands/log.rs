@@ -1,6 +1,7 @@
 //! `tidelog log`: creates, changes, describes and deletes logs. Other commands find their partition through this module.
 
 use super::ClusterArgs;
+use super::append::{Fenced, fence};
 use super::cursor::CursorLine;
 use crate::failure::{Exit, Failure, unless_left};
 use crate::flag::{self, Limit};
@@ -9,7 +10,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::time::Duration;
-use tidelog::{Cluster, Error, Log, LogChange, LogInfo, LogOptions, Partition};
+use tidelog::{Authority, Cluster, Error, Log, LogChange, LogInfo, LogOptions, Partition, RequestError};
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{At, LogName, LogSettings, PartitionId, Suspended};
@@ -41,10 +42,13 @@ const TRIM_EXAMPLES: &str = "Examples:
   seq 2000 | tidelog append --log region-7 --cluster 127.0.0.1:7101
   tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
 
-The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused.";
+The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused. \
+A partition that requires fences or was taken over needs --fence or --force.";
 const SEAL_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log seal region-7 --cluster 127.0.0.1:7101
+
+A partition that requires fences or was taken over needs --fence or --force.
 
 Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
 partition does not answer: the others are sealed, and the command can be repeated. `log alter` adds no partition to a log whose \
@@ -79,7 +83,7 @@ pub(crate) enum Command {
     Trim(TrimArgs),
     /// End a log, so that it takes no more records
     #[command(after_help = SEAL_EXAMPLES)]
-    Seal(NameArgs),
+    Seal(SealArgs),
     /// Delete a log with all its records
     #[command(after_help = DELETE_EXAMPLES)]
     Delete(DeleteArgs),
@@ -97,10 +101,12 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
+    fn client(&self) -> Result<Client, Failure> {
+        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
+    }
+
     pub(super) fn connect(&self) -> Result<Cluster, Failure> {
-        let client =
-            Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)?;
-        Ok(client.cluster().within(self.timeout))
+        Ok(self.client()?.cluster().within(self.timeout))
     }
 
     /// Prints an answer as JSON or as text.
@@ -151,7 +157,7 @@ pub(crate) struct SettingsArgs {
     /// Refuse records that are larger than this, at most 2MiB
     #[arg(long, value_name = "B", value_parser = record_bytes)]
     record_bytes_max: Option<u32>,
-    /// Refuse appends without a fence
+    /// Refuse appends, trims and seals without a fence
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_fence: Option<bool>,
 }
@@ -219,6 +225,46 @@ pub(crate) struct TrimArgs {
     /// The first record that stays
     #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
     before: At,
+    #[command(flatten)]
+    by: AuthorityArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct SealArgs {
+    #[command(flatten)]
+    log: NameArgs,
+    #[command(flatten)]
+    by: AuthorityArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct AuthorityArgs {
+    /// Act under this fence, as with `tidelog append`. An outdated token is refused
+    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
+    fence: Option<Fenced>,
+    /// Act without a token, even if a writer or a consumer holds one
+    #[arg(long, conflicts_with = "fence")]
+    force: bool,
+}
+
+impl AuthorityArgs {
+    pub(super) fn resolve(&self, common: &CommonArgs) -> Result<Authority, Failure> {
+        Ok(match &self.fence {
+            Some(fence) => fence.numbered(&common.client()?)?.into(),
+            None if self.force => Authority::Force,
+            None => Authority::None,
+        })
+    }
+}
+
+/// Returns the failure of a trim, a seal or a change of a cursor. It names the flags if a fence is missing.
+pub(super) fn refused(action: String, error: &Error) -> Failure {
+    if *error == RequestError::FenceRequired {
+        Failure::failed(format!("{action}: it is protected by a fence"))
+            .advise("give the current token with --fence, or overrule its holder with --force")
+    } else {
+        Failure::failed(format!("{action}: {error}"))
+    }
 }
 
 /// The partition that a command reads or writes.
@@ -491,9 +537,10 @@ fn describe(log: &Log) -> Result<Vec<PartitionLine>, Error> {
 }
 
 /// Seals a log, and reports each partition.
-fn seal(args: &NameArgs) -> Result<Exit, Failure> {
+fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
     let (name, mut sealed, mut failed) = (&args.name, 0, Vec::new());
-    for (number, answer) in args.open()?.seal().wait().map_err(args.cannot("seal"))? {
+    let by = by.resolve(&args.common)?;
+    for (number, answer) in args.open()?.seal_with(by).wait().map_err(args.cannot("seal"))? {
         match answer.map(|bounds| bounds.end) {
             Ok(end) => {
                 let json = serde_json::json!({ "log": name, "partition": number, "end": end });
@@ -506,8 +553,10 @@ fn seal(args: &NameArgs) -> Result<Exit, Failure> {
     }
     if let [(number, error), others @ ..] = &failed[..] {
         let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
-        let why = format!("cannot seal partition {number} of the log {name}{more}: {error}");
-        return Err(Failure::failed(why).advise("give the command again"));
+        let failure = refused(format!("cannot seal partition {number} of the log {name}{more}"), error);
+        let is_fenced =
+            matches!(error.refusal(), Some(RequestError::FenceRequired | RequestError::TokenTooOld { .. }));
+        return Err(if is_fenced { failure } else { failure.advise("give the command again") });
     } else if sealed > 1 {
         args.common.output.sum_up(format!("all {sealed} partitions of the log {name} are sealed"))?;
     }
@@ -570,8 +619,9 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
                 return Err(Failure::usage(why).advise("name one with --partition"));
             }
             let found = found_in(&log, name, args.partition.unwrap_or(0))?;
-            let start = found.partition.trim(args.before).wait().map(|bounds| bounds.start);
-            let start = start.map_err(|error| Failure::failed(format!("cannot trim {found}: {error}")))?;
+            let by = args.by.resolve(&args.log.common)?;
+            let start = found.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
+            let start = start.map_err(|error| refused(format!("cannot trim {found}"), &error))?;
             let json = serde_json::json!({ "log": name, "partition": found.number, "start": start });
             args.log.common.print(&json, || format!("{found} begins at offset {start}"))?;
         }

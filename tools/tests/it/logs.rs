@@ -96,6 +96,14 @@ fn the_life_of_a_log() {
     done(&cluster, "cursor delete billing --log orders");
     assert!(done(&cluster, "cursor list --log orders").is_empty());
 
+    done(&cluster, "log create fenced --require-fence");
+    done(&cluster, "cursor set a --log fenced --offset 0 --fence 7:3");
+    for line in ["cursor delete a --log fenced", "log trim fenced --before 0", "log seal fenced"] {
+        said(&cluster, line).refused(1, &["protected by a fence", "--force"]);
+        done(&cluster, &format!("{line} --force"));
+    }
+    done(&cluster, "log delete fenced");
+
     // The leader goes, and the others know the start and the next offset.
     let leader =
         done(&cluster, "log describe orders")[0]["partitions"][0]["leader"].as_u64().expect("a node");
@@ -210,7 +218,7 @@ fn bad_input_gets_a_clear_error_and_changes_nothing() {
         (record(1) + &record(1537), "--log a --batch 2", "the limit is 1572864"),
         (record(1), "--log a --expect 3", "the log ends at offset 2"),
         (record(1), "--log sealed", "the log is sealed at offset 0"),
-        (record(1), "--log fenced", "only appends with its writer's fence"),
+        (record(1), "--log fenced", "needs the current fence"),
         (record(1), "--log full", "the quota of its log is 1"),
     ] {
         let why = refusal(&cluster, &lines, flags);

@@ -55,7 +55,7 @@ fn leases_are_granted_kept_listed_and_revoked() {
     assert_eq!((kept.code, kept.json()), (1, vec![json!({ "lease": first["lease"], "kept": false })]));
     assert_eq!(append(&cluster, &second["fence"]).code, 0);
     let late = append(&cluster, &first["fence"]);
-    assert!(late.code == 1 && late.stdout.contains("another holder has appended"), "{late:?}");
+    assert!(late.code == 1 && late.stdout.contains("another holder has written"), "{late:?}");
 
     let revoke = ["lease", "revoke", &second["lease"].to_string(), "--cluster", &cluster.contact()];
     assert_eq!(tidelog(&revoke).code, 0);

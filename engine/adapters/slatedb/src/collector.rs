@@ -1,6 +1,6 @@
 //! Garbage collection: one trim, up to the first batch that is referenced or too young.
 //!
-//! The trim has no fence, because a collector may run outside the writer. An outdated manifest only keeps more.
+//! The trim is forced, because a collector may run outside the writer. An outdated manifest only keeps more.
 
 use crate::TidelogWal;
 use crate::fault::Fault;
@@ -9,7 +9,7 @@ use crate::reader::offsets;
 use async_trait::async_trait;
 use slatedb::wal::{WalError, WalFileRange, WalGc};
 use std::time::{Duration, SystemTime};
-use tidelog_api::{Error, Offset, Partition, Record, ReplicatedMs, RequestError, Start};
+use tidelog_api::{Authority, Error, Offset, Partition, Record, ReplicatedMs, RequestError, Start};
 
 #[async_trait]
 impl WalGc for TidelogWal {
@@ -46,7 +46,7 @@ impl TidelogWal {
         }
         // A trim is an entry of the log, so an idle database sends none.
         if self.retry().run(|| partition.describe()).await?.bounds.start.0 < kept {
-            self.retry().run(|| partition.trim(Offset(kept))).await?;
+            self.retry().run(|| partition.trim_with(Authority::Force, Offset(kept))).await?;
         }
         Ok(())
     }

@@ -136,10 +136,7 @@ impl Writer {
 
     /// Trims the partition as [`Partition::trim`] does, unless a successor has taken over.
     pub fn trim(&self, before: impl Into<At>) -> Pending<Bounds> {
-        match self.fence() {
-            Some(fence) => self.partition().trim_with(fence, before),
-            None => self.partition().trim(before),
-        }
+        self.partition().trim_with(self.fence(), before)
     }
 
     /// Waits for the earlier sends. Then seals the partition as [`Partition::seal`] does, unless a successor has taken
@@ -148,7 +145,7 @@ impl Writer {
         let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
         Pending::started(async move {
             flushed.await?;
-            fence.map_or_else(|| partition.seal(), |fence| partition.seal_with(fence)).await
+            partition.seal_with(fence).await
         })
     }
 }

@@ -134,16 +134,13 @@ impl Replica {
         let control = match proposal {
             Proposal::OpenSession { key } => return self.open(key, None, now),
             Proposal::TakeOver { key, token } => return self.open(key, Some(token), now),
-            Proposal::Trim { below, hint, fence } => rules.trim(below, hint, fence, now)?,
-            Proposal::Seal { fence } => rules.seal(fence)?,
+            Proposal::Trim { below, hint, by } => rules.trim(below, hint, by, now)?,
+            Proposal::Seal { by } => rules.seal(by)?,
             Proposal::Delete => Some(Control::Delete),
             Proposal::Settings { version, settings } => {
                 (Some(version) > state.settings_version()).then_some(Control::Settings { version, settings })
             }
-            Proposal::Cursor { name, at, expiry_ms } => {
-                rules.cursor(name, at, now)?;
-                Some(Control::Cursor { name, offset: at.map(|at| at.offset), expiry_ms })
-            }
+            Proposal::Cursor { name, at, expiry_ms, by } => rules.cursor(name, at, expiry_ms, by, now)?,
             Proposal::Append { .. } => panic!("the caller admits records itself"),
         };
         Ok(control.map_or_else(|| Decision::Answer(self.unchanged()), Decision::Enter))
@@ -400,7 +397,8 @@ pub(super) mod tests {
     fn deletions_exceed_the_bound_by_a_few_entries() {
         let (mut replica, _, mut effects) = leader();
         while propose(&mut replica, 1).is_ok() {}
-        let cursor = Proposal::Cursor { name: "c".parse().unwrap(), at: None, expiry_ms: 0 };
+        let cursor =
+            Proposal::Cursor { name: "c".parse().unwrap(), at: None, expiry_ms: 0, by: Default::default() };
         let taken = (0..100).filter(|_| replica.propose(Clock::default(), cursor, &mut effects).is_ok());
         assert_eq!(taken.count() as u64, SPARE_ENTRIES / 2);
         assert!(replica.propose(Clock::default(), Proposal::Delete, &mut effects).is_ok());

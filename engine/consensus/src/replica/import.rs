@@ -15,8 +15,8 @@ use crate::proposal::Refused;
 use crate::state::partition::ImportedState;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{
-    Clock, Control, EntryMeta, Era, Fence, Generation, Import, Index, Offset, PartitionId, RecordKind,
-    ReplicatedMs, ResourceId,
+    Authority, Clock, Control, EntryMeta, Era, Fence, Generation, Import, Index, Offset, PartitionId,
+    RecordKind, ReplicatedMs, ResourceId,
 };
 
 /// The most that an imported record may be ahead of the leader's clock. Its timestamp becomes the partition's time.
@@ -88,7 +88,7 @@ impl Replica {
         } else if saved.offset != end {
             return Err(Refused::Mismatch { end });
         } else if let Control::LogStart { offset, .. } = saved.control {
-            return rules.trim(offset.into(), Index::ZERO, None, self.last_timestamp());
+            return rules.trim(offset.into(), Index::ZERO, Authority::Force, self.last_timestamp());
         }
         require(has_valid_content(saved), "an entry does not have the fields of its kind")?;
         if saved.batch.count > 0 {
@@ -135,9 +135,9 @@ impl Replica {
                 self.log.sessions().admits(fence).map_err(|_| Refused::FencesFull)?;
             }
             Control::Cursor { name, offset, .. } => {
-                rules.cursor(name, offset.map(Into::into), self.last_timestamp())?;
+                rules.cursor_place(name.unpack(), offset.map(Into::into), self.last_timestamp())?;
             }
-            Control::Seal => return rules.seal(None),
+            Control::Seal => return rules.seal(Authority::Force),
             _ => return Err(Refused::Import("a backup has no entry of this kind")),
         }
         Ok(Some(saved.control))

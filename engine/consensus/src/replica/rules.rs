@@ -9,7 +9,7 @@ use crate::state::log::Log;
 use crate::state::partition::Lineage;
 use crate::state::sessions::FenceRefusal;
 use tidelog_types::limits::CURSORS_MAX;
-use tidelog_types::{At, Control, CursorName, Fence, Index, Offset, ReplicatedMs, ResourceId};
+use tidelog_types::{At, Authority, Control, CursorName, Fence, Index, Offset, ReplicatedMs, ResourceId};
 
 /// Bits of a chosen writer token below its era.
 const TOKEN_BITS: u32 = 48;
@@ -35,6 +35,7 @@ impl Rules<'_> {
             (Some(newest), _) if fence != Some(Fence::writer(newest)) => {
                 return Err(Refused::TokenTooOld { newest });
             }
+            (Some(_), _) if state.awaits_take_over() => return Err(Refused::FenceRequired),
             (None, Some(fence)) => self.fence_of_append(fence)?,
             (None, None) if state.settings().require_fence => return Err(Refused::FenceRequired),
             _ => {}
@@ -76,13 +77,24 @@ impl Rules<'_> {
         }
     }
 
-    /// Judges the fence of a trim or a seal as that of an append, if there is one. The entry raises no token.
-    fn fence_if_given(self, fence: Option<Fence>) -> Result<(), Refused> {
-        let Some(fence) = fence else { return Ok(()) };
-        match (self.0.newest_state().writer(), self.0.newest_token(fence.resource)) {
+    /// Judges the authority of a trim or a seal: it is forced, or its fence could append. The entry raises no token.
+    fn acts_as_writer(self, by: Authority) -> Result<(), Refused> {
+        let state = self.0.newest_state();
+        let is_fenced = state.writer().is_some() || state.settings().require_fence;
+        match by {
+            Authority::Fence(fence) => self.is_current(fence),
+            Authority::None if is_fenced => Err(Refused::FenceRequired),
+            Authority::None | Authority::Force => Ok(()),
+        }
+    }
+
+    fn is_current(self, fence: Fence) -> Result<(), Refused> {
+        let state = self.0.newest_state();
+        match (state.writer(), self.0.newest_token(fence.resource)) {
             (Some(newest), _) if fence != Fence::writer(newest) => Err(Refused::TokenTooOld { newest }),
             (None, _) if fence.resource == ResourceId::WRITER => Err(Refused::FenceRequired),
             (None, newest) if fence.token < newest => Err(Refused::TokenTooOld { newest }),
+            _ if fence.token == 0 || state.awaits_take_over() => Err(Refused::FenceRequired),
             _ => Ok(()),
         }
     }
@@ -116,11 +128,11 @@ impl Rules<'_> {
         self,
         below: At,
         hint: Index,
-        fence: Option<Fence>,
+        by: Authority,
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Refused> {
         let (log, state) = (self.0, self.0.newest_state());
-        self.fence_if_given(fence)?;
+        self.acts_as_writer(by)?;
         let offset = self.place(below)?;
         if offset <= state.start() {
             return Ok(None);
@@ -136,13 +148,55 @@ impl Rules<'_> {
     }
 
     /// Returns the content of a seal, or `None` if the log is sealed.
-    pub(super) fn seal(self, fence: Option<Fence>) -> Result<Option<Control>, Refused> {
-        self.fence_if_given(fence)?;
+    pub(super) fn seal(self, by: Authority) -> Result<Option<Control>, Refused> {
+        self.acts_as_writer(by)?;
         Ok(self.0.newest_state().sealed().is_none().then_some(Control::Seal))
     }
 
-    /// Judges the setting of a cursor. A deletion is always admitted.
-    pub(super) fn cursor(self, name: CursorName, at: Option<At>, now: ReplicatedMs) -> Result<(), Refused> {
+    /// Returns the content of an entry that sets or deletes a cursor.
+    pub(super) fn cursor(
+        self,
+        name: CursorName,
+        at: Option<At>,
+        expiry_ms: u64,
+        by: Authority,
+        now: ReplicatedMs,
+    ) -> Result<Option<Control>, Refused> {
+        let present = self.0.newest_state().cursor(name, now);
+        let token = self.cursor_token(present.map_or(0, |cursor| cursor.token), by)?;
+        self.cursor_place(name, at, now)?;
+        let offset = at.map(|at| at.offset);
+        Ok(Some(Control::Cursor { name: name.pack(), offset, expiry_ms, token }))
+    }
+
+    /// Judges the authority to change a cursor that has the token `guard`, and returns its next token.
+    fn cursor_token(self, guard: u64, by: Authority) -> Result<u64, Refused> {
+        // The resource of a consumer has never appended, so a take-over does not outdate its fence.
+        let has_written = |resource| resource == ResourceId::WRITER || self.0.newest_token(resource) > 0;
+        match by {
+            Authority::Force => Ok(guard),
+            Authority::None if guard > 0 => Err(Refused::FenceRequired),
+            Authority::None => Ok(0),
+            Authority::Fence(fence) => {
+                if has_written(fence.resource) {
+                    self.is_current(fence)?;
+                }
+                if fence.token < guard {
+                    Err(Refused::TokenTooOld { newest: guard })
+                } else {
+                    Ok(fence.token)
+                }
+            }
+        }
+    }
+
+    /// Checks that a cursor can lie at `at`. A deletion has no place.
+    pub(super) fn cursor_place(
+        self,
+        name: CursorName,
+        at: Option<At>,
+        now: ReplicatedMs,
+    ) -> Result<(), Refused> {
         let (Some(at), state) = (at, self.0.newest_state()) else { return Ok(()) };
         if self.place(at)? < state.start() {
             return Err(Refused::BelowStart { start: state.start() });

@@ -199,14 +199,19 @@ mod tests {
     use tidelog_types::{Control, Offset, SessionKey};
 
     fn entry(index: u64, number: u64) -> EntryMeta {
-        let name = ["a", "b"][number as usize % 2].parse().unwrap();
+        let name = ["a", "b"][number as usize % 2].parse::<tidelog_types::CursorName>().unwrap().pack();
         let control = match number % 7 {
             0 => Control::None,
             1 => Control::TakeOver { key: SessionKey(0), expiry_ms: 0, token: index },
             2 => Control::LogStart { index: Index(1), offset: Offset(index - 1) },
-            3 => Control::Cursor { name, offset: None, expiry_ms: 0 },
+            3 => Control::Cursor { name, offset: None, expiry_ms: 0, token: 0 },
             4 if number > 30 => Control::Seal,
-            _ => Control::Cursor { name, offset: Some(Offset(number)), expiry_ms: number % 3 * 25 },
+            _ => Control::Cursor {
+                name,
+                offset: Some(Offset(number)),
+                expiry_ms: number % 3 * 25,
+                token: number,
+            },
         };
         EntryMeta { control, ..crate::fixtures::entry(index, 1, 1) }
     }

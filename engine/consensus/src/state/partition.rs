@@ -8,8 +8,8 @@ use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::memory::Unused;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    At, Control, CursorName, EntryMeta, Era, Import, Index, LogSettings, Offset, RecordKind, ReplicatedMs,
-    ResourceId,
+    At, Control, CursorName, EntryMeta, Era, Import, Index, LogSettings, Offset, PackedName, RecordKind,
+    ReplicatedMs, ResourceId,
 };
 
 /// The most eras whose first offsets are kept. A place from an older era counts as diverged.
@@ -25,6 +25,8 @@ pub struct Cursor {
     pub offset: Offset,
     /// The replicated time from which it no longer exists, or `None` if it stays.
     pub expires: Option<ReplicatedMs>,
+    /// The lowest token that may change it, or 0 if it needs none.
+    pub token: u64,
 }
 
 impl Cursor {
@@ -107,6 +109,7 @@ pub struct PartitionState {
     start: Offset,
     /// The token of the last take-over, or 0 if there was none.
     writer: u64,
+    awaits_take_over: bool,
     sealed: Option<Offset>,
     deleted: bool,
     settings_version: Option<u64>,
@@ -122,6 +125,7 @@ impl Unused for PartitionState {
     const UNUSED: &PartitionState = &PartitionState {
         start: Offset::ZERO,
         writer: 0,
+        awaits_take_over: false,
         sealed: None,
         deleted: false,
         settings_version: None,
@@ -147,6 +151,11 @@ impl PartitionState {
     /// The token that appends need, if a writer has taken the partition over.
     pub fn writer(&self) -> Option<u64> {
         (self.writer > 0).then_some(self.writer)
+    }
+
+    /// Whether the writer's token comes from a backup. It admits nobody, because its holder may have been fenced since.
+    pub(crate) fn awaits_take_over(&self) -> bool {
+        self.awaits_take_over
     }
 
     /// The final end of a sealed partition.
@@ -196,6 +205,11 @@ impl PartitionState {
         self.cursors.iter().filter(move |cursor| cursor.is_live(now))
     }
 
+    /// Returns the cursor of this name, unless it has expired at `now`.
+    pub fn cursor(&self, name: CursorName, now: ReplicatedMs) -> Option<&Cursor> {
+        self.cursors(now).find(|cursor| cursor.name == name)
+    }
+
     /// Returns the cursor that holds the most records at `now`.
     pub(crate) fn lowest_cursor(&self, now: ReplicatedMs) -> Option<&Cursor> {
         self.cursors(now).min_by_key(|cursor| cursor.offset)
@@ -227,7 +241,9 @@ impl PartitionState {
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
             Control::None | Control::Session { .. } => {}
-            Control::TakeOver { token, .. } => self.writer = self.writer.max(token),
+            Control::TakeOver { token, .. } => {
+                (self.writer, self.awaits_take_over) = (self.writer.max(token), false)
+            }
             Control::LogStart { offset, .. } => self.start = self.start.max(offset),
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
             Control::Delete => self.deleted = true,
@@ -237,13 +253,14 @@ impl PartitionState {
                     (self.settings_version, self.settings) = (Some(version), settings);
                 }
             }
-            Control::Cursor { name, offset, expiry_ms } => {
+            Control::Cursor { name, offset, expiry_ms, token } => {
+                let name = name.unpack();
                 self.cursors.retain(|cursor| cursor.name != name);
                 if let Some(offset) = offset.filter(|_| self.cursors.len() < CURSORS_MAX) {
                     let expires =
                         (expiry_ms > 0).then(|| ReplicatedMs(change.timestamp.0.saturating_add(expiry_ms)));
                     let at = self.cursors.partition_point(|cursor| cursor.name < name);
-                    self.cursors.insert(at, Cursor { name, offset, expires });
+                    self.cursors.insert(at, Cursor { name, offset, expires, token });
                 }
             }
         }
@@ -252,7 +269,7 @@ impl PartitionState {
     fn import(&mut self, import: Import) {
         match import {
             Import::Token(fence) if fence.resource == ResourceId::WRITER => {
-                self.writer = self.writer.max(fence.token)
+                (self.writer, self.awaits_take_over) = (self.writer.max(fence.token), true)
             }
             Import::Token(_) => {}
             Import::Gap { end } => {
@@ -274,7 +291,10 @@ impl PartitionState {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        [self.start.0, self.writer, u64::from(self.deleted) | u64::from(self.imported.is_some()) << 1]
+        let flags = u64::from(self.deleted)
+            | u64::from(self.imported.is_some()) << 1
+            | u64::from(self.awaits_take_over) << 2;
+        [self.start.0, self.writer, flags]
             .into_iter()
             .chain(self.imported.iter().flat_map(|state| [state.end.0, state.pieces, state.received]))
             .chain([self.sealed.is_some().into()])
@@ -286,8 +306,8 @@ impl PartitionState {
         }
         put(out, self.cursors.len() as u64);
         for cursor in &self.cursors {
-            let rest = [cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
-            cursor.name.to_numbers().into_iter().chain(rest).for_each(|n| put(out, n));
+            let rest = [cursor.token, cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
+            cursor.name.pack().to_numbers().into_iter().chain(rest).for_each(|n| put(out, n));
         }
         put(out, self.eras.len() as u64);
         self.eras.iter().flat_map(|(era, first)| [era.0, first.0]).for_each(|n| put(out, n));
@@ -298,9 +318,10 @@ impl PartitionState {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<PartitionState, DecodeError> {
-        let [start, writer, flags @ 0..4] = input.numbers()? else { return Err(WRONG) };
+        let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(WRONG) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
+        state.awaits_take_over = flags & 4 != 0;
         if flags & 2 != 0 {
             let [end, pieces, received] = input.numbers()?;
             state.imported = Some(Box::new(ImportedState { end: Offset(end), pieces, received }));
@@ -313,10 +334,10 @@ impl PartitionState {
             state.settings = LogSettings::from_numbers(input.numbers()?).ok_or(WRONG)?;
         }
         for _ in 0..input.count(56)? {
-            let name = CursorName::from_numbers(input.numbers()?).ok_or(WRONG)?;
-            let [offset, expires] = input.numbers()?;
+            let name = PackedName::from_numbers(input.numbers()?).ok_or(WRONG)?.unpack();
+            let [token, offset, expires] = input.numbers()?;
             let expires = (expires > 0).then_some(ReplicatedMs(expires));
-            state.cursors.push(Cursor { name, offset: Offset(offset), expires });
+            state.cursors.push(Cursor { name, offset: Offset(offset), expires, token });
         }
         for _ in 0..input.count(16)? {
             state.eras.push((Era(input.number()?), Offset(input.number()?)));
@@ -344,7 +365,12 @@ mod tests {
     }
 
     fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Control {
-        Control::Cursor { name: name.parse().unwrap(), offset: offset.map(Offset), expiry_ms }
+        Control::Cursor {
+            name: name.parse::<CursorName>().unwrap().pack(),
+            offset: offset.map(Offset),
+            expiry_ms,
+            token: 9,
+        }
     }
 
     fn judge(state: &PartitionState, offset: u64, era: u64) -> Lineage {
@@ -406,6 +432,7 @@ mod tests {
             Control::LogStart { index: Index(1), offset: Offset(4) },
             Control::Settings { version: 0, settings },
             cursor("a", Some(5), 6),
+            Control::Import(Import::Token(tidelog_types::Fence::writer(4))),
             Control::Seal,
             Control::Delete,
         ] {

@@ -194,12 +194,20 @@ impl Script {
             ["set", node, "bytes", n] => self.world.set_retention(number(node)?, 0, number(n)?),
             ["retain", node] => _ = self.world.retain(number(node)?),
             ["trim", node, offset] => {
-                let trim =
-                    Proposal::Trim { below: Offset(number(offset)?).into(), hint: Index::ZERO, fence: None };
+                let trim = Proposal::Trim {
+                    below: Offset(number(offset)?).into(),
+                    hint: Index::ZERO,
+                    by: tidelog_types::Authority::Force,
+                };
                 self.world.submit(number(node)?, "trim", "", trim);
             }
             ["seal", node] => {
-                _ = self.world.submit(number(node)?, "seal", "", Proposal::Seal { fence: None })
+                _ = self.world.submit(
+                    number(node)?,
+                    "seal",
+                    "",
+                    Proposal::Seal { by: tidelog_types::Authority::Force },
+                )
             }
             ["crash", node, "suspect"] => self.world.crash_suspect(number(node)?),
             ["rot", node, index] => {

@@ -7,7 +7,7 @@ use crate::{Batch, Conditions, Export, Level, Operation, ReadToken, Request, Sta
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
-    Address, At, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
+    Address, At, Authority, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
     PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
@@ -127,7 +127,23 @@ pub fn request_payload(request: &Request) -> Bytes {
 }
 
 fn operation_bytes(operation: &Operation) -> Vec<u8> {
-    postcard::to_allocvec(operation).expect("an operation has only numbers and names")
+    let bytes = match operation {
+        Operation::SetCursor { by, .. } | Operation::DeleteCursor { by, .. } if *by != Authority::None => {
+            postcard::to_allocvec(&(operation, by))
+        }
+        _ => postcard::to_allocvec(operation),
+    };
+    bytes.expect("an operation has only numbers and names")
+}
+
+fn decode_operation(bytes: &[u8]) -> Option<Operation> {
+    let (mut operation, mut tail) = postcard::take_from_bytes(bytes).ok()?;
+    if let Operation::SetCursor { by, .. } | Operation::DeleteCursor { by, .. } = &mut operation
+        && !tail.is_empty()
+    {
+        (*by, tail) = postcard::take_from_bytes(tail).ok().filter(|(by, _)| *by != Authority::None)?;
+    }
+    tail.is_empty().then_some(operation)
 }
 
 /// The metadata of a request's frame, if it has any.
@@ -340,8 +356,8 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             let (to, bytes_max) = ((b != NO_END).then_some(Offset(b)), c as u32);
             Request::Read { partition, from, to, bytes_max, level, wait_policy }
         }
-        FrameKind::Operate if [a, b] == [0; 2] => match postcard::take_from_bytes(&payload) {
-            Ok((operation, [])) if u64::from(tidelog_types::checksum(&payload)) == c => {
+        FrameKind::Operate if [a, b] == [0; 2] => match decode_operation(&payload) {
+            Some(operation) if u64::from(tidelog_types::checksum(&payload)) == c => {
                 Request::Operate { partition, operation }
             }
             _ => return Err(WireError::Field("operation")),

@@ -14,8 +14,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
-    At, BatchHead, CursorName, Era, Fence, Generation, Index, NodeId, Offset, Offsets, PartitionId, Position,
-    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    At, Authority, BatchHead, CursorName, Era, Fence, Generation, Index, NodeId, Offset, Offsets,
+    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 /// CRC32C bit by bit.
@@ -147,16 +147,33 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
     "[a-z][a-z0-9._-]{0,39}".prop_map(|name| name.parse().unwrap())
 }
 
+#[test]
+fn operations_without_force_have_the_bytes_of_the_first_release() {
+    let bytes = |operation| {
+        tidelog_protocol::frame::request_payload(&Request::Operate { partition: PartitionId(0), operation })
+    };
+    let fence = Fence { resource: ResourceId::own(5), token: 6 };
+    let (all, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
+    assert_eq!(all.map(|by| bytes(Operation::Seal { by })), [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]);
+    let deletions = all.map(|by| bytes(Operation::DeleteCursor { name, by }));
+    assert_eq!(deletions, [&[4, 1, 97][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
+}
+
 fn operation() -> impl Strategy<Value = Operation> {
-    let fence = || any::<Option<u64>>().prop_map(|token| token.map(Fence::writer));
+    let by = || {
+        prop_oneof![
+            Just(Authority::Force),
+            any::<Option<u64>>().prop_map(|token| token.map(Fence::writer).into())
+        ]
+    };
     prop_oneof![
-        (at(), fence()).prop_map(|(before, fence)| Operation::Trim { before, fence }),
-        fence().prop_map(|fence| Operation::Seal { fence }),
+        (at(), by()).prop_map(|(before, by)| Operation::Trim { before, by }),
+        by().prop_map(|by| Operation::Seal { by }),
         any::<(u128, Option<u64>)>()
             .prop_map(|(key, token)| Operation::TakeOver { key: SessionKey(key), token }),
-        (cursor_name(), at(), any::<Option<Duration>>())
-            .prop_map(|(name, at, expiry)| Operation::SetCursor { name, at, expiry }),
-        cursor_name().prop_map(|name| Operation::DeleteCursor { name }),
+        (cursor_name(), at(), any::<Option<Duration>>(), by())
+            .prop_map(|(name, at, expiry, by)| Operation::SetCursor { name, at, expiry, by }),
+        (cursor_name(), by()).prop_map(|(name, by)| Operation::DeleteCursor { name, by }),
         Just(Operation::Describe),
         any::<u64>().prop_map(|era| Operation::BeginEra(Era(era))),
     ]

@@ -37,7 +37,7 @@ fn round_trip() {
 
 #[test]
 fn every_control_entry_carries_its_content_in_its_extension() {
-    let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse().unwrap());
+    let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse::<crate::CursorName>().unwrap().pack());
     let settings = LogSettings::from_numbers([1, 2, 3, 4, 1]).unwrap();
     for control in [
         Control::Session { key, expiry_ms: 3_600_000 },
@@ -49,8 +49,8 @@ fn every_control_entry_carries_its_content_in_its_extension() {
         Control::Import(Import::Piece { number: 1 }),
         Control::Delete,
         Control::Settings { version: 1 << 48, settings },
-        Control::Cursor { name, offset: Some(Offset::ZERO), expiry_ms: 5 },
-        Control::Cursor { name, offset: None, expiry_ms: 0 },
+        Control::Cursor { name, offset: Some(Offset::ZERO), expiry_ms: 5, token: 6 },
+        Control::Cursor { name, offset: None, expiry_ms: 0, token: 0 },
     ] {
         let kind = control.kind().unwrap();
         let meta = EntryMeta { control, record_bytes: 128, ..RecordHeader::new(kind, PartitionId(3)).meta() };

@@ -57,6 +57,35 @@ fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
 }
 
 #[test]
+fn a_restored_token_admits_nobody_until_a_take_over() {
+    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let log = create(&mut old, "wal", LogOptions::until_trimmed());
+    append(&mut old, &log, 5, 10);
+    let fence = old.run(log.take_over()).unwrap().fence().unwrap();
+    old.run(log.set_cursor_with(fence, "flushed", Offset(3), None)).unwrap();
+    old.run(log.trim_with(fence, Offset(1))).unwrap();
+    place.back_up(&mut old);
+
+    let mut new = cluster(1, 20, no_machines);
+    place.restore(&mut new, Selection::default()).unwrap();
+    let log = open(&mut new, "wal");
+    assert_eq!(new.run(log.describe()).unwrap().writer_token, Some(fence.token));
+    for refused in [
+        new.run(log.append_with(AppendOptions::new().fence(fence), "late")).map(drop),
+        new.run(log.append("late")).map(drop),
+        new.run(log.trim_with(fence, Offset(2))).map(drop),
+        new.run(log.seal_with(fence)).map(drop),
+        new.run(log.delete_cursor_with(fence, "flushed")),
+        new.run(log.delete_cursor("flushed")),
+    ] {
+        assert_eq!(refused.unwrap_err(), RequestError::FenceRequired);
+    }
+    let next = new.run(log.take_over()).unwrap().fence().unwrap();
+    new.run(log.append_with(AppendOptions::new().fence(next), "next")).unwrap();
+    new.run(log.delete_cursor_with(next, "flushed")).unwrap();
+}
+
+#[test]
 fn nothing_that_the_old_cluster_gave_out_after_its_backup_is_believed() {
     let mut old = cluster(1, 0, no_machines);
     let (mut kept, mut lost) = (Vec::new(), Vec::new());

@@ -65,9 +65,9 @@ fn main() {
         ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
         ("frame/read", Request::Read { partition, from, to, bytes_max: 4096, level, wait_policy }),
-        ("frame/trim", operate(Operation::Trim { before: at, fence: Some(fence) })),
+        ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
         ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4) })),
-        ("frame/cursor", operate(Operation::SetCursor { name, at, expiry })),
+        ("frame/cursor", operate(Operation::SetCursor { name, at, expiry, by: fence.into() })),
     ] {
         let append = encode_request(1, &request);
         write(name.into(), &append);

@@ -11,10 +11,10 @@ use crate::payload::{Ident, Label, WRITERS_FROM};
 use crate::platter::{Piece, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;
-use tidelog_types::{Fence, ReplicatedMs, ResourceId};
+use tidelog_types::{Authority, Fence, ReplicatedMs, ResourceId};
 
 /// The name of a cursor, as entries have it.
-type Name = [u64; 5];
+type Name = [u64; 4];
 
 /// The replicated state of a partition after some entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -28,26 +28,35 @@ pub(crate) struct State {
     pub(crate) deleted: bool,
     /// The version of the settings, and their numbers: age, bytes, quota, largest record, fence required.
     pub(crate) settings: Option<(u64, [u64; 5])>,
-    /// The offset of each cursor, and the replicated time at which it expires.
-    cursors: BTreeMap<Name, (u64, u64)>,
+    /// The cursors that were set and not deleted.
+    cursors: BTreeMap<Name, Cursor>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Cursor {
+    offset: u64,
+    /// The replicated time at which it expires.
+    expires: u64,
+    token: u64,
 }
 
 static INITIAL: State =
     State { start: 0, writer: None, sealed: None, deleted: false, settings: None, cursors: BTreeMap::new() };
 
 impl State {
-    /// The name and offset of each cursor that has not expired at `now`.
-    fn cursors(&self, now: u64) -> impl Iterator<Item = (Name, u64)> {
+    /// The name, offset and token of each cursor that has not expired at `now`.
+    fn cursors(&self, now: u64) -> impl Iterator<Item = (Name, (u64, u64))> {
         self.cursors
             .iter()
-            .filter(move |(_, (_, expires))| now < *expires)
-            .map(|(name, (at, _))| (*name, *at))
+            .filter(move |(_, it)| now < it.expires)
+            .map(|(name, it)| (*name, (it.offset, it.token)))
     }
 
     fn is_that_of(&self, replica: &Replica, now: u64) -> bool {
         let own = replica.state();
-        let cursors =
-            own.cursors(ReplicatedMs(now)).map(|cursor| (cursor.name.to_numbers(), cursor.offset.0));
+        let cursors = own
+            .cursors(ReplicatedMs(now))
+            .map(|cursor| (cursor.name.pack().to_numbers(), (cursor.offset.0, cursor.token)));
         (own.start().0, own.writer(), own.sealed().map(|end| end.0), own.is_deleted())
             == (self.start, self.writer, self.sealed, self.deleted)
             && own.settings_version().map(|version| (version, own.settings().to_numbers())) == self.settings
@@ -62,10 +71,12 @@ pub(crate) struct Ledger {
     states: Vec<(u64, State)>,
     /// The number of the last committed batch of each `Writer`.
     written: BTreeMap<u64, u64>,
-    /// The offsets to which clients have asked to trim.
+    /// The offsets to which clients may trim, whoever the writer is.
     pub(crate) trims: BTreeSet<u64>,
-    /// Whether a client has asked for a seal.
+    /// Whether a client may seal, whoever the writer is.
     pub(crate) may_seal: bool,
+    /// The other requests: the offset of a trim or `None` for a seal, and the writer's token that the client named.
+    unforced: BTreeSet<(Option<u64>, Option<u64>)>,
 }
 
 /// The appends that have records in an entry, in their order. A `Writer` packs several into one.
@@ -85,6 +96,22 @@ impl Ledger {
     /// The newest committed state.
     pub(crate) fn newest(&self) -> &State {
         self.states.last().map_or(&INITIAL, |(_, state)| state)
+    }
+
+    /// Notes that a client asks for a trim to an offset, or else for a seal.
+    pub(crate) fn announce(&mut self, trim: Option<u64>, by: Authority) {
+        match (by, trim) {
+            (Authority::Force, Some(offset)) => drop(self.trims.insert(offset)),
+            (Authority::Force, None) => self.may_seal = true,
+            _ => drop(self.unforced.insert((trim, by.fence().map(|fence| fence.token)))),
+        }
+    }
+
+    /// Whether a client that could append now has asked for this trim or seal.
+    fn writer_asked(&self, trim: Option<u64>) -> bool {
+        let State { writer, settings, .. } = *self.newest();
+        let needs_fence = settings.is_some_and(|(_, numbers)| numbers[4] & 1 == 1);
+        self.unforced.contains(&(trim, writer)) && (writer.is_some() || !needs_fence)
     }
 
     /// The state after the entry `index`, and all later ones.
@@ -121,6 +148,13 @@ impl Ledger {
             kind::LOG_START | kind::TAKE_OVER..=kind::CURSOR => self.newest().clone(),
             _ => return Ok(()),
         };
+        if entry.kind == kind::CURSOR {
+            let present = state.cursors(entry.timestamp).find(|(name, _)| *name == [c, d, e, f]);
+            let guard = present.map_or(0, |(_, (_, token))| token);
+            ensure(44, g == guard || Some(g) == state.writer, || {
+                format!("{} has the token {g}, its cursor {guard}, and the writer {:?}", here(), state.writer)
+            })?;
+        }
         match entry.kind {
             kind::LOG_START => {
                 self.may_remove(partition, before, entry, &here)?;
@@ -133,7 +167,9 @@ impl Ledger {
                 state.writer = Some(d);
             }
             kind::SEAL => {
-                ensure(43, self.may_seal, || format!("{} seals the log, and nobody asked for that", here()))?;
+                ensure(43, self.may_seal || self.writer_asked(None), || {
+                    format!("{} seals the log, and nobody with authority asked for that", here())
+                })?;
                 state.sealed = Some(end);
             }
             kind::DELETE => state.deleted = true,
@@ -143,13 +179,13 @@ impl Ledger {
                 })?;
                 state.settings = Some((a, [b, c, d, e, f]));
             }
-            _ if a == u64::MAX => drop(state.cursors.remove(&[c, d, e, f, g])),
+            _ if a == u64::MAX => drop(state.cursors.remove(&[c, d, e, f])),
             _ => {
                 ensure(42, (state.start..=end).contains(&a), || {
                     format!("{} sets a cursor at {a}, and the log has {}..{end}", here(), state.start)
                 })?;
                 let expires = if b == 0 { u64::MAX } else { entry.timestamp.saturating_add(b) };
-                state.cursors.insert([c, d, e, f, g], (a, expires));
+                state.cursors.insert([c, d, e, f], Cursor { offset: a, expires, token: g });
             }
         }
         self.states.push((index, state));
@@ -204,16 +240,17 @@ impl Ledger {
         if offset <= state.start || partition == tidelog_types::PartitionId::CORE.get() {
             return Ok(());
         }
-        let held = state.cursors(entry.timestamp).find(|(_, at)| *at < offset);
+        let held = state.cursors(entry.timestamp).find(|(_, (at, _))| *at < offset);
         ensure(42, held.is_none(), || format!("{} starts the log at {offset}, behind {held:?}", here()))?;
         let [age, bytes, ..] = state.settings.map_or([0; 5], |(_, numbers)| numbers);
         let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
         let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
         let is_large = || from(offset - 1).iter().map(|entry| entry.bytes).sum::<u64>() > bytes;
-        ensure(42, self.trims.contains(&offset) || is_old || bytes > 0 && is_large(), || {
+        let is_asked = self.trims.contains(&offset) || self.writer_asked(Some(offset));
+        ensure(42, is_asked || is_old || bytes > 0 && is_large(), || {
             let (start, settings) = (state.start, state.settings);
             format!(
-                "{} removes {start}..{offset}; no trim asked for that, and the settings are {settings:?}",
+                "{} removes {start}..{offset}; no trim with authority asked for that, and the settings are {settings:?}",
                 here()
             )
         })

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
 use tidelog_net::client::{Error, Log, LogChange, LogOptions, Partition, RequestError};
-use tidelog_types::{CursorName, NodeId, Offset, PartitionId};
+use tidelog_types::{Authority, CursorName, Fence, NodeId, Offset, PartitionId};
 
 /// The most partitions of a log.
 const PARTITIONS_MAX: u32 = 3;
@@ -157,10 +157,27 @@ pub(super) async fn offset(desk: &Desk, partition: &Partition) -> Offset {
     Offset(if desk.one_in(8) { end } else { desk.between((start.saturating_sub(2), end.max(start) + 2)) })
 }
 
+/// Draws force, no token, or the token of the present writer or of an earlier one.
+async fn authority(desk: &Desk, id: u64) -> Authority {
+    let writer =
+        desk.check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|it| it.writer))).await;
+    match desk.below(6) {
+        0 => Authority::None,
+        1 => writer.map(|token| Fence::writer(token - 1)).into(),
+        2 | 3 => writer.map(Fence::writer).into(),
+        _ => Authority::Force,
+    }
+}
+
 async fn trim(desk: &Desk, partition: &Partition) {
     let (id, before) = (partition.id().0, offset(desk, partition).await);
-    desk.check(move |checkers| Ok(checkers.commits_mut().ledger(id).trims.insert(before.0))).await;
-    let bounds = match partition.trim(before).await {
+    let by = authority(desk, id).await;
+    desk.check(move |checkers| {
+        checkers.commits_mut().ledger(id).announce(Some(before.0), by);
+        Ok(())
+    })
+    .await;
+    let bounds = match partition.trim_with(by, before).await {
         Ok(bounds) => bounds,
         Err(error) => return failed(desk, id, error).await,
     };
@@ -182,13 +199,14 @@ async fn trim(desk: &Desk, partition: &Partition) {
 
 async fn seal(desk: &Desk, partition: &Partition) {
     let id = partition.id().0;
+    let by = authority(desk, id).await;
     let floor = desk
         .check(move |checkers| {
-            checkers.commits_mut().ledger(id).may_seal = true;
+            checkers.commits_mut().ledger(id).announce(None, by);
             Ok(checkers.history.floor(id))
         })
         .await;
-    let bounds = match partition.seal().await {
+    let bounds = match partition.seal_with(by).await {
         Ok(bounds) => bounds,
         Err(error) => return failed(desk, id, error).await,
     };
@@ -204,11 +222,11 @@ async fn seal(desk: &Desk, partition: &Partition) {
 /// Sets or deletes a cursor. Half of the cursors expire.
 async fn cursor(desk: &Desk, partition: &Partition) {
     let (id, name) = (partition.id().0, desk.pick(&["backup", "consumer"]).unwrap_or_default());
-    let at = offset(desk, partition).await;
+    let (at, by) = (offset(desk, partition).await, authority(desk, id).await);
     let result = match desk.below(3) {
-        0 => return drop(partition.delete_cursor(name).await),
-        1 => partition.set_cursor(name, at).await,
-        _ => partition.set_cursor_for(name, at, millis(desk)).await,
+        0 => return drop(partition.delete_cursor_with(by, name).await),
+        1 => partition.set_cursor_with(by, name, at, None).await,
+        _ => partition.set_cursor_with(by, name, at, Some(millis(desk))).await,
     };
     if let Err(error) = result {
         return failed(desk, id, error).await;
@@ -216,7 +234,7 @@ async fn cursor(desk: &Desk, partition: &Partition) {
     let name: CursorName = name.parse().expect("the name is valid");
     desk.check(move |checkers| {
         let sets = |(kind, _, numbers): (u8, u64, [u64; 7])| {
-            kind == kind::CURSOR && numbers[0] == at.0 && numbers[2..] == name.to_numbers()
+            kind == kind::CURSOR && numbers[0] == at.0 && numbers[2..6] == name.pack().to_numbers()
         };
         ensure(42, checkers.commits_mut().proves(id, sets), || {
             format!("partition {id}: the cursor {name} was set to {at}, and no committed entry says so")

@@ -188,7 +188,7 @@ enum Change {
     TakeOver { writer_token: u64 },
     LogStart { start_index: u64, start_offset: u64 },
     Settings { settings_version: u64, settings: LogSettings },
-    Cursor { cursor: CursorName, cursor_offset: Option<u64>, expiry_ms: u64 },
+    Cursor { cursor: CursorName, cursor_offset: Option<u64>, expiry_ms: u64, cursor_token: u64 },
 }
 
 impl Change {
@@ -202,9 +202,12 @@ impl Change {
             Content::Settings { version, settings } => {
                 Change::Settings { settings_version: version, settings }
             }
-            Content::Cursor { name, offset, expiry_ms } => {
-                Change::Cursor { cursor: name, cursor_offset: offset.map(|offset| offset.get()), expiry_ms }
-            }
+            Content::Cursor { name, offset, expiry_ms, token } => Change::Cursor {
+                cursor: name.unpack(),
+                cursor_offset: offset.map(|offset| offset.get()),
+                expiry_ms,
+                cursor_token: token,
+            },
             Content::Import(import) => Change::Import { import: format!("{import:?}") },
             Content::None | Content::Session { .. } | Content::Seal | Content::Delete => return None,
         })
@@ -223,8 +226,11 @@ impl std::fmt::Display for Change {
                 write!(f, "version {settings_version}: {}", crate::commands::log::settings_words(settings))
             }
             Change::Cursor { cursor, cursor_offset: None, .. } => write!(f, "deletes the cursor {cursor}"),
-            Change::Cursor { cursor, cursor_offset: Some(offset), expiry_ms } => {
+            Change::Cursor { cursor, cursor_offset: Some(offset), expiry_ms, cursor_token } => {
                 write!(f, "sets the cursor {cursor} to offset {offset}")?;
+                if *cursor_token > 0 {
+                    write!(f, " under token {cursor_token}")?;
+                }
                 if *expiry_ms > 0 { write!(f, " for {expiry_ms} ms") } else { Ok(()) }
             }
         }

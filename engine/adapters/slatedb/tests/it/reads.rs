@@ -7,7 +7,7 @@ use slatedb::wal::{WalError, WalFileRange, WalReader};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::Offset;
+use tidelog::{Authority, Offset};
 
 #[tokio::test]
 async fn a_range_has_the_whole_batches_whose_ids_are_in_it() {
@@ -55,7 +55,7 @@ async fn a_read_of_trimmed_batches_is_truncated_and_skips_nothing() {
     for key in ["a", "b", "c"] {
         put(&db, key, "1").await.unwrap();
     }
-    fixture.partition().await.trim(Offset(2)).await.unwrap();
+    fixture.partition().await.trim_with(Authority::Force, Offset(2)).await.unwrap();
     for ids in [(2..4).into(), (2..).into()] {
         let mut batches = fixture.wal().iterator(ids).await.unwrap();
         for _ in 0..2 {

@@ -7,7 +7,7 @@ use slatedb::wal::{WalError, WalEvent, WriterInit, WriterInitResult, WriterManif
 use slatedb::{CloseReason, ErrorKind, WriteBatch};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::{AppendOptions, Fence, LogChange, LogOptions, Offset};
+use tidelog::{Authority, AppendOptions, Fence, LogChange, LogOptions, Offset};
 use tidelog_slatedb::TidelogWal;
 use tokio::sync::Barrier;
 
@@ -30,7 +30,7 @@ async fn a_replay_restores_the_writes_behind_the_last_table() {
     fixture.restart();
 
     // A replay from the start would fail now.
-    fixture.partition().await.trim(Offset(2)).await.unwrap();
+    fixture.partition().await.trim_with(Authority::Force, Offset(2)).await.unwrap();
     let db = fixture.open().await;
     assert_eq!(keys(&db).await, ["flushed", "logged"]);
     assert_eq!(db.get_key_value("logged").await.unwrap(), logged);
@@ -206,6 +206,6 @@ async fn a_log_that_does_not_fit_the_manifest_is_refused() {
     assert_fails(open().await, "has a retention");
     assert_fails(fixture.open_with(fixture.wal_of("a/b", PATH)).await, "Tidelog log \"a/b\"");
 
-    fixture.partition().await.trim(Offset(3)).await.unwrap();
+    fixture.partition().await.trim_with(Authority::Force, Offset(3)).await.unwrap();
     assert_fails(fixture.open_with(fixture.wal()).await, "truncated");
 }

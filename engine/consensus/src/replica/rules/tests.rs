@@ -3,8 +3,8 @@ use crate::{Admitted, Effects, Proposal, Receipt, Refused, Replica};
 use core::num::NonZeroU64;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    At, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings, Monotonic, Offset,
-    ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket, WallMs,
+    At, Authority, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings,
+    Monotonic, Offset, ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket, WallMs,
 };
 
 /// A single voter that commits each entry at once.
@@ -71,7 +71,7 @@ fn plain(count: u32) -> Proposal {
 }
 
 fn trim(offset: u64) -> Proposal {
-    Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, fence: None }
+    Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, by: Authority::Force }
 }
 
 fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
@@ -79,6 +79,7 @@ fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
         name: name.parse().unwrap(),
         at: offset.map(|offset| Offset(offset).into()),
         expiry_ms,
+        by: Authority::None,
     }
 }
 
@@ -99,13 +100,13 @@ fn a_retry_gets_its_offsets_after_a_trim_a_take_over_and_a_seal() {
     let request = append(3, session, None, Some(Offset(2).into()));
     let first = log.ask(request).unwrap();
     assert_eq!((first.offset, first.count), (Offset(2), 3), "control entries take no offset");
-    for later in [trim(5), take_over(2, None), Proposal::Seal { fence: None }] {
+    for later in [trim(5), take_over(2, None), Proposal::Seal { by: Authority::Force }] {
         log.ask(later).unwrap();
         assert_eq!(log.propose(request), Ok(Admitted::Known(first)));
     }
     assert_eq!(log.refusal(append(4, session, None, None)), Refused::SequenceReused { offset: Offset(2) });
     assert_eq!(log.refusal(plain(1)), Refused::Sealed { end: Offset(5) });
-    assert_eq!(log.ask(Proposal::Seal { fence: None }).map(|again| again.offset), Ok(Offset(5)));
+    assert_eq!(log.ask(Proposal::Seal { by: Authority::Force }).map(|again| again.offset), Ok(Offset(5)));
     let deletion = log.ask(Proposal::Delete).unwrap().position.index;
     assert_eq!(log.replica.log_start(), deletion, "it releases every entry");
     assert_eq!([request, trim(5), take_over(3, None)].map(|late| log.refusal(late)), [Refused::Deleted; 3]);
@@ -127,14 +128,14 @@ fn a_take_over_admits_only_its_own_token() {
     );
     assert_eq!(log.propose(take_over(1, Some(6))), Ok(Admitted::Known(first)), "a retry fences nobody");
     let (other, old) = (Some(Fence { resource: ResourceId::own(1), token: 7 }), Some(Fence::writer(6)));
-    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, fence: old };
+    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by: old.into() };
     for late in [
         plain(1),
         fenced(6),
         fenced(8),
         append(1, None, other, None),
         old_trim,
-        Proposal::Seal { fence: old },
+        Proposal::Seal { by: old.into() },
     ] {
         assert_eq!(log.refusal(late), Refused::TokenTooOld { newest: 7 }, "{late:?}");
     }
@@ -156,7 +157,7 @@ fn a_trim_is_exact_and_loses_against_an_earlier_cursor() {
         [trim(31), cursor("b", Some(31), 0)].map(|it| log.refusal(it)),
         [Refused::BeyondEnd { end: Offset(30) }; 2]
     );
-    let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), fence: None };
+    let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), by: Authority::Force };
     assert!(matches!(log.propose(wrong_hint), Ok(Admitted::New(entry)) if entry.control == start(4, 15)));
     assert!(matches!(log.propose(trim(3)), Ok(Admitted::Known(_))));
     assert_eq!(log.refusal(cursor("b", Some(14), 0)), Refused::BelowStart { start: Offset(15) });
@@ -215,8 +216,8 @@ fn a_place_that_a_recovery_has_lost_is_refused() {
     let (rules, now) = (super::Rules(&log.replica.log), log.replica.log.newest_timestamp());
     let (lost, diverged) = (At::new(Offset(10), Era(0)), Some(Refused::Diverged { end: Offset(9) }));
     assert_eq!(rules.append(None, Some(lost)).err(), diverged);
-    assert_eq!(rules.trim(lost, Index::ZERO, None, now).err(), diverged);
-    assert_eq!(rules.cursor("a".parse().unwrap(), Some(lost), now).err(), diverged);
+    assert_eq!(rules.trim(lost, Index::ZERO, Authority::None, now).err(), diverged);
+    assert_eq!(rules.cursor_place("a".parse().unwrap(), Some(lost), now).err(), diverged);
     assert_eq!(rules.append(None, Some(At::new(Offset(10), Era(1)))), Ok(()));
     assert_eq!(rules.writer_token(None), Ok(1 << 48));
 }
@@ -234,4 +235,54 @@ fn a_retention_of_the_size_of_the_quota_always_makes_room() {
         }
     }
     assert!(refused > 50, "the quota holds until the retention has acted: {refused}");
+}
+
+fn own(resource: u64, token: u64) -> Fence {
+    Fence { resource: ResourceId::own(resource), token }
+}
+
+#[test]
+fn a_fenced_log_is_trimmed_and_sealed_only_with_the_current_token_or_by_force() {
+    let both =
+        |by| [Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by }, Proposal::Seal { by }];
+    for (require_fence, is_forced) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut log = Partition::new(LogSettings { require_fence, ..LogSettings::default() });
+        let fence = if require_fence {
+            own(1, 7)
+        } else {
+            Fence::writer(log.ask(take_over(1, Some(7))).unwrap().token)
+        };
+        log.ask(append(2, None, Some(fence), None)).unwrap();
+        assert_eq!(both(Authority::None).map(|it| log.refusal(it)), [Refused::FenceRequired; 2]);
+        let old = both(Fence { token: 6, ..fence }.into());
+        assert_eq!(old.map(|it| log.refusal(it)), [Refused::TokenTooOld { newest: 7 }; 2]);
+        for allowed in both(if is_forced { Authority::Force } else { fence.into() }) {
+            assert!(matches!(log.propose(allowed), Ok(Admitted::New(_))));
+        }
+    }
+}
+
+#[test]
+fn a_cursor_that_was_set_with_a_token_needs_that_token_or_a_higher_one() {
+    let mut log = Partition::new(LogSettings::default());
+    let change = |offset: Option<u64>, by| {
+        let at = offset.map(|offset| Offset(offset).into());
+        Proposal::Cursor { name: "a".parse().unwrap(), at, expiry_ms: 0, by }
+    };
+    log.ask(append(9, None, Some(own(1, 99)), None)).unwrap();
+    log.ask(take_over(1, Some(50))).unwrap();
+    for (offset, by) in
+        [(1, Authority::None), (1, own(2, 6).into()), (1, own(2, 7).into()), (2, Authority::Force)]
+    {
+        log.ask(change(Some(offset), by)).unwrap();
+    }
+    for offset in [Some(2), Some(9), None] {
+        assert_eq!(log.refusal(change(offset, Authority::None)), Refused::FenceRequired);
+        assert_eq!(log.refusal(change(offset, own(2, 6).into())), Refused::TokenTooOld { newest: 7 });
+        for fenced in [Fence::writer(49), own(1, 99)] {
+            assert_eq!(log.refusal(change(offset, fenced.into())), Refused::TokenTooOld { newest: 50 });
+        }
+    }
+    log.ask(change(None, Authority::Force)).unwrap();
+    log.ask(change(Some(0), Authority::None)).unwrap();
 }

@@ -549,7 +549,12 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
             leader,
             "last",
             "",
-            Proposal::Cursor { name: "a".parse().unwrap(), at: None, expiry_ms: 0 },
+            Proposal::Cursor {
+                name: "a".parse().unwrap(),
+                at: None,
+                expiry_ms: 0,
+                by: tidelog_types::Authority::Force,
+            },
         );
     } else {
         world.conditions = (owner::writer(&world, leader), None);

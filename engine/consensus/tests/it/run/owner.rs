@@ -18,15 +18,20 @@ pub(super) fn turn(world: &mut World, on: u64, random: &mut Random, number: u64,
     let at = Offset((end + 2).saturating_sub(random.below(40))).into();
     let fence = writer(world, on).map(|fence| Fence::writer(fence.token - random.below(2)));
     let proposal = match random.below(10) {
-        0..3 => Proposal::Trim { below: at, hint: Index::ZERO, fence },
-        3 if may_seal => Proposal::Seal { fence },
+        0..3 => Proposal::Trim { below: at, hint: Index::ZERO, by: fence.into() },
+        3 if may_seal => Proposal::Seal { by: fence.into() },
         3 | 4 => {
             let token = random.one_in(2).then(|| random.below(number));
             Proposal::TakeOver { key: SessionKey(u128::from(number / 64) << 64), token }
         }
         _ => {
             let name = if random.one_in(2) { "a" } else { "b" }.parse().unwrap();
-            Proposal::Cursor { name, at: (!random.one_in(3)).then_some(at), expiry_ms: 50 * random.below(8) }
+            Proposal::Cursor {
+                name,
+                at: (!random.one_in(3)).then_some(at),
+                expiry_ms: 50 * random.below(8),
+                by: fence.into(),
+            }
         }
     };
     let name = format!("o{number}");

@@ -68,7 +68,8 @@ impl Models {
             Control::Settings { version, settings } => {
                 next.settings.replace((version, settings)).is_none_or(|(before, _)| before < version)
             }
-            Control::Cursor { name, offset, expiry_ms } => {
+            Control::Cursor { name, offset, expiry_ms, .. } => {
+                let name = name.unpack();
                 let expires = if expiry_ms == 0 { u64::MAX } else { entry.timestamp.0 + expiry_ms };
                 next.cursors.remove(&name);
                 next.cursors.extend(offset.map(|offset| (name, (offset, expires))));
