@@ -1,4 +1,4 @@
-//! The check of an append's fencing token against the grants of the consistent core.
+//! The check of a fencing token against the grants of the consistent core.
 
 use tidelog_metadata::Granted;
 use tidelog_types::Fence;
@@ -10,12 +10,13 @@ pub(super) enum Standing {
     Good,
     /// This node has not learned from the core that the token was granted.
     Unheard,
-    /// The token's lease has ended.
+    /// The token's lease has ended, or it never had one.
     Over,
 }
 
-/// Checks a fencing token. A token of the consistent core that the log does not have yet must have been granted;
-/// otherwise anybody could lock a resource for ever. Programs number the tokens of other resources themselves.
+/// Checks a fencing token. A token of the consistent core that the log does not have yet must be the newest one that
+/// was granted. The core remembers no earlier ones, so it cannot tell them from invented ones. Programs
+/// number the tokens of other resources themselves.
 ///
 /// `known` is the newest token that the replica knows for the resource. If it is 0, the replica may have forgotten
 /// tokens up to `floor`. Such a token must then be the newest one, according to a state of the core that knows all
@@ -26,12 +27,14 @@ pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: &Granted) 
     let may_be_forgotten = known == 0 && token <= floor;
     if !resource.is_named() {
         return Standing::Good;
+    } else if token == 0 {
+        return Standing::Over;
     }
     let newest = granted.newest(resource);
     let good = if may_be_forgotten {
         newest == token && token >= granted.since() && granted.last() >= floor
     } else {
-        token <= known.max(newest)
+        token <= known || token == newest
     };
     // The core grants tokens in their order, so it knows all up to the last one.
     let is_over = newest != token && granted.last() >= token || token < granted.since();
@@ -79,8 +82,9 @@ mod tests {
         // It has also forgotten a later token, of another resource.
         assert_eq!(standing(second, 0, other.token, &up_to_date), Standing::Unheard);
         assert_eq!(standing(second, 0, other.token, &later), Standing::Good);
-        // Above the floor, and where the log knows the resource, a token has to be granted and need not be the newest.
-        assert_eq!(standing(first, 0, 0, &up_to_date), Standing::Good);
+        // Only a token that the log has need not be the newest.
+        assert_eq!(standing(first, 0, 0, &up_to_date), Standing::Over);
+        assert_eq!(standing(first, first.token, 0, &up_to_date), Standing::Good);
         assert_eq!(standing(second, second.token, 0, &behind), Standing::Good);
         assert_eq!(standing(second, 0, 0, &behind), Standing::Unheard);
     }
@@ -132,6 +136,19 @@ mod tests {
                 held.into_iter().for_each(|id| _ = self.apply(&Command::Revoke(id)));
             }
         }
+    }
+
+    #[test]
+    fn a_token_that_was_never_granted_is_refused() {
+        let mut core = History(vec![Core::bootstrap([], 1)], 1);
+        let [first, other, second] = [(0, 0), (1, 1), (0, 2)].map(|(resource, by)| core.grant(resource, by));
+        let granted = core.0[core.0.len() - 1].granted();
+        for known in [0, first.token] {
+            assert_eq!(standing(Fence { token: other.token, ..first }, known, 0, granted), Standing::Over);
+            assert_eq!(standing(second, known, 0, granted), Standing::Good);
+        }
+        let unknown = Fence { resource: tidelog_types::ResourceId::named(7), token: 0 };
+        assert_eq!(standing(unknown, 0, 0, granted), Standing::Over);
     }
 
     #[derive(Clone, Copy, Debug)]
