@@ -301,6 +301,7 @@ impl Partition {
     }
 
     /// Sets a cursor that is deleted after `expiry`, unless it is set again. It suits a long read or a backup.
+    /// A cursor that is set again at the same place may last up to an eighth longer.
     pub fn set_cursor_for(&self, name: &str, at: impl Into<At>, expiry: Duration) -> Pending<()> {
         self.set_cursor_with(Authority::None, name, at, Some(expiry))
     }

@@ -194,6 +194,14 @@ pub enum Refused {
         /// The quota in bytes.
         quota: u64,
     },
+    /// A log with a size limit has too many entries without records.
+    #[error(
+        "the partition has {entries} entries of cursors and sessions, too many for its size limit: append a record, trim the log, or raise the limit"
+    )]
+    Overhead {
+        /// A lower bound of their number.
+        entries: u64,
+    },
     /// A trim or a cursor names an offset above the log's end.
     #[error("the log ends at offset {end}")]
     BeyondEnd {

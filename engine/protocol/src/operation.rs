@@ -86,7 +86,7 @@ pub struct Description {
     pub leader: NodeId,
     /// The extent of the partition.
     pub bounds: Bounds,
-    /// The stored bytes of the entries from the start on, or a little more.
+    /// An estimate of the stored bytes of the records from the start on.
     pub bytes: u64,
     /// The settings that the partition enforces.
     pub settings: LogSettings,
@@ -105,7 +105,7 @@ pub struct Cursor {
     pub name: CursorName,
     /// The first record that it holds.
     pub offset: Offset,
-    /// The stored bytes of the entries that it holds, or a little more.
+    /// An estimate of the stored bytes of the records that it holds.
     pub bytes: u64,
     /// The replicated time until it expires, if it does.
     pub expires_in: Option<Duration>,

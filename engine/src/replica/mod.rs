@@ -287,9 +287,9 @@ impl PartitionReplica {
         extent::bounds(&self.replica, self.replica.marks().low_water)
     }
 
-    /// The stored bytes of the entries from the committed start on, or a little more.
+    /// An estimate of the stored bytes of the records from the committed start on.
     pub(crate) fn bytes(&self) -> u64 {
-        self.replica.log().bytes_from_offset(self.replica.state().start())
+        self.replica.log().record_bytes_from(self.replica.state().start())
     }
 
     /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership

@@ -359,7 +359,9 @@ impl Retainer {
                     && view.replica.state().settings().suspended == Suspended::Nothing =>
             {
                 let held = view.first_for_cursors().map_or(0, |first| view.replica.log().bytes_from(first));
-                kept.saturating_sub(bytes.get().max(held))
+                let log = view.replica.log();
+                log.record_bytes_from(log.end_at_least(marks.low_water.prev()))
+                    .saturating_sub(bytes.get().max(held))
             }
             _ => 0,
         };

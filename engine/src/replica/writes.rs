@@ -309,8 +309,8 @@ impl PartitionReplica {
     fn is_rationed(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {
-                self.bytes().saturating_sub(self.replica.log().bytes_from_offset(before.offset))
-                    < TRIM_PAYS_FROM
+                let from = |offset| self.replica.log().bytes_from_offset(offset);
+                from(self.replica.state().start()).saturating_sub(from(before.offset)) < TRIM_PAYS_FROM
             }
             Operation::TakeOver { .. } | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
@@ -344,7 +344,7 @@ impl PartitionReplica {
                 let cursors = state.cursors(now).map(|cursor| Cursor {
                     name: cursor.name,
                     offset: cursor.offset,
-                    bytes: log.bytes_from_offset(cursor.offset),
+                    bytes: log.record_bytes_from(cursor.offset),
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
                 Ok(Reply::Described(Box::new(Description {
@@ -460,7 +460,9 @@ impl PartitionReplica {
             Refused::BelowStart { start } => RequestError::Truncated { first: start },
             Refused::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
             Refused::Restoring => restoring(),
-            Refused::Import(_) => RequestError::invalid(InvalidReason::NotPermitted, refused.to_string()),
+            Refused::Import(_) | Refused::Overhead { .. } => {
+                RequestError::invalid(InvalidReason::NotPermitted, refused.to_string())
+            }
             Refused::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
         }
     }

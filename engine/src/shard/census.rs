@@ -100,7 +100,7 @@ impl Count {
         self.replicas.under_replicated +=
             u64::from(in_sync < members.voters().len().max(wanted_voters(id, map) as usize));
         for cursor in replica.state().cursors(ReplicatedMs(wall.get())) {
-            let bytes = log.bytes_from_offset(cursor.offset);
+            let bytes = log.record_bytes_from(cursor.offset);
             if bytes > self.replicas.cursor_bytes {
                 (self.replicas.cursor_bytes, self.cursor) = (bytes, Some((id, cursor.name)));
             }

@@ -294,7 +294,7 @@ fn a_full_disk_takes_few_cursors_and_the_trim_that_frees_it() {
     };
     while !node.turned.run(node.log.append(large.clone())).is_err_and(is_full) {}
     let taken = (0..200)
-        .take_while(|_| !node.turned.run(node.log.set_cursor("a", Offset(0))).is_err_and(is_full))
+        .take_while(|n| !node.turned.run(node.log.set_cursor("a", Offset(n % 2))).is_err_and(is_full))
         .count();
     assert!((64..100).contains(&taken), "{taken} cursors were set");
     node.run(|log| log.delete_cursor("a"));

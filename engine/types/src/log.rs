@@ -179,7 +179,7 @@ impl FromStr for CursorName {
     }
 }
 
-/// The settings of a log that its partitions enforce. Sizes count the entries of one partition as they are stored. The
+/// The settings of a log that its partitions enforce. Sizes count the records of one partition as they are stored. The
 /// default removes nothing and refuses nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LogSettings {

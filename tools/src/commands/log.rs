@@ -23,7 +23,7 @@ const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
 
 Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition, \
-and include the entries that set cursors and open sessions.";
+and only its records, as they are stored.";
 const ALTER_EXAMPLES: &str = "Examples:
   tidelog log create visits --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age 1d --quota 100GB --cluster 127.0.0.1:7101

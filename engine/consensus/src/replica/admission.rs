@@ -6,6 +6,7 @@
 //! answered. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
+use super::overhead::Overhead;
 use super::read_index::Reader;
 use super::rules::Rules;
 use super::{Replica, State};
@@ -71,7 +72,11 @@ impl Replica {
                 Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
             }
             _ => match self.decide(clock, proposal)? {
-                Decision::Enter(control) => Entry::of(control),
+                Decision::Enter(control) => {
+                    let now = self.next_timestamp(clock);
+                    Overhead(&self.log).admits(&control, now)?;
+                    Entry::of(control)
+                }
                 Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
             },
         };
@@ -395,11 +400,20 @@ pub(super) mod tests {
 
     #[test]
     fn deletions_exceed_the_bound_by_a_few_entries() {
-        let (mut replica, _, mut effects) = leader();
+        let (mut replica, noop, mut effects) = leader();
+        let cursor = |n: u64, at| Proposal::Cursor {
+            name: n.to_string().parse().unwrap(),
+            at,
+            expiry_ms: 0,
+            by: Default::default(),
+        };
+        for n in 1..=SPARE_ENTRIES {
+            replica.propose(Clock::default(), cursor(n, Some(Offset::ZERO.into())), &mut effects).unwrap();
+            replica.durable(Clock::default(), Ticket(noop.0 + n), &mut effects);
+        }
         while propose(&mut replica, 1).is_ok() {}
-        let cursor =
-            Proposal::Cursor { name: "c".parse().unwrap(), at: None, expiry_ms: 0, by: Default::default() };
-        let taken = (0..100).filter(|_| replica.propose(Clock::default(), cursor, &mut effects).is_ok());
+        let taken = (1..=SPARE_ENTRIES)
+            .filter(|n| replica.propose(Clock::default(), cursor(*n, None), &mut effects).is_ok());
         assert_eq!(taken.count() as u64, SPARE_ENTRIES / 2);
         assert!(replica.propose(Clock::default(), Proposal::Delete, &mut effects).is_ok());
     }

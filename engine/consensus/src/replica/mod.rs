@@ -27,6 +27,7 @@ mod lost_quorum;
 mod marks;
 mod memory;
 mod observation;
+mod overhead;
 mod pending_marks;
 mod progress;
 mod read_index;

@@ -13,6 +13,7 @@
 //! one.
 
 use super::leader::Entry;
+use super::overhead::Overhead;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
@@ -129,7 +130,12 @@ impl Replica {
         let by_age = settings
             .retention_age_ms
             .map(|ms| self.log.first_younger_at(now, Duration::from_millis(ms.get())));
-        let wanted = by_bytes.max(by_age)?.min(self.log.high_water().next());
+        let committed = self.log.high_water().next();
+        let wanted = if Overhead(&self.log).is_releasable() {
+            committed
+        } else {
+            by_bytes.max(by_age)?.min(committed)
+        };
         let (mut index, mut offset) = self.log.boundary_up_to(wanted);
         let begin = self.log_start().max(self.marks().low_water);
         if index <= begin || !self.may_expire() {
@@ -149,8 +155,13 @@ impl Replica {
         Some(entry)
     }
 
-    /// Whether the settings limit the log's age or size, and it has clients' entries that a later log start could release.
+    /// Whether [`Self::retain`] may find something to release.
     pub fn may_expire(&self) -> bool {
+        self.has_active_retention() || Overhead(&self.log).is_releasable()
+    }
+
+    /// Whether the settings limit the log's age or size, and it has clients' entries that a later log start could release.
+    fn has_active_retention(&self) -> bool {
         let state = self.log.newest_state();
         let is_bounded = state.settings().has_retention();
         is_bounded

@@ -46,10 +46,8 @@ impl Rules<'_> {
                 return Err(Refused::Mismatch { end: self.end() });
             }
         }
-        // Control entries alone never fill the quota, because no trim could remove them.
         if let Some(quota) = state.settings().quota_bytes
             && self.fills(quota.get())
-            && state.start() < self.end()
         {
             return Err(Refused::QuotaExceeded { quota: quota.get() });
         }
@@ -60,9 +58,10 @@ impl Rules<'_> {
     /// only further appends make it go on. That remainder does not count.
     fn fills(self, quota: u64) -> bool {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
-        let first = log.starts().furthest().max(log.base().index.next());
-        let is_retained = |bytes: u64| bytes <= quota && log.size().first_after_excess(bytes) <= first.next();
-        log.bytes_from(first) >= quota && !retention.is_some_and(|bytes| is_retained(bytes.get()))
+        let is_retained =
+            |bytes: u64| bytes <= quota && log.size().first_after_excess(bytes) <= log.first_kept().next();
+        log.size().data_at_least(log.newest_state().start()) >= quota
+            && !retention.is_some_and(|bytes| is_retained(bytes.get()))
     }
 
     /// Judges the fence of an append to a partition that nobody has taken over.
@@ -153,12 +152,12 @@ impl Rules<'_> {
         Ok(self.0.newest_state().sealed().is_none().then_some(Control::Seal))
     }
 
-    /// Returns the content of an entry that sets or deletes a cursor.
+    /// Returns the content of an entry that sets or deletes a cursor, or `None` if it would change nothing.
     pub(super) fn cursor(
         self,
         name: CursorName,
         at: Option<At>,
-        expiry_ms: u64,
+        mut expiry_ms: u64,
         by: Authority,
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Refused> {
@@ -166,6 +165,18 @@ impl Rules<'_> {
         let token = self.cursor_token(present.map_or(0, |cursor| cursor.token), by)?;
         self.cursor_place(name, at, now)?;
         let offset = at.map(|at| at.offset);
+        match present {
+            None if offset.is_none() => return Ok(None),
+            Some(cursor) if (Some(cursor.offset), cursor.token) == (offset, token) => {
+                // A renewal lasts an eighth longer than asked, so the next ones need no entry.
+                let allowed = expiry_ms..=expiry_ms.saturating_add(expiry_ms / 8);
+                if allowed.contains(&cursor.expires.map_or(0, |time| time.0 - now.0)) {
+                    return Ok(None);
+                }
+                expiry_ms = *allowed.end();
+            }
+            _ => {}
+        }
         Ok(Some(Control::Cursor { name: name.pack(), offset, expiry_ms, token }))
     }
 

@@ -138,6 +138,16 @@ impl Log {
         )
     }
 
+    /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count.
+    pub fn record_bytes_from(&self, offset: Offset) -> u64 {
+        self.size.data_about(offset, self.end_at_least(self.last().index))
+    }
+
+    /// The first entry that stays when all log starts are committed.
+    pub(crate) fn first_kept(&self) -> Index {
+        self.starts.furthest().max(self.base().index.next())
+    }
+
     /// The newest timestamp that this log has had.
     pub fn newest_timestamp(&self) -> ReplicatedMs {
         self.timestamp

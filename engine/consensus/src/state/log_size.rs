@@ -6,14 +6,17 @@
 //! spacing. The answers for retention err towards older entries, so it never removes too much. Two replicas may have
 //! different samples of the same log, so a bound that must be the same on all of them is replicated as an entry. This
 //! module does not know which entries are committed.
+//!
+//! *Bytes* are those of all entries. *Data* are the bytes of the entries with records: only they count for retention
+//! and quotas.
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
 use tidelog_types::limits::BATCH_BYTES_MAX;
-use tidelog_types::memory::Prefetch;
-use tidelog_types::{EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
+use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::{Control, EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
 
-/// The most samples kept; beyond it, they are thinned out to half. At 8 KiB, they are most of the memory of a partition
+/// The most samples kept; beyond it, they are thinned out to half. At 12 KiB, they are most of the memory of a partition
 /// that was once busy.
 const SAMPLES_MAX: usize = 256;
 /// The number of entries of a short log that get one sample each.
@@ -32,22 +35,41 @@ struct Sample {
     timestamp: ReplicatedMs,
     /// Bytes of all entries before it.
     before: u64,
+    /// The data among them.
+    data_before: u64,
+    /// No entry before it is younger than this. On a quiet log, that is long before its own time.
+    previous_time: ReplicatedMs,
+}
+
+impl Sample {
+    /// The bytes, the data and the milliseconds up to a later sample.
+    fn distance_to(&self, to: &Sample) -> [u64; 3] {
+        [
+            to.before - self.before,
+            to.data_before - self.data_before,
+            to.timestamp.0.saturating_sub(self.timestamp.0),
+        ]
+    }
 }
 
 /// Samples along a log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogSize {
-    /// Ascending in every field.
-    samples: VecDeque<Sample>,
-    /// The last entry, its time, and the bytes up to its end.
+    /// Ascending in every field. Most entries do not touch them.
+    samples: Rare<VecDeque<Sample>>,
+    /// The last entry, its time, and the bytes and the data up to its end.
     last: Index,
     newest: ReplicatedMs,
     end: u64,
+    data: u64,
     /// The byte count and the time at which the next sample is due. They are cached so that most entries touch no
     /// sample.
     due: (u64, ReplicatedMs),
-    /// The last entry that is a client's.
+    /// The last entry with records, and the last one without that is a client's. After a truncation they are upper bounds.
+    last_data: Index,
     last_of_client: Index,
+    /// The entry that the last log start names. Samples are spaced for the log from there on. No answer relies on it.
+    start: Index,
 }
 
 impl LogSize {
@@ -60,13 +82,29 @@ impl LogSize {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let saved = self.thinned(SAVED_MAX);
         let count = saved.clone().count() as u64;
-        for number in [self.last.0, self.newest.0, self.end, self.last_of_client.0, count] {
+        for number in [
+            self.last.0,
+            self.newest.0,
+            self.end,
+            self.last_of_client.0,
+            self.data,
+            self.last_data.0,
+            self.start.0,
+            count,
+        ] {
             put(out, number);
         }
         for sample in saved {
-            [sample.index.0, sample.timestamp.0, sample.before, sample.offset.0]
-                .iter()
-                .for_each(|number| put(out, *number));
+            [
+                sample.index.0,
+                sample.timestamp.0,
+                sample.before,
+                sample.offset.0,
+                sample.data_before,
+                sample.previous_time.0,
+            ]
+            .iter()
+            .for_each(|number| put(out, *number));
         }
     }
 
@@ -83,20 +121,25 @@ impl LogSize {
 
     /// Returns the samples without which a gap would exceed `gap_max`, or all of them.
     fn spaced(&self, gap_max: Option<f64>) -> impl Iterator<Item = &Sample> + Clone {
-        let between = |from: &Sample, to: &Sample| {
-            ((to.before - from.before) as f64, to.timestamp.0.saturating_sub(from.timestamp.0) as f64)
-        };
-        let ends = self.samples.front().zip(self.samples.back());
-        let (all_bytes, all_ms) = ends.map_or((0.0, 0.0), |(first, last)| between(first, last));
+        let (whole, kept) = (self.extent(Index::ZERO), self.extent(self.start));
         let mut previous = None;
         let with_next = self.samples.iter().zip(self.samples.iter().skip(1).map(Some).chain([None]));
         with_next.filter_map(move |(sample, next)| {
             let is_needless = gap_max.zip(previous.zip(next)).is_some_and(|(gap_max, (previous, next))| {
-                let (bytes, ms) = between(previous, next);
-                bytes / all_bytes.max(1.0) + ms / all_ms.max(1.0) <= gap_max
+                // Entries below the log start may be held for long, and must not take the samples of the others.
+                let (all, weight) = if next.index > self.start { (kept, 1.0) } else { (whole, 0.5) };
+                let gap = Sample::distance_to(previous, next);
+                let [bytes, data, ms] = core::array::from_fn(|at| gap[at] as f64 / all[at].max(1) as f64);
+                weight * (bytes.max(data) + ms) <= gap_max
             });
             (!is_needless).then(|| *previous.insert(sample))
         })
+    }
+
+    /// The distance between the outermost samples from the entry `first` on.
+    fn extent(&self, first: Index) -> [u64; 3] {
+        let first = self.samples.get(self.samples.partition_point(|sample| sample.index < first));
+        first.zip(self.samples.back()).map_or([0; 3], |(first, last)| first.distance_to(last))
     }
 
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogSize, DecodeError> {
@@ -106,15 +149,19 @@ impl LogSize {
             end: input.number()?,
             due: (0, ReplicatedMs(0)),
             last_of_client: Index(input.number()?),
-            samples: VecDeque::new(),
+            data: input.number()?,
+            last_data: Index(input.number()?),
+            start: Index(input.number()?),
+            samples: Rare::default(),
         };
-        for _ in 0..input.count(32)? {
-            let (index, timestamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
-            let sample =
-                Sample { index, timestamp, before: input.number()?, offset: Offset(input.number()?) };
-            let follows =
-                log_size.samples.back().is_none_or(|b| b.index < index && b.before <= sample.before);
-            if !follows || sample.before > log_size.end || index > log_size.last {
+        for _ in 0..input.count(48)? {
+            let [index, timestamp, before, offset, data_before, previous_time] = input.numbers()?;
+            let (index, offset) = (Index(index), Offset(offset));
+            let [timestamp, previous_time] = [timestamp, previous_time].map(ReplicatedMs);
+            let sample = Sample { index, offset, timestamp, before, data_before, previous_time };
+            let follows = |b: &Sample| b.index < index && b.before <= before && b.data_before <= data_before;
+            let is_inside = before <= log_size.end && data_before <= log_size.data && index <= log_size.last;
+            if !is_inside || !log_size.samples.back().is_none_or(follows) {
                 return Err(DecodeError::Contradiction("samples"));
             }
             log_size.samples.push_back(sample);
@@ -132,10 +179,20 @@ impl LogSize {
         self.last = entry.position.index;
         self.newest = self.newest.max(entry.timestamp);
         self.end += u64::from(entry.record_bytes);
-        if matches!(
-            entry.kind,
-            RecordKind::Data | RecordKind::SessionOpen | RecordKind::TakeOver | RecordKind::Cursor
-        ) {
+        if entry.kind == RecordKind::Data {
+            self.data += u64::from(entry.record_bytes);
+            self.last_data = entry.position.index;
+        } else {
+            self.push_control(entry);
+        }
+    }
+
+    #[cold]
+    fn push_control(&mut self, entry: &EntryMeta) {
+        if let Control::LogStart { index, .. } = entry.control {
+            self.start = index;
+            self.note_due();
+        } else if matches!(entry.kind, RecordKind::SessionOpen | RecordKind::TakeOver | RecordKind::Cursor) {
             self.last_of_client = entry.position.index;
         }
     }
@@ -144,24 +201,33 @@ impl LogSize {
     fn sample(&mut self, entry: &EntryMeta) {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
         // The first entries of a created partition have no time. They count as no older than the first that has one.
-        if self.last_of_client == Index::ZERO {
+        if !self.has_clients_from(Index::ZERO) {
             let timeless = self.samples.iter_mut().take_while(|sample| sample.timestamp.0 == 0);
             timeless.for_each(|sample| sample.timestamp = timestamp);
         }
-        self.samples.push_back(Sample { index, offset, timestamp, before: self.end });
+        // Entries that were skipped as unknown may be as young as this one.
+        let previous_time = if self.last.next() == index { self.newest.min(timestamp) } else { timestamp };
+        self.samples.push_back(Sample {
+            index,
+            offset,
+            timestamp,
+            before: self.end,
+            data_before: self.data,
+            previous_time,
+        });
         if self.samples.len() > SAMPLES_MAX {
-            self.samples = self.thinned(SAMPLES_MAX / 2).copied().collect();
+            *self.samples = self.thinned(SAMPLES_MAX / 2).copied().collect();
         }
         self.note_due();
     }
 
-    /// Computes when the next sample is due, so that samples divide the held bytes or the time evenly.
+    /// Computes when the next sample is due, so that samples divide the kept data or the time evenly.
     fn note_due(&mut self) {
         const PARTS: u64 = SAMPLES_MAX as u64 / 2;
-        self.due = match (self.samples.front(), self.samples.back()) {
-            (Some(first), Some(last)) if self.samples.len() >= EXACT => {
-                let bytes = ((last.before - first.before) / PARTS).max(DISTANCE_MIN);
-                let ms = (last.timestamp.0.saturating_sub(first.timestamp.0) / PARTS).max(MS_MIN);
+        self.due = match self.samples.back() {
+            Some(last) if self.samples.len() >= EXACT => {
+                let [_, data, ms] = self.extent(self.start);
+                let (bytes, ms) = ((data / PARTS).max(DISTANCE_MIN), (ms / PARTS).max(MS_MIN));
                 (last.before + bytes, ReplicatedMs(last.timestamp.0.saturating_add(ms)))
             }
             _ => (0, ReplicatedMs(0)),
@@ -172,14 +238,17 @@ impl LogSize {
     /// may count for less than they are.
     pub(crate) fn truncate(&mut self, keep: Index) {
         while let Some(sample) = self.samples.pop_back_if(|sample| sample.index > keep) {
-            (self.last, self.end) = (sample.index.prev(), sample.before);
+            (self.last, self.end, self.data) = (sample.index.prev(), sample.before, sample.data_before);
         }
         let truncated_max = self.last.0.saturating_sub(keep.0).saturating_mul(BATCH_BYTES_MAX as u64);
-        self.end =
-            self.end.saturating_sub(truncated_max).max(self.samples.back().map_or(0, |last| last.before));
+        let (bytes, data) = self.samples.back().map_or((0, 0), |last| (last.before, last.data_before));
+        self.end = self.end.saturating_sub(truncated_max).max(bytes);
+        self.data = self.data.saturating_sub(truncated_max).max(data);
+        self.start = self.start.min(keep);
         self.note_due();
         self.last = self.last.min(keep);
         self.last_of_client = self.last_of_client.min(keep);
+        self.last_data = self.last_data.min(keep);
     }
 
     /// Drops the samples before `first`, the new start of the log, except the one that covers it.
@@ -192,7 +261,33 @@ impl LogSize {
 
     /// Whether a client's entry lies at or above `first`.
     pub(crate) fn has_clients_from(&self, first: Index) -> bool {
-        self.last_of_client >= first && self.last_of_client > Index::ZERO
+        self.last_of_client.max(self.last_data) >= first.max(Index(1))
+    }
+
+    /// The number of entries from `first` on that follow the last record.
+    #[inline]
+    pub(crate) fn entries_after_data(&self, first: Index) -> u64 {
+        self.last.0.saturating_sub(self.last_data.max(first.prev()).0)
+    }
+
+    /// The data from the record at `offset` on, or a little less. No earlier record is counted.
+    pub(crate) fn data_at_least(&self, offset: Offset) -> u64 {
+        let next = self.samples.get(self.samples.partition_point(|sample| sample.offset < offset));
+        next.map_or(0, |sample| self.data - sample.data_before)
+    }
+
+    /// Estimates the data from the record at `offset` on, in a log that ends at `end`. The records between two samples
+    /// count as equally large.
+    pub(crate) fn data_about(&self, offset: Offset, end: Offset) -> u64 {
+        let at = self.samples.partition_point(|sample| sample.offset < offset);
+        let (to, data_to) =
+            self.samples.get(at).map_or((end, self.data), |next| (next.offset, next.data_before));
+        let records = |from: Offset| u128::from(to.0.saturating_sub(from.0));
+        let part = at.checked_sub(1).and_then(|at| self.samples.get(at)).and_then(|before| {
+            let all = u128::from(data_to - before.data_before);
+            u64::try_from((all * records(offset)).checked_div(records(before.offset))?).ok()
+        });
+        self.data - data_to + part.unwrap_or(0)
     }
 
     /// Bytes from `first` to the end, or a little more.
@@ -233,9 +328,9 @@ impl LogSize {
         self.samples.get(at).map_or(self.last.next(), |sample| sample.index)
     }
 
-    /// Returns the highest known index below which every entry begins more than `bytes` before the log's end.
+    /// Returns the highest known index below which every entry begins more than `bytes` of data before the log's end.
     pub(crate) fn first_after_excess(&self, bytes: u64) -> Index {
-        self.after_last_sample(|sample| self.end - sample.before > bytes)
+        self.after_last_sample(|sample| self.data - sample.data_before > bytes)
     }
 
     /// The highest index known below which everything was written at or before `time`.
@@ -243,7 +338,11 @@ impl LogSize {
         if self.newest <= time {
             return self.last.next();
         }
-        self.after_last_sample(|sample| sample.timestamp <= time)
+        let old = self.samples.partition_point(|sample| sample.timestamp <= time);
+        match self.samples.get(old) {
+            Some(young) if old > 0 && young.previous_time <= time => young.index,
+            _ => self.after_last_sample(|sample| sample.timestamp <= time),
+        }
     }
 
     /// Returns the index after the last sample for which `is_old` holds, or zero if there is none.
@@ -252,9 +351,9 @@ impl LogSize {
         last.and_then(|at| self.samples.get(at)).map_or(Index::ZERO, |sample| sample.index.next())
     }
 
-    /// Prefetches the memory that the next entry touches.
+    /// Prefetches the head of the samples.
     pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::ends(&self.samples);
+        P::part(&*self.samples);
     }
 
     /// Frees unused memory.
@@ -329,7 +428,7 @@ mod tests {
             let log_size = log_size(entries, 100);
             let mut bytes = Vec::new();
             log_size.encode(&mut bytes);
-            assert!(bytes.len() <= 8 * (5 + 4 * SAVED_MAX));
+            assert!(bytes.len() <= 8 * (8 + 6 * SAVED_MAX));
             let mut again = LogSize::decode(&mut Input::new(&bytes)).unwrap();
             assert_eq!(again.samples.front().map(|s| s.index), log_size.samples.front().map(|s| s.index));
             let distance = entries * 100 / (SAVED_MAX as u64 / 2) + DISTANCE_MIN;
@@ -399,6 +498,60 @@ mod tests {
             let first = log_size.first_after_excess((10_001 - exact) * 100_000 + 90_000 * 100).0;
             assert!((exact.saturating_sub(10_000 / 3)..=exact).contains(&first), "{first}, {exact}");
         }
+    }
+
+    fn restarted(log_size: &LogSize) -> LogSize {
+        let mut bytes = Vec::new();
+        log_size.encode(&mut bytes);
+        LogSize::decode(&mut Input::new(&bytes)).unwrap()
+    }
+
+    #[test]
+    fn a_burst_is_old_in_time_although_a_young_record_follows() {
+        for (young, first) in [(41, 41), (42, 17)] {
+            let mut log_size = LogSize::default();
+            (1..=40).for_each(|i| log_size.push(&entry(i, 128, 1000)));
+            log_size.push(&entry(young, 128, 18_000));
+            assert_eq!(log_size.first_after(ReplicatedMs(999)), Index::ZERO);
+            assert_eq!(
+                log_size.first_after(ReplicatedMs(1000)),
+                Index(first),
+                "an unknown entry may be young"
+            );
+            assert_eq!(restarted(&log_size).first_after(ReplicatedMs(1000)), Index(first));
+        }
+    }
+
+    #[test]
+    fn entries_that_are_held_below_the_log_start_do_not_delay_retention() {
+        let mut log_size = log_size(100_000, 100);
+        log_size.push(&crate::fixtures::with(
+            crate::fixtures::log_start(100_001),
+            entry(100_001, 128, 1_000_000),
+        ));
+        (100_002..=102_000).for_each(|i| log_size.push(&entry(i, 100, 10 * i)));
+        for old in (100_100..102_000).step_by(100) {
+            assert!((old - 60..=old + 1).contains(&log_size.first_after(ReplicatedMs(10 * old)).0), "{old}");
+        }
+    }
+
+    #[test]
+    fn trimmed_records_are_never_counted_however_few_samples_are_left() {
+        let log_size = restarted(&log_size(9600, 16 << 10));
+        for kept in (0..=9600).step_by(64) {
+            let (start, exact) = (Offset(9600 - kept), kept << 14);
+            assert!((exact.saturating_sub(1200 << 14)..=exact).contains(&log_size.data_at_least(start)));
+            assert_eq!(log_size.data_about(start, Offset(9600)), exact);
+        }
+    }
+
+    #[test]
+    fn the_pieces_of_a_restored_snapshot_push_no_record_out() {
+        let mut log_size = log_size(20, 100_000);
+        (21..1000)
+            .for_each(|i| log_size.push(&EntryMeta { kind: RecordKind::Import, ..entry(i, 1 << 20, 200) }));
+        assert_eq!(log_size.first_after_excess(2_000_000), Index::ZERO);
+        assert_eq!(log_size.first_after_excess(1_000_000), Index(11));
     }
 
     #[test]

@@ -104,10 +104,11 @@ fn replica_state() {
     assert_eq!(take(4), [3, 1, 1, 8], "snapshot, base, last");
     assert_eq!(take(5), [2, 1, 1, 4, 3], "generations");
     assert_eq!(take(4), [0, 1, 5, 4], "log starts: none committed; entry 5 says 4");
-    let log_size = take(5);
+    let log_size = take(8);
     assert_eq!(log_size[..2], [6, 1006], "the log's last entry and newest time");
-    assert_eq!(log_size[3], 4, "the client's last entry");
-    for sample in take(4 * log_size[4] as usize).chunks(4) {
+    assert_eq!([log_size[3], log_size[5], log_size[6]], [2, 4, 4], "last opening, last records, log start");
+    for sample in take(6 * log_size[7] as usize).chunks(6) {
+        assert!(sample[4] <= sample[2].min(log_size[4]) && sample[5] < sample[1], "{sample:?}");
         assert_eq!(sample[3], 5 * sample[0].clamp(3, 5) - 15, "the entry's first offset");
         assert!(sample[0] <= 6 && sample[1] == 1000 + sample[0] && sample[2] <= log_size[2], "{sample:?}");
     }

@@ -184,3 +184,19 @@ fn a_state_machine_does_not_begin_in_the_middle_of_a_log() {
     let refused = place.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
     assert!(refused.unwrap_err().to_string().contains("neither its snapshot nor its first records"));
 }
+
+#[test]
+fn a_restored_state_does_not_count_towards_the_retention() {
+    let machines = || hashes(Kind::OnDisk, 64 << 10);
+    let (mut old, mut new, place) = (cluster(1, 0, machines()), cluster(1, 3, machines()), Place::new());
+    let log = create(&mut old, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
+    append(&mut old, &log, 4, 10);
+    old.run(log.trim(Offset(3))).unwrap();
+    place.back_up(&mut old);
+    place.restore(&mut new, only("sums", "sums")).unwrap();
+    new.run(new.client().cluster().alter_log("sums", tidelog::LogChange::new().resume_retention())).unwrap();
+    let restored = open(&mut new, "sums");
+    append(&mut new, &restored, 1, 10);
+    new.run_for(5 * SECOND);
+    assert_eq!(new.run(restored.describe()).unwrap().bounds.start, Offset(3));
+}

@@ -245,7 +245,14 @@ impl Ledger {
         let [age, bytes, ..] = state.settings.map_or([0; 5], |(_, numbers)| numbers);
         let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
         let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
-        let is_large = || from(offset - 1).iter().map(|entry| entry.bytes).sum::<u64>() > bytes;
+        let is_large = || {
+            from(offset - 1)
+                .iter()
+                .filter(|entry| entry.kind == kind::DATA)
+                .map(|entry| entry.bytes)
+                .sum::<u64>()
+                > bytes
+        };
         let is_asked = self.trims.contains(&offset) || self.writer_asked(Some(offset));
         ensure(42, is_asked || is_old || bytes > 0 && is_large(), || {
             let (start, settings) = (state.start, state.settings);

@@ -1,4 +1,5 @@
 use crate::replica::admission::tests::leader;
+use crate::replica::overhead::{ALLOWANCE_MIN, RELEASED_FROM};
 use crate::{Admitted, Effects, Proposal, Receipt, Refused, Replica};
 use core::num::NonZeroU64;
 use tidelog_types::limits::CURSORS_MAX;
@@ -195,9 +196,9 @@ fn retention_follows_the_settings_and_stops_at_a_cursor() {
 
 #[test]
 fn the_settings_refuse_appends_and_drop_nothing() {
-    let mut log = Partition::new(LogSettings { quota_bytes: NonZeroU64::new(700), ..LogSettings::default() });
+    let mut log = Partition::new(LogSettings { quota_bytes: NonZeroU64::new(500), ..LogSettings::default() });
     assert!(log.ask(plain(1)).is_ok() && log.ask(plain(1)).is_ok());
-    assert_eq!(log.refusal(plain(1)), Refused::QuotaExceeded { quota: 700 });
+    assert_eq!(log.refusal(plain(1)), Refused::QuotaExceeded { quota: 500 });
     assert!(log.retain().is_none() && log.ask(cursor("a", Some(2), 0)).is_ok());
     assert!(log.ask(trim(2)).is_ok() && log.ask(plain(1)).is_ok());
     let settings = LogSettings { require_fence: true, ..LogSettings::default() };
@@ -285,4 +286,57 @@ fn a_cursor_that_was_set_with_a_token_needs_that_token_or_a_higher_one() {
     }
     log.ask(change(None, Authority::Force)).unwrap();
     log.ask(change(Some(0), Authority::None)).unwrap();
+}
+
+#[test]
+fn an_unchanged_cursor_writes_no_entry_and_renewals_write_few() {
+    let mut log = Partition::new(LogSettings::default());
+    let before = log.replica.log.last().index.0;
+    for ms in 0..1000 {
+        log.wait_until(ms);
+        for proposal in [cursor("a", Some(0), 0), cursor("b", Some(0), 800), cursor("c", None, 0)] {
+            log.ask(proposal).unwrap();
+        }
+        let expiries = Vec::from_iter(log.replica.state().cursors(Default::default()).map(|it| it.expires));
+        assert!(matches!(expiries[..], [None, Some(at)] if (ms + 800..=ms + 900).contains(&at.0)));
+    }
+    assert_eq!(log.replica.log.last().index.0 - before, 12);
+}
+
+#[test]
+fn entries_without_records_remove_no_record_fill_no_quota_and_are_bounded() {
+    let bytes = NonZeroU64::new(1000);
+    for (retention_bytes, quota_bytes) in [(bytes, None), (None, bytes)] {
+        let mut log = Partition::new(LogSettings { retention_bytes, quota_bytes, ..LogSettings::default() });
+        log.ask(plain(9)).unwrap();
+        let floods: [fn(u64) -> Proposal; 3] = [
+            |n| cursor("a", Some(7 + n % 2), 0),
+            |n| Proposal::OpenSession { key: SessionKey(n.into()) },
+            |n| take_over(u128::from(n + 1) << 32, None),
+        ];
+        for flood in floods {
+            let refused = (0..2 * ALLOWANCE_MIN).find_map(|n| Some((n, log.ask(flood(n)).err()?)));
+            assert!(
+                matches!(refused, Some((n, Refused::Overhead { .. })) if n + 2 >= ALLOWANCE_MIN),
+                "{refused:?}"
+            );
+            assert_eq!(log.retain(), None);
+        }
+        log.ask(cursor("a", Some(9), 0)).unwrap();
+        log.ask(append(1, None, log.replica.state().writer().map(Fence::writer), None)).unwrap();
+        log.ask(cursor("a", Some(0), 0)).unwrap();
+    }
+}
+
+#[test]
+fn a_log_without_records_releases_its_other_entries() {
+    let mut log = Partition::new(LogSettings::default());
+    assert!(log.ask(plain(9)).is_ok() && log.ask(trim(9)).is_ok());
+    let mut starts = 0;
+    for n in 0..4 * RELEASED_FROM {
+        log.ask(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
+        starts += u32::from(log.retain().is_some());
+        assert!(log.replica.log.last().index.0 - log.replica.log_start().0 <= RELEASED_FROM);
+    }
+    assert_eq!((starts, log.replica.state().start()), (4, Offset(9)));
 }

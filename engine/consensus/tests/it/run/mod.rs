@@ -397,7 +397,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
             }
             // Replicas that lack the removed entries get a base.
             95 | 98 if short && (action == 95 || spares == 0) => {
-                let bytes = 1 + 128 * random.below(20);
+                let bytes = 1 + 128 * random.below(8);
                 if let Some(leader) = world.leader() {
                     world.set_retention(leader, 0, bytes);
                     totals.starts += u64::from(world.retain(leader));
@@ -544,14 +544,14 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     let leader = world
         .leader()
         .unwrap_or_else(|| panic!("{}: no leader after ten time-outs{}", world.event, states(&world)));
-    if world.replica(leader).log().newest_state().sealed().is_some() {
+    if let Some(end) = world.replica(leader).log().newest_state().sealed() {
         world.submit(
             leader,
             "last",
             "",
             Proposal::Cursor {
-                name: "a".parse().unwrap(),
-                at: None,
+                name: "last".parse().unwrap(),
+                at: Some(end.into()),
                 expiry_ms: 0,
                 by: tidelog_types::Authority::Force,
             },
