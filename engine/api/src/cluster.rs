@@ -5,7 +5,9 @@ use crate::partition::{answered, appended};
 use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, PerPartition, RequestQueue};
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogState, LogView, Outcome, Query};
+use tidelog_metadata::{
+    Answer, Command, FirstCursors, LogInfo, LogRefusal, LogState, LogView, Outcome, Query,
+};
 use tidelog_protocol::{
     InvalidReason, Level, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy,
 };
@@ -116,6 +118,8 @@ impl Cluster {
     /// Changes a log, and waits until every partition enforces the new settings. [`Error::Incomplete`] names the
     /// partitions that do not yet when the time is up. A log whose partitions all answer that they are sealed gets no
     /// further ones.
+    ///
+    /// Added partitions begin with the cursors that all other partitions have, at offset 0 and without a token.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
         let (call, name) = (self.call(), name.parse::<LogName>());
         Pending::started(async move {
@@ -128,7 +132,14 @@ impl Cluster {
                         format!("the log {name} is sealed and takes no more partitions: create another log");
                     return Err(LogRefusal::Invalid(why).into());
                 }
-                match call.command(Command::alter_log(info.id, Some(info.version), spec)).await {
+                let (log, expected) = (info.id, Some(info.version));
+                let command = if spec.partitions > info.partitions.len() {
+                    let cursors = call.common_cursors(&info).await?;
+                    Command::GrowLog { log, expected, spec, sites: Default::default(), cursors }
+                } else {
+                    Command::alter_log(log, expected, spec)
+                };
+                match call.command(command).await {
                     // Another change came first, and this one must not undo it.
                     Err(Error::Log(LogRefusal::Changed { .. })) if !call.left().is_zero() => {}
                     altered => break altered?,
@@ -304,6 +315,22 @@ impl Call {
                 .await
                 .and_then(PerPartition::all)
                 .is_ok_and(|all| all.iter().all(|it| it.bounds.sealed))
+    }
+
+    /// Returns the cursors that all partitions have. A partition that does not answer is taken to have them, but one
+    /// must answer.
+    async fn common_cursors(&self, info: &LogInfo) -> Result<FirstCursors, Error> {
+        let log = Log::new(self.cluster.clone().within(self.left() / 2), info.clone());
+        let answers = log.describe().await?;
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+        let each = answers.clone().into_iter().filter_map(|(_, answer)| answer.ok()).map(|described| {
+            FirstCursors::from_iter(described.cursors.iter().map(|it| (it.name, it.expires_in.map_or(0, ms))))
+        });
+        let longer = |a: u64, b: u64| if a.min(b) == 0 { 0 } else { a.max(b) };
+        let common = each.reduce(|common, next| {
+            common.into_iter().filter_map(|(name, ms)| Some((name, longer(ms, *next.get(&name)?)))).collect()
+        });
+        common.map_or_else(|| answers.all().map(|_| FirstCursors::new()), Ok)
     }
 
     /// Waits until every partition has committed the last change of a log. Returns `None` if the log is gone.

@@ -298,14 +298,16 @@ pub(crate) fn check(
             within(by, Quota::Logs, &|| logs_of(by).count() as u64 + 1)
                 .and(adds_partitions(by, spec.partitions))
         }
-        Command::AlterLog { log, .. } | Command::DeleteLog { log, .. } => {
+        Command::AlterLog { log, .. } | Command::GrowLog { log, .. } | Command::DeleteLog { log, .. } => {
             let Some(log) = map.log(*log) else { return Ok(()) };
             // The node that took the command may not have known the name of the log yet.
             if !access.accounts.get(&by).is_some_and(|it| it.has(Right::OwnLogs, Some(log.name.as_bytes()))) {
                 return Err("this client does not own the log".into());
             }
             match command {
-                Command::AlterLog { spec, .. } if spec.partitions > log.partitions.len() => {
+                Command::AlterLog { spec, .. } | Command::GrowLog { spec, .. }
+                    if spec.partitions > log.partitions.len() =>
+                {
                     // Another client's log passes to this one as a whole.
                     adds_partitions(
                         by,

@@ -6,9 +6,9 @@
 use crate::ids::PartitionIds;
 use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use tidelog_types::{LogId, LogName, LogSettings, PrincipalId};
+use tidelog_types::{CursorName, LogId, LogName, LogSettings, PrincipalId};
 
 /// The name of the log with which a cluster begins.
 pub const DEFAULT_LOG: &str = LogName::DEFAULT;
@@ -16,6 +16,9 @@ pub const DEFAULT_LOG: &str = LogName::DEFAULT;
 pub const DEFAULT_LOG_ID: LogId = LogId(0);
 /// The number of deleted logs whose ids are remembered, so that a late copy of their creation is refused.
 const DELETED_MAX: usize = 1024;
+
+/// The cursors with which added partitions begin, each with its lifetime in ms, or 0 if it never expires.
+pub type FirstCursors = BTreeMap<CursorName, u64>;
 
 /// The wanted shape of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -178,6 +181,8 @@ pub(crate) struct Catalog {
     names: Pages<LogId>,
     /// The logs that were deleted last, the oldest first.
     deleted: Arc<VecDeque<LogId>>,
+    /// The cursors for added partitions, until no partition of their log is pending.
+    first_cursors: Arc<BTreeMap<LogId, Arc<FirstCursors>>>,
 }
 
 impl Catalog {
@@ -207,6 +212,15 @@ impl Catalog {
         self.logs.insert(log.id, log);
     }
 
+    pub(crate) fn first_cursors(&self, id: LogId) -> Option<&FirstCursors> {
+        self.first_cursors.get(&id).map(Arc::as_ref)
+    }
+
+    /// Sets the cursors for the partitions of a pending log that have not begun yet.
+    pub(crate) fn set_first_cursors(&mut self, id: LogId, cursors: FirstCursors) {
+        Arc::make_mut(&mut self.first_cursors).insert(id, Arc::new(cursors));
+    }
+
     /// Counts that so many partitions have reached the log's goal. The last one completes a creation or a deletion.
     pub(crate) fn settle(&mut self, id: LogId, partitions: u32) {
         let is_gone = self.logs.change(&id, |log| {
@@ -216,6 +230,9 @@ impl Catalog {
             }
             log.pending == 0 && log.state == LogState::Deleting
         });
+        if self.first_cursors.contains_key(&id) && self.get(id).is_none_or(|log| log.pending == 0) {
+            Arc::make_mut(&mut self.first_cursors).remove(&id);
+        }
         if is_gone == Some(true)
             && let Some(entry) = self.logs.remove(&id)
         {

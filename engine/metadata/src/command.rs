@@ -3,7 +3,7 @@
 //! The order of the variants is part of the format: new ones come last.
 
 use crate::access::AccountChange;
-use crate::catalog::{Goal, LogRefusal, LogSpec};
+use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec};
 use crate::groups::Assignment;
 use crate::map::{Map, Members};
 use crate::plan::{Planned, Site};
@@ -173,6 +173,19 @@ pub enum Command {
         /// The change.
         change: AccountChange,
     },
+    /// Like [`Command::AlterLog`], for an alteration that adds partitions.
+    GrowLog {
+        /// The log.
+        log: LogId,
+        /// The version that the log must have, unless it has the new shape already.
+        expected: Option<u64>,
+        /// Its new shape.
+        spec: LogSpec,
+        /// The nodes of the cluster. The core's leader fills them in.
+        sites: BTreeMap<NodeId, Site>,
+        /// The cursors with which the added partitions begin.
+        cursors: FirstCursors,
+    },
 }
 
 impl Command {
@@ -190,7 +203,9 @@ impl Command {
     /// The nodes of the cluster, if this command may place partitions.
     pub fn sites_mut(&mut self) -> Option<&mut BTreeMap<NodeId, Site>> {
         match self {
-            Command::CreateLog { sites, .. } | Command::AlterLog { sites, .. } => Some(sites),
+            Command::CreateLog { sites, .. }
+            | Command::AlterLog { sites, .. }
+            | Command::GrowLog { sites, .. } => Some(sites),
             _ => None,
         }
     }
@@ -260,7 +275,9 @@ impl Command {
             Command::Assign(items) => items.truncate(ITEMS_MAX),
             Command::Confirm(items) => items.truncate(ITEMS_MAX),
             Command::Attained(items) => items.truncate(ITEMS_MAX),
-            Command::CreateLog { sites, .. } | Command::AlterLog { sites, .. } => {
+            Command::CreateLog { sites, .. }
+            | Command::AlterLog { sites, .. }
+            | Command::GrowLog { sites, .. } => {
                 *sites = std::mem::take(sites).into_iter().take(ITEMS_MAX).collect();
             }
             _ => {}

@@ -53,7 +53,7 @@ mod voters;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
 pub use catalog::{
-    DEFAULT_LOG, DEFAULT_LOG_ID, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name,
+    DEFAULT_LOG, DEFAULT_LOG_ID, FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name,
 };
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};

@@ -455,7 +455,11 @@ impl Map {
                 return self.outcome(created);
             }
             Command::AlterLog { log, expected, spec, sites } => {
-                let altered = self.alter_log(log, by, expected, spec, &sites);
+                let altered = self.alter_log(log, by, expected, spec, &sites, BTreeMap::new());
+                return self.outcome(altered);
+            }
+            Command::GrowLog { log, expected, spec, sites, cursors } => {
+                let altered = self.alter_log(log, by, expected, spec, &sites, cursors);
                 return self.outcome(altered);
             }
             Command::DeleteLog { log, force } => {

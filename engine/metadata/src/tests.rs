@@ -513,11 +513,12 @@ fn log_commands() -> impl Strategy<Value = Command> {
             spec,
             sites: sites()
         }),
-        (log(), spec()).prop_map(move |(log, spec)| Command::AlterLog {
+        (log(), spec()).prop_map(move |(log, spec)| Command::GrowLog {
             log,
             expected: None,
             spec,
-            sites: sites()
+            sites: sites(),
+            cursors: [("a".parse().unwrap(), 5)].into()
         }),
         (log(), any::<bool>()).prop_map(|(log, force)| Command::DeleteLog { log, force }),
         (partition, prop_oneof![0..6u64, extreme()], prop::bool::weighted(0.3)).prop_map(

@@ -18,12 +18,12 @@ use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_metadata::{Goal, Quota};
+use tidelog_metadata::{FirstCursors, Goal, Quota};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
-    Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId, RecordKind,
-    SessionKey, SessionRef,
+    Authority, Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId,
+    RecordKind, SessionKey, SessionRef,
 };
 use tidelog_wal::Seek;
 
@@ -364,7 +364,9 @@ impl PartitionReplica {
 
     /// On a leader, proposes the deletion or the settings that the catalog wants, unless the log has them. A refusal is
     /// silent: the caller repeats the call until the goal is [attained](Self::attained).
-    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal) {
+    ///
+    /// An added partition writes its `cursors` before its first settings, and so before any record.
+    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
         let state = self.replica.log().newest_state();
         let proposal = match goal {
             _ if !self.replica.is_leader() || self.writer.is_blocked() || state.is_deleted() => return,
@@ -373,6 +375,16 @@ impl PartitionReplica {
             &Goal { version, settings, .. } => Proposal::Settings { version, settings },
         };
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        let cursors = cursors.filter(|_| self.replica.lacks_settings() && !goal.deleted);
+        for (&name, &expiry_ms) in cursors.into_iter().flatten() {
+            let cursor =
+                Proposal::Cursor { name, at: Some(Offset::ZERO.into()), expiry_ms, by: Authority::None };
+            let admitted = self.replica.propose(cx.clock, cursor, &mut cx.scratch.effects);
+            self.settle(cx, Source::None);
+            if admitted.is_err_and(|refused| refused != Refused::CursorsFull) || self.writer.is_blocked() {
+                return;
+            }
+        }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         self.resume_early(cx);

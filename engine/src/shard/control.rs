@@ -165,7 +165,7 @@ impl Shard {
         for (id, goal) in due.to_pursue {
             self.with_replicas(io, |replicas, cx| {
                 let Some(leader) = replicas.partitions.get_mut(id) else { return };
-                leader.pursue(cx, &goal);
+                leader.pursue(cx, &goal, map.first_cursors(id));
                 replicas.touched.insert(id);
             });
         }

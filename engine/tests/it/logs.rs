@@ -240,6 +240,25 @@ fn a_cursor_holds_trims_and_retention_back_until_it_expires() {
 }
 
 #[test]
+fn an_added_partition_begins_with_the_cursors_that_all_others_have() {
+    let mut node = Node::create(LogOptions::until_trimmed().partitions(2).retention_age(SECOND));
+    let cluster = node.turned.handles.cluster();
+    node.run(|log| log.set_cursor("local", Offset(0)));
+    for partition in node.turned.run(cluster.open_log("wal")).unwrap().partitions() {
+        node.turned.run(partition.set_cursor("billing", Offset(0))).unwrap();
+        node.turned.run(partition.set_cursor_for("brief", Offset(0), 60 * SECOND)).unwrap();
+    }
+    let grown = node.turned.run(cluster.alter_log("wal", LogChange::new().partitions(3))).unwrap();
+    node.log = node.turned.handles.replica(grown.partition(2).id());
+    node.fill(0..1);
+    node.turned.run_for(4 * SECOND);
+    let described = node.run(|log| log.describe());
+    let cursors =
+        Vec::from_iter(described.cursors.iter().map(|it| (it.name.as_str(), it.expires_in.is_some())));
+    assert_eq!((described.bounds.start, cursors), (Offset(0), vec![("billing", false), ("brief", true)]));
+}
+
+#[test]
 fn the_settings_hold_from_the_first_record_on() {
     let mut node = Node::create(LogOptions::until_trimmed().record_bytes_max(100).quota(2000));
     let too_large = RequestError::TooLarge { bytes: 101, limit: 100 };

@@ -131,7 +131,7 @@ fn of_command(command: Command) -> Need {
             Need { audited: Audited::ForAdmins, ..need("end a lease", &[WriteResources], Subject::Any) }
         }
         Command::CreateLog { name, .. } => own("create a log", named(name)),
-        Command::AlterLog { log, .. } => own("alter a log", Subject::Log(log)),
+        Command::AlterLog { log, .. } | Command::GrowLog { log, .. } => own("alter a log", Subject::Log(log)),
         Command::DeleteLog { log, .. } => own("delete a log", Subject::Log(log)),
         Command::Drain { .. } => admin("drain a node"),
         Command::Remove { .. } => admin("remove a node"),

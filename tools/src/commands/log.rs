@@ -30,7 +30,7 @@ const ALTER_EXAMPLES: &str = "Examples:
   tidelog log alter visits --retention-age none --quota none --cluster 127.0.0.1:7101
 
 The command ends when every partition has committed the settings. Replicas are added or removed in the background. More partitions move \
-some keys to the new ones; the earlier records of these keys stay where they are.";
+some keys to the new ones; the earlier records of these keys stay where they are. New partitions get the cursors that all others have.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog log list --cluster 127.0.0.1:7101 --output json";
 const DESCRIBE_EXAMPLES: &str = "Example:

@@ -5,14 +5,14 @@
 //! the same one.
 
 use super::Map;
-use crate::catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
+use crate::catalog::{FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 use crate::command::Outcome;
 use crate::ids::PartitionIds;
 use crate::plan::Site;
 use crate::query::LogView;
 use crate::table::Held;
 use std::collections::BTreeMap;
-use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+use tidelog_types::limits::{CURSORS_MAX, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{Incarnation, LogId, NodeId, PartitionId, PrincipalId};
 
 /// The number of replicas of a log whose creator names none, unless the cluster began with more.
@@ -65,6 +65,7 @@ impl Map {
         expected: Option<u64>,
         spec: LogSpec,
         sites: &Sites,
+        cursors: FirstCursors,
     ) -> Result<LogInfo, LogRefusal> {
         let log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
         if log.state == LogState::Deleting {
@@ -77,9 +78,18 @@ impl Map {
         if expected.is_some_and(|expected| expected != log.version) {
             return Err(LogRefusal::Changed { version: log.version });
         }
-        let owner =
-            if spec.partitions > log.partitions.len() && by != PrincipalId::NONE { by } else { log.owner };
-        self.shape(LogInfo { owner, ..log }, spec, sites)
+        let grows = spec.partitions > log.partitions.len();
+        let owner = if grows && by != PrincipalId::NONE { by } else { log.owner };
+        let log = self.shape(LogInfo { owner, ..log }, spec, sites)?;
+        if grows && !cursors.is_empty() {
+            self.catalog.set_first_cursors(id, cursors.into_iter().take(CURSORS_MAX).collect());
+        }
+        Ok(log)
+    }
+
+    /// The cursors that a partition writes before its first settings.
+    pub fn first_cursors(&self, partition: PartitionId) -> Option<&FirstCursors> {
+        self.catalog.first_cursors(self.held(partition)?.log)
     }
 
     /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
