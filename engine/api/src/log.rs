@@ -5,8 +5,8 @@ use crate::{Cluster, Error, Partition, Pending};
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use tidelog_metadata::{LogInfo, PartitionIds};
-use tidelog_protocol::{Bounds, Description};
-use tidelog_types::LogId;
+use tidelog_protocol::{Bounds, Description, RequestError};
+use tidelog_types::{Authority, LogId, Offset};
 
 /// The most partitions that one call asks at a time.
 const ASKED_AT_ONCE: usize = 256;
@@ -125,15 +125,44 @@ impl Log {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn seal(&self) -> Pending<PerPartition<Bounds>> {
-        let log = self.clone();
+        self.seal_with(Authority::None)
+    }
+
+    /// Seals as [`Self::seal`] does, with a fence or by force. If a partition refuses the fence, the call fails
+    /// before it changes anything.
+    pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
+        let (log, by) = (self.clone(), by.into());
         Pending::started(async move {
+            if by != Authority::Force {
+                log.check_authority(by).await?;
+            }
             let info = log.cluster.bar_partitions(log.id()).await?;
             log.layout.learn(Some(&info), info.version);
-            log.each(Partition::seal).await
+            log.each(move |partition| partition.seal_with(by)).await
         })
     }
 
-    fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<PerPartition<T>> {
+    /// Fails if a partition refuses this authority, or if none accepts it. A trim to offset 0 is judged like a seal,
+    /// and changes nothing.
+    async fn check_authority(&self, by: Authority) -> Result<(), Error> {
+        let PerPartition(answers) = self.each(move |partition| partition.trim_with(by, Offset::ZERO)).await?;
+        let weight = |answer: &Result<Bounds, Error>| match answer {
+            Err(Error::Refused(RequestError::FenceRequired | RequestError::TokenTooOld { .. })) => 2,
+            answer => u8::from(answer.is_ok()),
+        };
+        // The core denies the same clients, and names the seal in its error.
+        answers
+            .into_iter()
+            .filter(|answer| !answer.as_ref().is_err_and(Error::is_denied))
+            .max_by_key(weight)
+            .transpose()
+            .map(drop)
+    }
+
+    fn each<T: Send + 'static>(
+        &self,
+        call: impl Fn(&Partition) -> Pending<T> + Send + 'static,
+    ) -> Pending<PerPartition<T>> {
         let log = self.clone();
         Pending::started(async move {
             let (mut numbers, mut asked, mut all) = (0..log.partition_count(), VecDeque::new(), Vec::new());

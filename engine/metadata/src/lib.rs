@@ -52,7 +52,9 @@ mod table;
 mod voters;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-pub use catalog::{Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name};
+pub use catalog::{
+    FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name,
+};
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};

@@ -18,12 +18,12 @@ use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_metadata::{Eras, Goal, Quota};
+use tidelog_metadata::{Eras, FirstCursors, Goal, Quota};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
-    Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId, RecordKind,
-    SessionKey, SessionRef,
+    Authority, Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId,
+    RecordKind, SessionKey, SessionRef,
 };
 use tidelog_wal::Seek;
 
@@ -202,18 +202,20 @@ impl PartitionReplica {
                     Err(refused) => self.refuse(cx, origin, refused, None),
                 };
             }
-            Operation::Trim { before, fence } => (
-                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), fence },
+            Operation::Trim { before, by } => (
+                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), by },
                 Some(before),
             ),
-            Operation::Seal { fence } => (Proposal::Seal { fence }, None),
+            Operation::Seal { by } => (Proposal::Seal { by }, None),
             Operation::TakeOver { key, token } => (Proposal::TakeOver { key, token }, None),
-            Operation::SetCursor { name, at, expiry } => {
+            Operation::SetCursor { name, at, expiry, by } => {
                 // 0 would mean that the cursor never expires.
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms) }, Some(at))
+                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms), by }, Some(at))
             }
-            Operation::DeleteCursor { name } => (Proposal::Cursor { name, at: None, expiry_ms: 0 }, None),
+            Operation::DeleteCursor { name, by } => {
+                (Proposal::Cursor { name, at: None, expiry_ms: 0, by }, None)
+            }
         };
         if let Some(error) = self.refusal_of_operation(cx, &operation) {
             return self.refuse_with(cx, origin, error);
@@ -289,12 +291,15 @@ impl PartitionReplica {
         }
         let first = self.bounds().start;
         match *operation {
-            Operation::Trim { fence, .. } | Operation::Seal { fence } => self.refusal_of_grant(cx, fence),
             Operation::TakeOver { key, .. } => self.refusal_of_session(cx, key),
             // A snapshot has removed records above the log start.
             Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
                 Some(RequestError::Truncated { first })
             }
+            Operation::Trim { by, .. }
+            | Operation::Seal { by }
+            | Operation::SetCursor { by, .. }
+            | Operation::DeleteCursor { by, .. } => self.refusal_of_grant(cx, by.fence()),
             _ => None,
         }
     }
@@ -304,8 +309,8 @@ impl PartitionReplica {
     fn is_rationed(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {
-                self.bytes().saturating_sub(self.replica.log().bytes_from_offset(before.offset))
-                    < TRIM_PAYS_FROM
+                let from = |offset| self.replica.log().bytes_from_offset(offset);
+                from(self.replica.state().start()).saturating_sub(from(before.offset)) < TRIM_PAYS_FROM
             }
             Operation::TakeOver { .. } | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
@@ -339,7 +344,7 @@ impl PartitionReplica {
                 let cursors = state.cursors(now).map(|cursor| Cursor {
                     name: cursor.name,
                     offset: cursor.offset,
-                    bytes: log.bytes_from_offset(cursor.offset),
+                    bytes: log.record_bytes_from(cursor.offset),
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
                 Ok(Reply::Described(Box::new(Description {
@@ -359,7 +364,9 @@ impl PartitionReplica {
 
     /// On a leader, proposes the deletion or the settings that the catalog wants, unless the log has them. A refusal is
     /// silent: the caller repeats the call until the goal is [attained](Self::attained).
-    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal) {
+    ///
+    /// An added partition writes its `cursors` before its first settings, and so before any record.
+    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
         let state = self.replica.log().newest_state();
         let proposal = match goal {
             _ if !self.replica.is_leader() || self.writer.is_blocked() || state.is_deleted() => return,
@@ -368,6 +375,16 @@ impl PartitionReplica {
             &Goal { version, settings, .. } => Proposal::Settings { version, settings },
         };
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        let cursors = cursors.filter(|_| self.replica.lacks_settings() && !goal.deleted);
+        for (&name, &expiry_ms) in cursors.into_iter().flatten() {
+            let cursor =
+                Proposal::Cursor { name, at: Some(Offset::ZERO.into()), expiry_ms, by: Authority::None };
+            let admitted = self.replica.propose(cx.clock, cursor, &mut cx.scratch.effects);
+            self.settle(cx, Source::None);
+            if admitted.is_err_and(|refused| refused != Refused::CursorsFull) || self.writer.is_blocked() {
+                return;
+            }
+        }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         self.resume_early(cx);
@@ -462,7 +479,9 @@ impl PartitionReplica {
             Refused::BelowStart { start } => RequestError::Truncated { first: start },
             Refused::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
             Refused::Restoring => restoring(),
-            Refused::Import(_) => RequestError::invalid(InvalidReason::NotPermitted, refused.to_string()),
+            Refused::Import(_) | Refused::Overhead { .. } => {
+                RequestError::invalid(InvalidReason::NotPermitted, refused.to_string())
+            }
             Refused::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
         }
     }

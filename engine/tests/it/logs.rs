@@ -209,6 +209,9 @@ fn a_take_over_fences_every_earlier_writer() {
     assert_eq!(node.refusal(|log| log.append_with(fenced(old), "old")), outdated);
     assert_eq!(node.refusal(|log| log.trim_with(old, Offset(5))), outdated);
     assert_eq!(node.refusal(|log| log.seal_with(old)), outdated);
+    assert_eq!(node.refusal(|log| log.set_cursor_with(old, "a", Offset(5), None)), outdated);
+    assert_eq!(node.refusal(|log| log.trim(Offset(5))), RequestError::FenceRequired);
+    assert_eq!(node.refusal(|log| log.seal()), RequestError::FenceRequired);
     assert_eq!(node.refusal(|log| log.append("unfenced")), RequestError::FenceRequired);
     assert_eq!(
         node.run(|log| log.append_with(fenced(new).expect(Offset(10)), "new")).offsets.end,
@@ -234,6 +237,25 @@ fn a_cursor_holds_trims_and_retention_back_until_it_expires() {
     assert!(described.bounds.start > Offset(100) && described.cursors.is_empty(), "{described:?}");
     let first = described.bounds.start;
     assert_eq!(node.refusal(|log| log.set_cursor("late", Offset(5))), RequestError::Truncated { first });
+}
+
+#[test]
+fn an_added_partition_begins_with_the_cursors_that_all_others_have() {
+    let mut node = Node::create(LogOptions::until_trimmed().partitions(2).retention_age(SECOND));
+    let cluster = node.turned.handles.cluster();
+    node.run(|log| log.set_cursor("local", Offset(0)));
+    for partition in node.turned.run(cluster.open_log("wal")).unwrap().partitions() {
+        node.turned.run(partition.set_cursor("billing", Offset(0))).unwrap();
+        node.turned.run(partition.set_cursor_for("brief", Offset(0), 60 * SECOND)).unwrap();
+    }
+    let grown = node.turned.run(cluster.alter_log("wal", LogChange::new().partitions(3))).unwrap();
+    node.log = node.turned.handles.replica(grown.partition(2).id());
+    node.fill(0..1);
+    node.turned.run_for(4 * SECOND);
+    let described = node.run(|log| log.describe());
+    let cursors =
+        Vec::from_iter(described.cursors.iter().map(|it| (it.name.as_str(), it.expires_in.is_some())));
+    assert_eq!((described.bounds.start, cursors), (Offset(0), vec![("billing", false), ("brief", true)]));
 }
 
 #[test]
@@ -291,7 +313,7 @@ fn a_full_disk_takes_few_cursors_and_the_trim_that_frees_it() {
     };
     while !node.turned.run(node.log.append(large.clone())).is_err_and(is_full) {}
     let taken = (0..200)
-        .take_while(|_| !node.turned.run(node.log.set_cursor("a", Offset(0))).is_err_and(is_full))
+        .take_while(|n| !node.turned.run(node.log.set_cursor("a", Offset(n % 2))).is_err_and(is_full))
         .count();
     assert!((64..100).contains(&taken), "{taken} cursors were set");
     node.run(|log| log.delete_cursor("a"));

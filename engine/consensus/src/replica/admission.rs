@@ -6,6 +6,7 @@
 //! answered. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
+use super::overhead::Overhead;
 use super::read_index::Reader;
 use super::rules::Rules;
 use super::{Replica, State};
@@ -71,7 +72,11 @@ impl Replica {
                 Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
             }
             _ => match self.decide(clock, proposal)? {
-                Decision::Enter(control) => Entry::of(control),
+                Decision::Enter(control) => {
+                    let now = self.next_timestamp(clock);
+                    Overhead(&self.log).admits(&control, now)?;
+                    Entry::of(control)
+                }
                 Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
             },
         };
@@ -134,16 +139,13 @@ impl Replica {
         let control = match proposal {
             Proposal::OpenSession { key } => return self.open(key, None, now),
             Proposal::TakeOver { key, token } => return self.open(key, Some(token), now),
-            Proposal::Trim { below, hint, fence } => rules.trim(below, hint, fence, now)?,
-            Proposal::Seal { fence } => rules.seal(fence)?,
+            Proposal::Trim { below, hint, by } => rules.trim(below, hint, by, now)?,
+            Proposal::Seal { by } => rules.seal(by)?,
             Proposal::Delete => Some(Control::Delete),
             Proposal::Settings { version, settings } => {
                 (Some(version) > state.settings_version()).then_some(Control::Settings { version, settings })
             }
-            Proposal::Cursor { name, at, expiry_ms } => {
-                rules.cursor(name, at, now)?;
-                Some(Control::Cursor { name, offset: at.map(|at| at.offset), expiry_ms })
-            }
+            Proposal::Cursor { name, at, expiry_ms, by } => rules.cursor(name, at, expiry_ms, by, now)?,
             Proposal::Append { .. } => panic!("the caller admits records itself"),
         };
         Ok(control.map_or_else(|| Decision::Answer(self.unchanged()), Decision::Enter))
@@ -398,10 +400,20 @@ pub(super) mod tests {
 
     #[test]
     fn deletions_exceed_the_bound_by_a_few_entries() {
-        let (mut replica, _, mut effects) = leader();
+        let (mut replica, noop, mut effects) = leader();
+        let cursor = |n: u64, at| Proposal::Cursor {
+            name: n.to_string().parse().unwrap(),
+            at,
+            expiry_ms: 0,
+            by: Default::default(),
+        };
+        for n in 1..=SPARE_ENTRIES {
+            replica.propose(Clock::default(), cursor(n, Some(Offset::ZERO.into())), &mut effects).unwrap();
+            replica.durable(Clock::default(), Ticket(noop.0 + n), &mut effects);
+        }
         while propose(&mut replica, 1).is_ok() {}
-        let cursor = Proposal::Cursor { name: "c".parse().unwrap(), at: None, expiry_ms: 0 };
-        let taken = (0..100).filter(|_| replica.propose(Clock::default(), cursor, &mut effects).is_ok());
+        let taken = (1..=SPARE_ENTRIES)
+            .filter(|n| replica.propose(Clock::default(), cursor(*n, None), &mut effects).is_ok());
         assert_eq!(taken.count() as u64, SPARE_ENTRIES / 2);
         assert!(replica.propose(Clock::default(), Proposal::Delete, &mut effects).is_ok());
     }

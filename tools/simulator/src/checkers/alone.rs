@@ -24,6 +24,8 @@ const LOST: u64 = 0;
 #[derive(Debug, Default)]
 struct Own {
     life: (u64, u64),
+    /// The entry that has added the replica.
+    added: Position,
     high_water: u64,
     low_water: u64,
     snapshot: Position,
@@ -59,6 +61,13 @@ impl Alone {
         let here = || format!("node {node} partition {partition}, beside a member that lies");
         let (marks, log) = (replica.marks(), disk.log(partition));
         let own = self.own.entry((node, partition)).or_default();
+        // A node that a recovery has given up gets a new replica, with an empty log.
+        let added = replica.member().added;
+        if std::mem::replace(&mut own.added, added).generation.era() < added.generation.era()
+            && marks.last == Index::ZERO
+        {
+            *own = Own { added, ..Own::default() };
+        }
         let in_order = marks.low_water.0 <= marks.high_water.0 + 1
             && marks.high_water <= marks.last
             && marks.durable <= marks.last;

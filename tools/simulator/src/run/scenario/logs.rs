@@ -280,7 +280,9 @@ fn a_seal_bars_new_partitions_and_reaches_those_that_its_handle_did_not_know() {
         let (other, client) = (s.client().handle.cluster(), s.client());
         let grow = |count| s.wait(other.alter_log("wal", LogChange::new().partitions(count)));
         let old = create(s, &client, LogOptions::until_trimmed().replicas(1));
-        grow(3).unwrap();
+        for id in grow(3).unwrap().info().partitions.iter() {
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).may_seal = true;
+        }
         assert_eq!(old.partition_count(), 1, "the handle has not heard of them yet");
         let ends = s.wait(old.seal()).unwrap().all().unwrap();
         assert!(ends.len() == 3 && ends.iter().all(|bounds| bounds.sealed));
@@ -309,4 +311,14 @@ fn a_move_of_the_first_log_keeps_the_records_behind_its_snapshot() {
             assert_eq!((bounds.start, bounds.end), (Offset(0), Offset(20)));
         },
     );
+}
+
+#[test]
+fn a_seal_that_lacks_the_fence_bars_no_partition() {
+    scenario(|s| {
+        let client = s.client();
+        let log = create(s, &client, LogOptions::until_trimmed().require_fence(true));
+        assert_eq!(s.wait(log.seal()).unwrap_err(), RequestError::FenceRequired);
+        s.wait(client.handle.cluster().alter_log("wal", LogChange::new().partitions(2))).unwrap();
+    });
 }
