@@ -199,6 +199,7 @@ impl Partition {
     }
 
     /// Streams the committed records from `from` on, and each new record when it commits. See [`Tail`] for an example.
+    /// A tail that begins beyond the end of the log fails, as a read does.
     pub fn tail(&self, from: impl Into<Start>) -> Tail {
         Tail::new(self.clone(), from.into())
     }

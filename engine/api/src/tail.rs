@@ -11,12 +11,14 @@ use core::task::{Context, Poll, ready};
 use core::time::Duration;
 use futures_core::Stream;
 use tidelog_protocol::{Bounds, Level, Page, Record, Request, RequestError, Start, Until, WaitPolicy};
-use tidelog_types::{At, Offset};
+use tidelog_types::{At, Era, Offset};
 
 /// How long a node waits for the next record. It then answers that there is none, and is asked again.
 const WAIT: Duration = Duration::from_secs(20);
 /// The wait while no leader has confirmed the end of the log. The tail asks for the end again afterwards.
 const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
+/// The time for a leader to name the era of a bare offset. A longer wait could span a recovery.
+const ERA_WITHIN: Duration = Duration::from_secs(1);
 /// The time-out of a request over the network, in addition to the node's wait for the next record.
 const TIME: Duration = Duration::from_secs(10);
 /// The staleness bound of a tail that may read from any node. It keeps the tail from waiting at an isolated node, which
@@ -62,8 +64,8 @@ pub enum TailError {
         /// The first offset whose record is lost.
         next: Offset,
     },
-    /// The request for the next records has failed. The next poll continues at the same position. If the log was
-    /// deleted, the stream ends instead.
+    /// The request for the next records has failed. The next poll continues at the same position. The stream ends
+    /// instead if the log was deleted, or if the position lies beyond its end ([`RequestError::BeyondEnd`]).
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -162,8 +164,16 @@ fn request(
         }
         via.timeout = Some(wait_policy.time.saturating_add(via.timeout.unwrap_or(TIME)));
     }
-    let bytes_max = if from == Start::End { 1 } else { partition.read_bytes_max() };
-    (Request::Read { partition: partition.id(), from, to: None, bytes_max, level, wait_policy }, via)
+    // A leader only judges a position, so the range is empty.
+    let to = match from {
+        Start::At(at) if level.is_linearizable() => {
+            via.timeout = if at.era.is_none() { Some(ERA_WITHIN) } else { via.timeout };
+            Some(at.offset)
+        }
+        _ => None,
+    };
+    let bytes_max = if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max() };
+    (Request::Read { partition: partition.id(), from, to, bytes_max, level, wait_policy }, via)
 }
 
 /// The progress towards reporting that the tail has caught up.
@@ -184,6 +194,8 @@ struct State {
     progress: Progress,
     /// The highest end that any node has reported.
     end: Offset,
+    /// The era that a node has reported last.
+    era: Option<Era>,
     /// Whether `end` is final.
     is_sealed: bool,
     /// Whether the node has no more records, so that the next request waits for one.
@@ -195,7 +207,15 @@ struct State {
 impl State {
     fn new(from: Start) -> State {
         let (progress, catching) = (Progress::new(from), CatchUp::Unconfirmed);
-        State { progress, end: Offset::ZERO, is_sealed: false, waits: false, catching, has_ended: false }
+        State {
+            progress,
+            end: Offset::ZERO,
+            era: None,
+            is_sealed: false,
+            waits: false,
+            catching,
+            has_ended: false,
+        }
     }
 
     /// Returns the next item that needs no request.
@@ -214,16 +234,27 @@ impl State {
         self.is_sealed.then_some(TailEvent::Sealed { end: self.end })
     }
 
-    /// Whether the next request only confirms the end of the log.
+    /// Whether the tail is about to wait at a bare offset, where it would not notice a recovery.
+    fn lacks_era(&self) -> bool {
+        self.waits && self.progress.next().is_some_and(|at| at.era.is_none())
+    }
+
+    /// Whether the next request only asks a replica for its era.
+    fn asks_era(&self) -> bool {
+        self.lacks_era() && self.era.is_none()
+    }
+
+    /// Whether the next request only has a leader confirm the position and the end of the log.
     fn confirms(&self) -> bool {
-        self.waits && self.catching == CatchUp::Unconfirmed
+        self.waits && self.catching == CatchUp::Unconfirmed || self.lacks_era()
     }
 
     /// The next read.
     fn read(&self) -> (Start, Level, WaitPolicy) {
         let time = if self.catching == CatchUp::Postponed { WAIT_UNCONFIRMED } else { WAIT };
         match self.progress.from {
-            _ if self.confirms() => (Start::End, Level::Linearizable, WaitPolicy::NONE),
+            _ if self.asks_era() => (Start::End, Level::Local, WaitPolicy::NONE),
+            from if self.confirms() => (from, Level::Linearizable, WaitPolicy::NONE),
             from @ (Start::End | Start::Time(_)) => (from, Level::Linearizable, WaitPolicy::NONE),
             from if self.waits => (from, Level::Local, WaitPolicy { time, until: Until::FirstRecord }),
             from => (from, Level::Local, WaitPolicy::NONE),
@@ -233,13 +264,10 @@ impl State {
     /// Handles the answer to [`Self::read`].
     fn take(&mut self, answer: Result<Page, Error>) -> Result<(), TailError> {
         let is_linearizable = self.read().1.is_linearizable();
-        if self.confirms() {
-            match answer {
-                Ok(page) => self.note(page.bounds, true),
-                // Records can be read without a leader, so a failure of this request does not fail the tail.
-                Err(_) => self.catching = CatchUp::Postponed,
-            }
-            return Ok(());
+        if self.asks_era() {
+            return answer.map(|page| self.era = Some(page.bounds.era)).or_else(|error| self.refused(error));
+        } else if self.confirms() {
+            return self.confirmed(answer);
         }
         if self.catching == CatchUp::Postponed {
             self.catching = CatchUp::Unconfirmed;
@@ -258,8 +286,27 @@ impl State {
         Ok(())
     }
 
+    /// Handles a leader's judgement of the position. A bare offset gets the leader's era, or else the replica's.
+    fn confirmed(&mut self, answer: Result<Page, Error>) -> Result<(), TailError> {
+        use RequestError::{BeyondEnd, Diverged, Truncated};
+        match answer {
+            Ok(page) => self.note(page.bounds, true),
+            Err(error @ Error::Refused(BeyondEnd { .. } | Diverged { .. } | Truncated { .. })) => {
+                return self.refused(error);
+            }
+            // Records can be read without a leader, so a failure of this request does not fail the tail.
+            Err(_) if self.catching == CatchUp::Unconfirmed => self.catching = CatchUp::Postponed,
+            Err(_) => {}
+        }
+        if let Start::At(at) = &mut self.progress.from {
+            at.era = at.era.or(self.era);
+        }
+        Ok(())
+    }
+
     /// Records the extent that a node has reported.
     fn note(&mut self, bounds: Bounds, is_confirmed: bool) {
+        self.era = Some(bounds.era);
         // A replica that has missed a recovery reports an end that the log has lost. A leader corrects that.
         self.end = if is_confirmed || bounds.sealed { bounds.end } else { self.end.max(bounds.end) };
         self.is_sealed |= bounds.sealed;
@@ -271,12 +318,12 @@ impl State {
     fn refused(&mut self, error: Error) -> Result<(), TailError> {
         let next = self.progress.next();
         match error.refusal() {
-            // A node lets a waiting read wait beyond the end, unless that end is final.
-            Some(&RequestError::BeyondEnd { end, .. }) if self.waits => {
-                self.note(Bounds { end, sealed: true, ..Bounds::default() }, true);
-                Ok(())
+            // A leader has confirmed that end, or it is sealed. Waiting would skip the records below the position.
+            Some(RequestError::BeyondEnd { .. }) if self.waits => {
+                self.has_ended = true;
+                Err(error.into())
             }
-            // This replica is behind, or the tail begins at a future offset.
+            // This replica may only be behind.
             Some(RequestError::BeyondEnd { .. } | RequestError::Ahead { .. }) if next.is_some() => {
                 self.waits = true;
                 Ok(())
@@ -287,7 +334,7 @@ impl State {
             }
             Some(&RequestError::Diverged { from }) => {
                 (self.progress.from, self.waits) = (from.into(), false);
-                (self.end, self.is_sealed) = (from, false);
+                (self.end, self.era, self.is_sealed) = (from, None, false);
                 if self.catching != CatchUp::Told {
                     self.catching = CatchUp::Unconfirmed;
                 }
@@ -305,7 +352,7 @@ impl State {
 mod tests {
     use super::*;
     use tidelog_protocol::Records;
-    use tidelog_types::{BatchHead, Era, Generation, Offsets, PartitionId, RecordHeader, RecordKind, filled};
+    use tidelog_types::{BatchHead, Generation, Offsets, PartitionId, RecordHeader, RecordKind, filled};
 
     /// A log of empty records, and the reads that it has got.
     #[derive(Default)]
@@ -351,7 +398,11 @@ mod tests {
         ) -> Result<Page, RequestError> {
             let waits = wait_policy.until == Until::FirstRecord;
             let at = if let Start::At(at) = from { Some(at) } else { None };
-            self.asked.push(if from == Start::End { END } else { (at.map(|at| at.offset.0), waits) });
+            self.asked.push(if level == Level::Linearizable {
+                END
+            } else {
+                (at.map(|at| at.offset.0), waits)
+            });
             if level == Level::Linearizable && self.leaderless > 0 {
                 self.leaderless -= 1;
                 return Err(RequestError::NotLeader { hint: None, address: None });
@@ -462,16 +513,34 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_that_waits_for_a_later_offset_ends_at_the_seal() {
-        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Offset(50).into()));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        log.sealed = true;
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
+    fn a_tail_beyond_the_confirmed_end_is_refused() {
+        for (sealed, leaderless) in [(false, 0), (false, 2), (true, 0), (true, 99)] {
+            let mut log = Log { end: 9, sealed, leaderless, ..Log::default() };
+            let mut tail = State::new(Offset(50).into());
+            let beyond = RequestError::BeyondEnd { asked: Offset(50), end: Offset(9) };
+            assert_eq!((log.next(&mut tail), tail.has_ended), (Err(Error::from(beyond).into()), true));
+        }
+        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, State::new(Offset(8).into()));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }), "a replica only lags");
+    }
+
+    #[test]
+    fn a_tail_that_has_read_nothing_notices_a_replaced_log() {
+        for (lacks, leaderless) in [(0, 0), (5, 0), (0, 1), (5, 1)] {
+            let mut log = Log { end: 9, lacks, leaderless, ..Log::default() };
+            let mut tail = State::new(Offset(9).into());
+            while tail.pop().is_some() || tail.read().2.until != Until::FirstRecord {
+                tail.take(log.answer(tail.read()).map_err(Error::from)).unwrap();
+                assert!(log.asked.len() < 100, "the tail never waits");
+            }
+            (log.end, log.recovered_at) = (12, Some(4));
+            assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
+        }
     }
 
     #[test]
     fn a_tail_of_a_sealed_log_ends_behind_its_last_record() {
-        for from in [Start::First, Start::End, Offset(50).into()] {
+        for from in [Start::First, Start::End, Offset(9).into()] {
             let (mut log, mut tail) = (Log { end: 9, sealed: true, ..Log::default() }, State::new(from));
             assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
             assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));

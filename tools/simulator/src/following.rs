@@ -2,7 +2,7 @@
 //! once that it has caught up, after it has delivered everything that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
-use tidelog::{Start, TailError, TailEvent};
+use tidelog::{Error, RequestError, Start, TailError, TailEvent};
 use tidelog_sim::Random;
 use tidelog_types::Offset;
 
@@ -58,10 +58,13 @@ impl Following {
                         here()
                     )
                 })?;
+                ensure(14, next.is_none_or(|next| next <= end.0), || {
+                    format!("{} has caught up beyond the end {end}", here())
+                })?;
                 self.caught_up = true;
             }
             Ok(TailEvent::Sealed { end }) => {
-                let has_all = next.is_none_or(|next| next >= end.0);
+                let has_all = next.is_none_or(|next| next == end.0);
                 ensure(43, has_all && commits.is_sealed_at(partition, end.0), || {
                     format!("{} has ended at {end}; committed is {:?}", here(), commits.state(partition))
                 })?;
@@ -77,6 +80,11 @@ impl Following {
                     14,
                     format!("{} was sent to {next} of another log, and no record is lost", here()),
                 );
+            }
+            Err(TailError::Failed(Error::Refused(RequestError::BeyondEnd { end, .. }))) => {
+                ensure(14, end.0 >= acknowledged && next > Some(end.0), || {
+                    format!("{} is beyond {end}; {acknowledged} was acknowledged before it began", here())
+                })?;
             }
             Err(TailError::Failed(error)) => {
                 error.refusal().map_or(Ok(()), |refusal| checkers.refused(partition, refusal))?;

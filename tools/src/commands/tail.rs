@@ -21,7 +21,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 The command goes on until it is interrupted or the log is sealed: through fail-over and restarts, without a gap and without printing a record \
 twice. With --output json it also says when it has printed all that was acknowledged before it began, and when it was so slow that records were removed before \
-it had read them. Without --from or --last it prints only new records.";
+it had read them. Without --from or --last it prints only new records. It fails if --from lies beyond the end of the log.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

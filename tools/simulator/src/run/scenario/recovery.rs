@@ -468,6 +468,32 @@ fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
     });
 }
 
+/// Regression: both tails skipped the new records below their offset, and said that they had caught up.
+#[test]
+fn a_tail_from_a_lost_offset_is_told_before_and_after_the_recovery() {
+    use tidelog_net::client::TailError;
+    scenario(|s| {
+        with_a_record_on_three(s);
+        give_up_records(s);
+        s.kill(1);
+        let saved = appended(s).offsets;
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        s.start(1);
+        let client = s.client();
+        let mut early = client.partition(P0).tail(saved.end);
+        let mut cx = Context::from_waker(Waker::noop());
+        s.throughout(secs(3), "the tail waits for a leader", || early.poll_next(&mut cx).is_pending());
+        apply(s, [2, 3]).unwrap();
+
+        let mut late = client.partition(P0).tail(saved.end);
+        let beyond = RequestError::BeyondEnd { asked: saved.end, end: saved.start };
+        assert_eq!(s.wait(late.next()), Some(Err(Error::Refused(beyond).into())));
+        assert_eq!(s.wait(late.next()), None);
+        (0..2).for_each(|_| _ = append(s));
+        assert_eq!(s.wait(early.next()), Some(Err(TailError::Diverged { next: saved.start })));
+    });
+}
+
 /// The owner's checkpoint lies behind records that a recovery has lost, and new records have taken their offsets.
 #[test]
 fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
