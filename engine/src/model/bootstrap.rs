@@ -161,6 +161,16 @@ pub enum HelloRefused {
         /// The evidence of the rollback.
         why: Contradiction,
     },
+    /// The hello is late, or the directory was rolled back. Only the node knows whether that hello is its present one.
+    #[error(
+        "a hello of node {node} is out of date: {why}. This is harmless if the hello was only delayed. Otherwise the log of node {node} says what to do"
+    )]
+    Outdated {
+        /// The refused node.
+        node: NodeId,
+        /// The later opening that this node remembers.
+        why: Contradiction,
+    },
     /// The node is excluded, because its directory lacks what it once confirmed.
     #[error(
         "node {node} takes no part in the cluster: its data directory was replaced, or lacks an entry that it had confirmed, for example because it is an older copy. The node's own log and `tidelog status` say which"

@@ -50,7 +50,14 @@ pub(crate) fn begin(openings: &mut Vec<Opening>, taken: (u64, u64), epoch: u32, 
 /// How a directory contradicts what a peer remembers of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Contradiction {
-    /// The directory predates the remembered opening, or is a copy made before it.
+    /// The list ends before the remembered opening. This proves nothing: a hello from before that opening can arrive
+    /// after one from it.
+    #[error("the node has started since that hello's state (opening {epoch} of its WAL)")]
+    Earlier {
+        /// The opening that the peer remembers.
+        epoch: u32,
+    },
+    /// The directory has gone on from a state before the remembered opening.
     #[error("the node has started since on a newer state of that directory (opening {epoch} of its WAL)")]
     Opening {
         /// The opening that the peer remembers.
@@ -94,7 +101,7 @@ impl PeerOpenings {
     /// Compares the openings that a node lists with what is known.
     ///
     /// # Errors
-    /// If the node's directory was rolled back.
+    /// If the node's directory was rolled back, or the list is out of date.
     pub fn judge(&self, (log, incarnation): Directory, openings: &[Opening]) -> Result<(), Contradiction> {
         let known = self.known.get(&log).filter(|known| known.incarnation == incarnation);
         let Some(&Known { epoch, name, durable, .. }) = known else { return Ok(()) };
@@ -107,6 +114,9 @@ impl PeerOpenings {
             Some(_) => Ok(()),
             // The node may have had more openings since than it lists.
             None if openings.first().is_some_and(|oldest| oldest.epoch > epoch) => Ok(()),
+            None if openings.last().is_none_or(|newest| newest.epoch < epoch) => {
+                Err(Contradiction::Earlier { epoch })
+            }
             None => Err(Contradiction::Opening { epoch }),
         }
     }
@@ -210,8 +220,8 @@ mod tests {
         let mut peers = PeerOpenings::default();
         assert!(peers.note(OWN, &started(5)) && !peers.note(OWN, &started(5)));
         let older = Err(Contradiction::Opening { epoch: 5 });
-        assert_eq!(peers.judge(OWN, &started(4)), older);
-        assert_eq!(peers.judge(OWN, &[]), older);
+        assert_eq!(peers.judge(OWN, &started(4)), Err(Contradiction::Earlier { epoch: 5 }));
+        assert_eq!(peers.judge(OWN, &[]), Err(Contradiction::Earlier { epoch: 5 }));
         let mut again = started(4);
         begin(&mut again, (4, 40), 5, 999);
         assert_eq!(peers.judge(OWN, &again), older);

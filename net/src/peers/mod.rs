@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_joined_node};
-use tidelog::internal::openings::PeerOpenings;
+use tidelog::internal::openings::{Contradiction, PeerOpenings};
 use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
     share_partition,
@@ -366,7 +366,7 @@ impl PeerNetwork {
                     Ok(_) if !channel.present => {}
                     Ok(verdict) => self.judged(cx, key, node, &verdict),
                     // This verdict makes the peer exclude itself permanently, so only a fresh hello may lead to it.
-                    Err(HelloRefused::Older { .. }) => self.close(cx, key),
+                    Err(HelloRefused::Older { .. } | HelloRefused::Outdated { .. }) => self.close(cx, key),
                     Err(refused) => {
                         let reason = refused.to_string();
                         self.refuse(cx, key, node, code_of(&refused), &reason);
@@ -574,6 +574,11 @@ impl PeerNetwork {
             (&self.trust, cx.connections.proven(key)),
         ) {
             Ok(verdict) => verdict,
+            // The connection may have waited in the listener's queue, while its process ended and another one began.
+            Err(refused @ HelloRefused::Outdated { .. }) if channel.expected.is_none() => {
+                tracing::debug!(%remote, %refused, "hello refused");
+                return self.end_with(cx, key, RefusalCode::Older, &refused.to_string());
+            }
             Err(refused) => {
                 return self.refuse(cx, key, node, code_of(&refused), &refused.to_string());
             }
@@ -773,8 +778,7 @@ impl PeerNetwork {
         if cx.connections.is_new_warning(format!("node {about}"), reason) {
             tracing::warn!(%remote, reason, "peer refused");
         }
-        // A member whose hello has crossed an opening of its WAL is refused once as older.
-        if expected.is_none() && code != RefusalCode::Older && cx.connections.proven(key).is_some() {
+        if expected.is_none() && cx.connections.proven(key).is_some() {
             cx.connections.audit(key, reason);
         }
         self.end_with(cx, key, code, reason);
@@ -1105,7 +1109,7 @@ fn code_of(refused: &HelloRefused) -> RefusalCode {
     match refused {
         HelloRefused::NotAdmitted { .. } | HelloRefused::NoMember { .. } => RefusalCode::NotAdmitted,
         HelloRefused::Replaced { .. } => RefusalCode::Replaced,
-        HelloRefused::Older { .. } => RefusalCode::Older,
+        HelloRefused::Older { .. } | HelloRefused::Outdated { .. } => RefusalCode::Older,
         _ => RefusalCode::Identity,
     }
 }
@@ -1120,9 +1124,12 @@ fn judge_all(
 ) -> Result<Verdict, HelloRefused> {
     let verdict = judge(own, book, peer)?;
     proven.map_or(Ok(()), |proven| trust.judge(book.roster(), proven, peer))?;
-    openings
-        .judge(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.openings)
-        .map_err(|why| HelloRefused::Older { node: peer.node, why })?;
+    openings.judge(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.openings).map_err(|why| {
+        match why {
+            Contradiction::Earlier { .. } => HelloRefused::Outdated { node: peer.node, why },
+            _ => HelloRefused::Older { node: peer.node, why },
+        }
+    })?;
     Ok(verdict)
 }
 

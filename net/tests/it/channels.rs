@@ -79,6 +79,31 @@ fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
     assert!(cluster.nodes.values().all(|n| n.downs == 0), "the connections stayed");
 }
 
+/// Regression: a paused node read a peer's hello from before a restart after the new one, and advised to empty that peer.
+#[test]
+fn a_delayed_hello_accuses_nobody() {
+    use crate::common::strangers::{STRANGER, refusal, said_to};
+    let opened = |names: &[u64]| Hello {
+        openings: (1..).zip(names).map(|(epoch, &name)| Opening { epoch, name, taken: 0 }).collect(),
+        ..hello(2)
+    };
+    let mut cluster = Cluster::new(1);
+    for own in [hello(1), opened(&[7, 8]), hello(3)] {
+        cluster.start(own);
+    }
+    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    cluster.stranger(STRANGER, 2);
+    for (n, names, is_fork) in [(1, &[7][..], false), (2, &[7, 9], true)] {
+        cluster.stranger_mut(STRANGER).say(n, &said_to(0, Hello { process: 5, ..opened(names) }));
+        assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, n)));
+        let refusal = refusal(&cluster, n).unwrap();
+        assert_eq!(refusal.code, Some(wire::RefusalCode::Older), "a sender that still runs excludes itself");
+        assert_eq!(refusal.reason.contains("member replace"), is_fork, "{}", refusal.reason);
+        assert_eq!(cluster.nodes[&1].refusals.len(), usize::from(is_fork));
+    }
+    assert!(cluster.all_up());
+}
+
 /// Regression: a hello received before bootstrap was checked again afterwards, but its WAL openings were not
 /// remembered. An older state of that peer's directory was then accepted.
 #[test]

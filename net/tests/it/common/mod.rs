@@ -77,6 +77,8 @@ pub(crate) struct Node {
     /// The node's answer to requests for routes.
     pub(crate) routes: Option<tidelog_protocol::Routes>,
     pub(crate) gone: usize,
+    /// The reasons of the refusals that the transport has reported.
+    pub(crate) refusals: Vec<String>,
     /// The peers' WAL openings that the transport asked to persist.
     pub(crate) remembered: PeerOpenings,
     /// Peers whose processes the node has seen end.
@@ -318,6 +320,7 @@ impl Cluster {
             reads_hang: false,
             routes: None,
             gone: 0,
+            refusals: Vec::new(),
             remembered: Default::default(),
             ended: vec![],
             learned: vec![],
@@ -487,7 +490,10 @@ impl Node {
                     assert!(!self.up.contains(&peer.node.0), "no process ends while its channel is up");
                     self.ended.push(peer.node.0);
                 }
-                Event::Refused { verdict, .. } => self.verdicts.extend(verdict),
+                Event::Refused { verdict, reason, .. } => {
+                    self.verdicts.extend(verdict);
+                    self.refusals.push(reason);
+                }
                 Event::Cancelled { .. } => {}
                 Event::ClientGone { connection } => {
                     self.unanswered.retain(|c| c.connection != connection);
