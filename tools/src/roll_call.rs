@@ -193,6 +193,24 @@ pub(crate) fn members(client: &Client, given: &[Address], timeout: Duration) -> 
     Ok(lines)
 }
 
+/// Like [`ask_all`], for a command that needs every member. A node that has left does not count, even if it still runs
+/// or its address was given.
+pub(crate) fn required(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
+    ask_all(client, given).map(without_former_members)
+}
+
+fn without_former_members(mut lines: Vec<Line>) -> Vec<Line> {
+    let Some(members) = of_core(&lines) else { return lines };
+    let has_answered = |node: &NodeId| lines.iter().any(|line| line.reachable && line.status.node == *node);
+    let is_complete = members.iter().all(has_answered);
+    lines.retain(|line| {
+        let waits_to_join = line.reachable && line.status.cluster.is_empty();
+        let may_be_member = line.status.node == NodeId(0) && !is_complete;
+        members.contains(&line.status.node) || waits_to_join || may_be_member
+    });
+    lines
+}
+
 /// The members of the consistent core, which are all nodes, according to its newest replica that has answered.
 pub(crate) fn of_core(lines: &[Line]) -> Option<BTreeSet<NodeId>> {
     let cores = lines.iter().flat_map(Line::partitions).filter(|p| p.partition == PartitionId::CORE);
@@ -240,5 +258,35 @@ impl std::fmt::Display for ClusterName {
             "" => write!(f, "cluster {:?}", self.cluster_name),
             id => write!(f, "cluster {:?} ({id})", self.cluster_name),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the line of a node that knows these members. A node that knows none has not answered.
+    fn line(node: u64, last: u64, members: &[u64]) -> Line {
+        let (voters, last) = (members.iter().copied().map(NodeId).collect(), tidelog_types::Index(last));
+        let partitions = vec![filled!(PartitionStatus { partition: PartitionId::CORE, last, voters })];
+        let status = filled!(NodeStatus { node: NodeId(node), cluster: "c".into(), partitions });
+        Line { reachable: !members.is_empty(), status, ..Line::default() }
+    }
+
+    /// Regression: `cluster raise` waited for an initial member that had been removed.
+    #[test]
+    fn a_node_that_has_left_is_not_required() {
+        let required = |second: Line| {
+            let lines = vec![
+                line(1, 9, &[1, 2]),
+                second,
+                line(3, 5, &[1, 2, 3, 4]),
+                line(4, 0, &[]),
+                line(0, 0, &[]),
+            ];
+            Vec::from_iter(without_former_members(lines).iter().map(|line| line.status.node.get()))
+        };
+        assert_eq!(required(line(2, 9, &[1, 2])), [1, 2]);
+        assert_eq!(required(line(2, 0, &[])), [1, 2, 0], "a silent address may be that of the silent member");
     }
 }

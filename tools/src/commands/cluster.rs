@@ -7,7 +7,7 @@ use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call::ask_all;
+use crate::roll_call;
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
@@ -105,9 +105,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// The status of every node. A node that does not answer may run an earlier version.
+/// The status of every member. A node that does not answer may run an earlier version.
 fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
-    let lines = ask_all(client, &args.cluster)?;
+    let lines = roll_call::required(client, &args.cluster)?;
     if let Some(line) = lines.iter().find(|line| !line.reachable) {
         let name = match line.status.node.get() {
             0 => format!("the node at {}", line.status.address),

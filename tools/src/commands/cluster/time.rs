@@ -3,7 +3,7 @@
 use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call::ask_all;
+use crate::roll_call;
 use serde::Serialize;
 use tidelog::internal::request::Reply;
 use tidelog_net::{Client, ClientRequest};
@@ -39,7 +39,7 @@ struct ClockStep {
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
     let (mut out, mut missed) = (Printer::new(), Vec::new());
-    for line in ask_all(&client, &args.cluster.cluster)? {
+    for line in roll_call::required(&client, &args.cluster.cluster)? {
         let node = line.status.node.get();
         let step = match (line.reachable, args.dry_run) {
             (false, _) => None,
