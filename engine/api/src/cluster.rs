@@ -2,7 +2,7 @@
 
 use crate::backend::{Backend, Via, send};
 use crate::partition::{answered, appended};
-use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, PerPartition, RequestQueue};
+use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, PerPartition, RequestQueue, Target};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogState, LogView, Outcome, Query};
@@ -94,8 +94,9 @@ impl Cluster {
         self.open(name, Level::Linearizable)
     }
 
-    /// Opens a log from one node's copy of the catalog. This works while the consistent core has no majority. The copy
-    /// may be old: it may lack the log, or have a deleted one of this name.
+    /// Opens a log from the nodes' copies of the catalog. This works while the consistent core has no majority. Each node
+    /// has a second to answer, and the newest description counts. If only nodes with old copies answer, they may lack
+    /// the log, or have a deleted one of this name.
     pub fn open_log_known(&self, name: &str) -> Pending<Log> {
         self.open(name, Level::Local)
     }
@@ -104,7 +105,8 @@ impl Cluster {
         let (call, name) = (Call { level, ..self.call() }, name.parse::<LogName>());
         Pending::started(async move {
             let name = name?;
-            let info = call.find(&name).await?;
+            let info =
+                if level == Level::Local { call.find_newest(&name).await } else { call.find(&name).await }?;
             if info.state == LogState::Deleting {
                 return Err(no_such_log(&name));
             }
@@ -285,6 +287,35 @@ impl Call {
         let (partition, level, query) = (PartitionId::CORE, self.level, query.encode().into());
         let answer = self.repeat(Request::Query { partition, level, wait_policy, query }, answered).await?;
         (!answer.is_empty()).then(|| Answer::decode(&answer).ok_or_else(Error::mismatched)).transpose()
+    }
+
+    /// Finds the newest description of a log in the copies of all nodes. The first node that answers may be cut off.
+    async fn find_newest(&self, name: &LogName) -> Result<LogInfo, Error> {
+        let first = match self.find(name).await {
+            Err(Error::NoSuchLog { .. }) => None,
+            found => Some(found?),
+        };
+        let (partition, level) = (PartitionId::CORE, Level::Local);
+        let Reply::Routes(routes) = self.repeat(Request::Routes { around: partition }, Ok).await? else {
+            return Err(Error::mismatched());
+        };
+        let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
+        let query = Query::Log(name.as_str().into()).encode().into();
+        let request = Request::Query { partition, level, wait_policy, query };
+        let asked = Vec::from_iter(routes.hosts.iter().map(|host| {
+            let via =
+                Via { target: Target::Node(host.node), timeout: Some(ASKED_AGAIN_AFTER), ..Via::default() };
+            send(&*self.core, request.clone(), &via, answered)
+        }));
+        let mut copies = Vec::from_iter(first);
+        for answer in asked {
+            if let Some(Answer::Log(Some(view))) = answer.await.ok().and_then(|it| Answer::decode(&it)) {
+                copies.push(view.info);
+            }
+        }
+        // Versions rise through all logs of a name, but not at the beginning of a deletion.
+        let newest = copies.into_iter().max_by_key(|info| (info.version, info.state == LogState::Deleting));
+        newest.ok_or_else(|| no_such_log(name))
     }
 
     async fn find(&self, name: &LogName) -> Result<LogInfo, Error> {

@@ -336,7 +336,9 @@ pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Resu
         Err(error) if error.is_denied() => Err(error),
         // The client's own time-out is to come first, because its error has the answers of the nodes.
         Err(_) => {
-            match cluster.open_log_known(name.as_str()).wait_timeout(timeout.saturating_add(timeout / 10)) {
+            // A node that is down takes a further second.
+            let timeout_of_copies = timeout.saturating_add(timeout / 10 + CORE_TIMEOUT);
+            match cluster.open_log_known(name.as_str()).wait_timeout(timeout_of_copies) {
                 // The copy may be older than the log.
                 Err(Error::NoSuchLog { .. }) => ask_core(timeout),
                 known => known,

@@ -222,11 +222,13 @@ impl Cluster<'_> {
     fn partitions(&self) -> Result<BTreeSet<u64>, Failure> {
         let (nodes, core) = (self.nodes()?, self.client.consistent_core());
         let map = core.partitions().wait_timeout(CORE_TIMEOUT);
-        let ids: Vec<PartitionId> = match map.or_else(|_| core.partitions_known().wait_timeout(COPY_TIMEOUT))
-        {
-            Ok(views) => views.iter().map(|view| view.partition).collect(),
-            Err(_) => nodes.iter().flat_map(|node| &node.partitions).map(|p| p.partition).collect(),
-        };
+        let newest =
+            nodes.iter().max_by_key(|node| node.map_version).map(|node| node.node).unwrap_or_default();
+        let ids: Vec<PartitionId> =
+            match map.or_else(|_| core.partitions_known_by(newest).wait_timeout(COPY_TIMEOUT)) {
+                Ok(views) => views.iter().map(|view| view.partition).collect(),
+                Err(_) => nodes.iter().flat_map(|node| &node.partitions).map(|p| p.partition).collect(),
+            };
         Ok(ids.into_iter().chain([PartitionId::CORE]).map(PartitionId::get).collect())
     }
 

@@ -363,6 +363,7 @@ impl ClientCore {
         let now = io.clock().now;
         let partition = asked.partition();
         let route = match (asked.target, &asked.request) {
+            (Target::Leader, Request::Routes { around }) => RouteKey::Leader(*around),
             (Target::Leader, request) if request.partition().is_none() => {
                 let why = "a status is of a node or an address, and so is a drain";
                 let error = RequestError::invalid(InvalidReason::Other, why);

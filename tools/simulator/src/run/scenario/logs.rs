@@ -76,6 +76,31 @@ fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_na
     });
 }
 
+/// Regression: commands took the copy of the first node. They called a live log deleted, and sent keys to old partitions.
+#[test]
+fn a_node_that_is_cut_off_does_not_decide_which_log_has_a_name() {
+    scenario(|s| {
+        let stale = s.others(s.leader(CORE))[0];
+        let client = s.client_with(s.options(&s.others(stale)));
+        let old = create(s, &client, LogOptions::until_trimmed());
+        s.converge();
+        s.isolate(stale);
+        let known = || {
+            let log =
+                s.wait(s.client_with(s.options(&[stale])).handle.cluster().open_log_known("wal")).unwrap();
+            (log.id(), log.partition_count())
+        };
+        s.wait(client.handle.cluster().alter_log("wal", LogChange::new().partitions(2))).unwrap();
+        assert_eq!(known(), (old.id(), 2));
+        delete(s, &client, &old);
+        let new = create(s, &client, LogOptions::until_trimmed());
+        assert_eq!(known(), (new.id(), 1));
+        s.pass(secs(1));
+        s.kill(s.leader(CORE));
+        assert_eq!(known(), (new.id(), 1), "without the core");
+    });
+}
+
 /// Two nodes have acknowledged a record. If the wiped one began the partition again, it could elect the third.
 #[test]
 fn a_wiped_node_does_not_begin_a_created_partition_again() {
