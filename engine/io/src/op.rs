@@ -157,7 +157,7 @@ pub enum Op {
         /// The buffer, whose whole length is read.
         buffer: AlignedBuf,
     },
-    /// Gets the identity of the file within its file system. Output: `Located`.
+    /// Gets the identity of the file within its file system. Output: `Located`, or `NotFound` if the file was deleted.
     Locate {
         /// The file to identify.
         file: FileId,

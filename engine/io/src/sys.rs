@@ -389,13 +389,16 @@ pub(crate) fn file_bytes(fd: RawFd) -> Result<u64, Errno> {
     u64::try_from(stat.st_size).map_err(|_| libc::EOVERFLOW)
 }
 
-/// The file's inode number and creation time.
+/// The file's inode number and creation time. Fails with `ENOENT` if the file has no name any more.
 pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
     // SAFETY: an all-zero statx is a valid value.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
-    let mask = libc::STATX_INO | libc::STATX_BTIME;
+    let mask = libc::STATX_INO | libc::STATX_BTIME | libc::STATX_NLINK;
     // SAFETY: the path is an empty C string, and `stat` is valid for writing during the call.
     check(unsafe { libc::statx(fd, c"".as_ptr(), libc::AT_EMPTY_PATH, mask, &mut stat) })?;
+    if stat.stx_mask & libc::STATX_NLINK != 0 && stat.stx_nlink == 0 {
+        return Err(libc::ENOENT);
+    }
     let born = (stat.stx_mask & libc::STATX_BTIME != 0).then_some(stat.stx_btime);
     let born_ns = born.and_then(|at| {
         u64::try_from(at.tv_sec).ok()?.checked_mul(1_000_000_000)?.checked_add(u64::from(at.tv_nsec))

@@ -234,6 +234,13 @@ impl Disk {
         Place { inode: inode % INODES, born_ns: self.keeps_births.then_some(inode) }
     }
 
+    /// Fails if no directory names the file.
+    pub(crate) fn check_named(&self, inode: Inode) -> Result<(), Refusal> {
+        let names =
+            |node: &Node| matches!(node, Node::Directory(it) if it.now.values().any(|at| *at == inode));
+        if self.nodes.values().any(names) { Ok(()) } else { Err(Refusal::NOT_FOUND) }
+    }
+
     /// Returns a disk with the same names and bytes but new inodes, as after a copy or a restore.
     pub(crate) fn copied(&self) -> Disk {
         let mut copy = self.clone();

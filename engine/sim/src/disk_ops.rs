@@ -189,6 +189,7 @@ impl State {
             }
             DiskWork::Locate { inode } => {
                 let node = self.nodes.get(&id).ok_or(DEVICE)?;
+                node.disk.check_named(inode)?;
                 Ok(Output::Located(node.disk.place(inode)))
             }
             DiskWork::Open { path, mode } => {

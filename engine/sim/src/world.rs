@@ -511,15 +511,12 @@ impl World {
     }
 
     /// Durably removes a file of a machine that is down. Returns false if the file does not exist.
-    ///
-    /// # Panics
-    /// If the node's process runs.
+    /// A process that has the file open can still use it.
     pub fn remove(&self, id: u64, path: impl AsRef<Path>) -> bool {
         let path = path.as_ref();
         self.with_state(|s| {
             s.counts.add(fault::DAMAGE, 1);
             let node = s.node_mut(id);
-            assert!(node.life.is_none(), "node {id} has its disk in use");
             let parent = path.parent().unwrap_or(path);
             node.disk.remove(path).and_then(|()| node.disk.sync_directory(parent, u64::MAX)).is_ok()
         })

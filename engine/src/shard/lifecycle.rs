@@ -37,6 +37,14 @@ fn is_of_space(error: &OpenError) -> bool {
     }
 }
 
+fn deleted(data_dir: &Path, segment: &Path) -> Error {
+    let why = format!(
+        "{} was deleted while the node was running. Start the node on an empty directory with `tidelog serve --join`, and run `tidelog member replace`. If no other node has the records, restore a backup",
+        segment.display()
+    );
+    Error::Directory { path: data_dir.to_owned(), why }
+}
+
 /// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedWal {
     wal: Wal,
@@ -265,7 +273,11 @@ impl Shard {
         }
         self.transport.flush(io);
         if let Some((wal, snapshots)) = self.drop_replicas() {
-            let fatal = is_fatal.then_some(Error::WalFailed { why });
+            // Another opening could find a part of the WAL, or an older copy.
+            let fatal = match error.is_deletion() {
+                true => Some(deleted(&self.options.data_dir, &error.file)),
+                false => is_fatal.then_some(Error::WalFailed { why }),
+            };
             self.state = State::Draining(Draining::new(wal, snapshots, self.clock.now, fatal));
         }
     }

@@ -723,8 +723,9 @@ impl Shard {
         let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
         if self.space.begin_query(now, is_short) {
             io.submit(IoTag::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
+            self.state.open_mut().into_iter().for_each(|open| open.wal.check_segment(io));
         }
-        if let Some(wal) = wal
+        if let Some(OpenWal { wal, .. }) = self.state.open()
             && let Some(free_bytes) = wal.free_bytes()
             && let Some(event) =
                 self.space.observe(free_bytes, wal.needed_bytes(), self.options.segment_bytes)

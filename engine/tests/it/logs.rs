@@ -112,6 +112,21 @@ fn reads_begin_and_end_inside_batches_by_offset_and_by_time() {
     node.fill(3..4);
 }
 
+/// Regression: the kernel accepts writes to deleted files, so the node went on acknowledging.
+#[test]
+fn a_node_whose_files_are_deleted_ends() {
+    for appends in [false, true] {
+        let mut node = Node::create(LogOptions::until_trimmed());
+        node.turned.run_for(2 * SECOND);
+        let (world, at) = (node.turned.world.clone(), node.turned.now());
+        world.files(NODE).iter().for_each(|(path, _)| assert!(world.remove(NODE, path)));
+        let _append = appends.then(|| node.log.append("lost"));
+        let error = node.turned.end().to_string();
+        assert!(error.contains("was deleted while the node was running"), "{error}");
+        assert!(node.turned.now().since(at) < if appends { SECOND } else { 6 * SECOND });
+    }
+}
+
 #[test]
 fn a_position_of_an_era_that_the_log_never_had_is_diverged() {
     let mut node = Node::create(LogOptions::until_trimmed());

@@ -46,6 +46,15 @@ pub struct WalError {
     pub error: IoError,
 }
 
+impl WalError {
+    pub(crate) const CHECK: &str = "the check that the file was not deleted";
+
+    /// Whether somebody has deleted the segment that was being written.
+    pub fn is_deletion(&self) -> bool {
+        self.what == WalError::CHECK
+    }
+}
+
 /// The reason why a read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {

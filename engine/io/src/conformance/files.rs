@@ -297,6 +297,8 @@ fn place(b: &mut Bench) {
     let (copy, _) = b.open(&dir.join("a"), OpenMode::Create);
     b.write(copy, 0, vec![data]);
     demand!(b, located(b, copy) != first, "a copy has another");
+    b.ok(Op::Remove { path: dir.join("a") });
+    b.error_of_kind(Op::Locate { file: copy }, IoErrorKind::NotFound);
     b.close(file);
     b.close(copy);
     b.error_of_kind(Op::Locate { file }, IoErrorKind::Other);

@@ -31,6 +31,19 @@ fn a_failed_sync_of_a_local_log_is_final() {
 }
 
 #[test]
+fn a_local_log_whose_files_are_deleted_fails() {
+    let mut rig = Rig::opened(1);
+    rig.rest(Duration::from_secs(2));
+    rig.world.files(NODE).iter().for_each(|(path, _)| assert!(rig.world.remove(NODE, path)));
+    let log = rig.log();
+    rig.append(9, &[5000]).unwrap();
+    rig.settle();
+    rig.rest(Duration::from_secs(1));
+    let failure = log.bounds(9).unwrap_err().to_string();
+    assert!(failure.contains("deleted"), "{failure}");
+}
+
+#[test]
 fn damage_that_an_opening_reads_is_an_error_every_time() {
     for in_commit in [false, true] {
         let mut rig = Rig::opened(1);

@@ -40,7 +40,7 @@ use hints::Hints;
 use operations::Pending;
 use read::reader::Reader;
 use scrub::Scrubber;
-use tidelog_io::{Completion, Io, IoError, IoErrorKind, Op, Output, Wait};
+use tidelog_io::{Completion, FileId, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
 use wal_core::WalCore;
 
@@ -264,10 +264,41 @@ impl Wal {
                 }
                 Pending::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
                 Pending::WriteHeader => self.scrubber.header_written(&mut self.core, io, result),
+                Pending::Check(file) => self.checked(file, result),
                 Pending::Closing => {}
             }
         }
         events.append(&mut self.core.events);
+    }
+
+    /// Checks that the active segment was not deleted, at most once a second. The kernel would go on accepting writes and
+    /// syncs for it. Each batch calls this; the owner of an idle WAL may do so too.
+    #[inline]
+    pub fn check_segment(&mut self, io: &mut dyn Io) {
+        const EVERY: Duration = Duration::from_secs(1);
+        let core = &mut self.core;
+        if !core.failed && core.checked_at.take_if(|at| core.clock.now >= at.after(EVERY)).is_some() {
+            let file = core.active.file;
+            core.submit(io, Pending::Check(file), Op::Locate { file });
+        }
+    }
+
+    #[cold]
+    fn checked(&mut self, file: FileId, result: Result<Output, IoError>) {
+        self.core.checked_at = Some(self.core.clock.now);
+        // The WAL itself may have removed a segment that is no longer active.
+        if let Err(error) = result
+            && error.kind == IoErrorKind::NotFound
+            && file == self.core.active.file
+            && !self.core.failed
+        {
+            self.fail(WalError {
+                file: self.core.active.path.clone(),
+                offset: 0,
+                what: WalError::CHECK,
+                error,
+            });
+        }
     }
 
     /// Runs the timers for sync markers, hints and retries.
@@ -442,6 +473,7 @@ impl Wal {
             self.compaction.note_traffic(bytes, now);
         }
         self.proven = flags & FLAG_MARKER != 0;
+        self.check_segment(io);
         self.core.submit(io, Pending::Batch(seq), op);
         self.resume_reads(io);
     }

@@ -3,7 +3,7 @@
 use super::read::job::{Purpose, ReadJob};
 use super::slow::SlowCause;
 use std::collections::BTreeMap;
-use tidelog_io::IoTag;
+use tidelog_io::{FileId, IoTag};
 
 /// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
@@ -21,6 +21,8 @@ pub(super) enum Pending {
     OpenHeader,
     /// The write that repairs the damaged copy.
     WriteHeader,
+    /// The check that this file, the active segment, still has a name.
+    Check(FileId),
     Closing,
 }
 
@@ -28,7 +30,7 @@ impl Pending {
     /// The cause of a batch that is slow beside this operation. `filling` says whether a spare gets zeros.
     pub(super) const fn cause(&self, filling: bool) -> Option<SlowCause> {
         Some(match self {
-            Pending::Batch(_) | Pending::Closing => return None,
+            Pending::Batch(_) | Pending::Check(_) | Pending::Closing => return None,
             Pending::Making if filling => SlowCause::ZeroFill,
             Pending::Making => SlowCause::Roll,
             Pending::Verify => SlowCause::Checkpoint,
@@ -44,7 +46,7 @@ impl Pending {
 
     /// Whether it changes nothing on the disk.
     const fn is_read(&self) -> bool {
-        matches!(self, Pending::Read(_) | Pending::OpenForRead(_) | Pending::Verify)
+        matches!(self, Pending::Read(_) | Pending::OpenForRead(_) | Pending::Verify | Pending::Check(_))
     }
 }
 

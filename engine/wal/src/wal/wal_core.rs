@@ -22,7 +22,9 @@ use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator};
 use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
 use tidelog_io::{Io, Op};
-use tidelog_types::{Clock, Generation, Index, Lsn, PartitionId, Position, RecordHeader, RecordKind, record};
+use tidelog_types::{
+    Clock, Generation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind, record,
+};
 
 /// The state that all parts of the running WAL share.
 #[derive(Debug)]
@@ -55,6 +57,8 @@ pub(crate) struct WalCore {
     pub(super) turns: Turns,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
+    /// The time of the last check that the active segment exists, or `None` while one is in flight.
+    pub(super) checked_at: Option<Monotonic>,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
     pub(super) slow: SlowBatches,
@@ -112,6 +116,7 @@ impl WalCore {
             space: SpaceLevel::default(),
             turns: Turns::default(),
             failed: false,
+            checked_at: Some(clock.now),
             events: Vec::new(),
             stats: Stats::default(),
             slow: SlowBatches::default(),
