@@ -458,6 +458,10 @@ impl PartitionReplica {
             run.last <= self.replica.marks().high_water,
             "nothing above the high-water mark reaches a reader"
         );
+        if let Some(trim) = self.replica.log().unknown_trim_from(run.first) {
+            let error = self.repairer.damage_error(self.id, &self.replica, trim);
+            return cx.respond_reader(wanted, Err(error));
+        }
         let last = self.replica.log().damaged_from(run.first).map_or(run.last, Index::prev);
         let Some(held) = extent::cut(&mut run.pieces, last, wanted.to) else {
             let error = self.repairer.damage_error(self.id, &self.replica, run.first);

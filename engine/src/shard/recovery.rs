@@ -73,7 +73,7 @@ impl Replay for Recovering {
         self.of(partition).hard_state(generation, vote);
     }
     fn damaged(&mut self, partition: PartitionId, lost: Lost) {
-        let Lost { first, last, generation, suspect, changes } = lost;
+        let Lost { first, last, generation, suspect, kind } = lost;
         let Some(restored) = self.member(partition) else { return };
         let range = DamagedRange { first, last, generation };
         if suspect {
@@ -81,8 +81,10 @@ impl Replay for Recovering {
         } else {
             restored.damaged(range)
         }
-        if changes {
-            restored.lost_configuration(first);
+        match kind {
+            RecordKind::Configuration => restored.lost_configuration(first),
+            RecordKind::LogStart | RecordKind::Delete if !suspect => restored.lost_trim(first),
+            _ => {}
         }
     }
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {

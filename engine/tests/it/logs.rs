@@ -13,7 +13,7 @@ use tidelog::{
     Sequence, SessionKey, SessionRef, Start, TailError, TailEvent, no_machines,
 };
 use tidelog_sim::World;
-use tidelog_types::{BatchHead, Era};
+use tidelog_types::{BatchHead, Era, RecordHeader, RecordKind};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -124,6 +124,42 @@ fn a_node_whose_files_are_deleted_ends() {
         let error = node.turned.end().to_string();
         assert!(error.contains("was deleted while the node was running"), "{error}");
         assert!(node.turned.now().since(at) < if appends { SECOND } else { 6 * SECOND });
+    }
+}
+
+/// Regression: a replica that could not read a trim served the trimmed records again.
+#[test]
+fn records_before_a_damaged_trim_are_not_served() {
+    for trims_again in [false, true] {
+        let mut node = Node::create(LogOptions::until_trimmed());
+        node.fill(0..1);
+        node.run(|log| log.trim(Offset(5)));
+        node.fill(1..2);
+        if trims_again {
+            node.run(|log| log.trim(Offset(7)));
+        }
+        node.turned.run_for(2 * SECOND);
+        let (world, id) = (node.turned.world.clone(), node.log.id());
+        world.crash(NODE);
+        drop(node);
+        let is_trim =
+            |bytes: &[u8]| RecordHeader::decode(bytes).is_ok_and(|it| it.kind == RecordKind::LogStart);
+        let found = world.files(NODE).into_iter().find_map(|(path, _)| {
+            let bytes = world.read_raw(NODE, &path)?;
+            Some((path, (0..bytes.len().min(1 << 18)).step_by(8).find(|at| is_trim(&bytes[*at..]))?))
+        });
+        assert!(found.is_some_and(|(path, at)| world.flip(NODE, path, at as u64 + 20)));
+
+        let mut turned = Turned::begin(world, uncached(), no_machines());
+        turned.run_for(SECOND);
+        let mut node = Node { log: turned.handles.replica(id), turned };
+        assert_eq!(node.offsets(Offset(10)), Vec::from_iter(10..20));
+        for level in [Level::Local, Level::Linearizable] {
+            match node.turned.run(node.log.read_page(.., level)) {
+                Ok(page) => assert_eq!((offsets(&page.records), trims_again), (vec![7, 8, 9], true)),
+                Err(error) => assert!(!trims_again && error.to_string().contains("is damaged"), "{error}"),
+            }
+        }
     }
 }
 

@@ -40,6 +40,8 @@ pub(crate) struct Damage {
     all: IndexSet,
     /// The suspect entries among `all`.
     suspect: IndexSet,
+    /// The entries among `all` that are known to remove records.
+    trims: IndexSet,
     /// The repairs that are not durable yet, in ticket order.
     repairs: VecDeque<Repair>,
     /// The time since which a leader has had damage above its high-water mark, which blocks replication.
@@ -53,6 +55,7 @@ impl Unused for Damage {
     const UNUSED: &Damage = &Damage {
         all: IndexSet::EMPTY,
         suspect: IndexSet::EMPTY,
+        trims: IndexSet::EMPTY,
         repairs: VecDeque::new(),
         since: None,
         torn: None,
@@ -81,9 +84,22 @@ impl Damage {
     pub(crate) fn remove(&mut self, first: Index, last: Index) {
         self.all.remove(first, last);
         self.suspect.remove(first, last);
+        self.trims.remove(first, last);
     }
 
-    /// Appends the encoding of the state after all pending repairs: the damaged entries, then the suspect ones.
+    /// Records that a damaged entry removes records.
+    pub(crate) fn note_trim(&mut self, index: Index) {
+        self.trims.insert(index, index);
+    }
+
+    /// The first entry at or after `from` that may have removed records. The kind of a suspect entry is not kept, so each
+    /// one counts once it is committed.
+    pub(crate) fn trim_from(&self, from: Index, high_water: Index) -> Option<Index> {
+        let suspect = self.suspect_from(from).filter(|first| *first <= high_water);
+        self.trims.first_from(from).map(|(first, _)| first).into_iter().chain(suspect).min()
+    }
+
+    /// Appends the encoding of the state after all pending repairs: the damaged entries, the suspect ones, the trims.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut done = self.clone();
         for repair in &self.repairs {
@@ -91,6 +107,7 @@ impl Damage {
         }
         done.all.encode(out);
         done.suspect.encode(out);
+        done.trims.encode(out);
     }
 
     /// Decodes the damage of a log that ends at `last`.
@@ -100,13 +117,15 @@ impl Damage {
     pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Damage, DecodeError> {
         let all = IndexSet::decode(input, last)?;
         let suspect = IndexSet::decode(input, last)?;
-        Ok(Damage { all, suspect, ..Damage::default() })
+        let trims = IndexSet::decode(input, last)?;
+        Ok(Damage { all, suspect, trims, ..Damage::default() })
     }
 
     /// Drops the damage and the repairs above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
         self.all.truncate(keep);
         self.suspect.truncate(keep);
+        self.trims.truncate(keep);
         self.torn = self.torn.filter(|torn| *torn <= keep);
         self.repairs.retain(|repair| repair.first <= keep);
         for repair in &mut self.repairs {

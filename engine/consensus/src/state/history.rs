@@ -73,6 +73,12 @@ impl History {
         })
     }
 
+    /// Whether a committed trim follows the unknown entry `index`.
+    pub(crate) fn is_trimmed_after(&self, index: Index) -> bool {
+        let mut committed = self.recent.iter().flat_map(|recent| recent.changes.range(..recent.committed));
+        committed.any(|change| change.index > index && change.is_trim())
+    }
+
     /// Records the change of a new or a repaired entry, unless it is recorded already.
     #[inline]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {

@@ -231,6 +231,18 @@ impl Log {
         self.sessions.unknown().first_from(from).map(|(first, _)| first)
     }
 
+    /// Returns an unknown entry that may have removed the records of the entry `from`. A trim removes only records
+    /// before it, and a later trim includes it.
+    pub fn unknown_trim_from(&self, mut from: Index) -> Option<Index> {
+        loop {
+            let trim = self.damage.trim_from(self.unknown_from(from)?, self.high_water)?;
+            if !self.knows(trim) && !self.history.is_trimmed_after(trim) {
+                return Some(trim);
+            }
+            from = trim.next();
+        }
+    }
+
     /// Whether entries were removed before their effects were known.
     #[inline]
     pub(crate) fn has_forgotten(&self) -> bool {
@@ -536,6 +548,13 @@ impl Log {
     pub(crate) fn lose_configuration(&mut self, index: Index) {
         if self.damage.contains(index) {
             self.configurations.lose(index);
+        }
+    }
+
+    /// Records that the damaged entry at `index` removes records.
+    pub(crate) fn lose_trim(&mut self, index: Index) {
+        if self.damage.contains(index) {
+            self.damage.note_trim(index);
         }
     }
 

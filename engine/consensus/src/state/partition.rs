@@ -69,6 +69,10 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    pub(crate) fn is_trim(&self) -> bool {
+        matches!(self.control, Control::LogStart { .. })
+    }
+
     /// Returns the change of an entry that has one: a control entry, or the first entry of an era.
     #[inline]
     pub(crate) fn of(entry: &EntryMeta) -> Option<Change> {

@@ -293,6 +293,11 @@ impl Restored {
         }
     }
 
+    /// Records that the damaged entry at `index` removes records: it is a log start or a deletion.
+    pub fn lost_trim(&mut self, index: Index) {
+        self.log.lose_trim(index);
+    }
+
     /// Adds entries without their bytes to the log, unless it has them. Returns false if they do not fit.
     fn place_damaged(&mut self, range: DamagedRange) -> bool {
         if self.fault.is_some() {

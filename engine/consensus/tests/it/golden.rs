@@ -113,6 +113,7 @@ fn replica_state() {
     }
     assert_eq!(take(5), [2, 4, 4, 7, 8], "damaged");
     assert_eq!(take(3), [1, 7, 8], "of these suspect");
+    assert_eq!(take(1), [0], "none is known to be a trim");
     assert_eq!(take(3), [1, 7, 8], "contents unknown");
     assert_eq!(take(1), [0], "sessions: none forgotten");
     assert_eq!(take(13), [6, 1, 1001, 2, 1002, 3, 1003, 4, 1004, 5, 1005, 6, 1006], "the log's timestamps");

@@ -66,9 +66,10 @@ impl BatchSpans {
     /// Adds an entry of the batch with number `seq`.
     pub(crate) fn entry(&mut self, seq: u64, log: &mut PartitionLog, entry: &EntrySpan) {
         let (of, at) = log.footer_span;
-        let changes = entry.kind == RecordKind::Configuration;
+        let is_apart =
+            matches!(entry.kind, RecordKind::Configuration | RecordKind::LogStart | RecordKind::Delete);
         if of == seq
-            && !changes
+            && !is_apart
             && let Some(span) = self.own.get_mut(at as usize)
             && span.generation == entry.generation
             && span.a.0 + u64::from(span.count) == entry.index.0
@@ -76,15 +77,15 @@ impl BatchSpans {
             span.count += 1;
             return;
         }
-        // The index is at most SPANS_MAX. The span of a membership change is never extended.
-        log.footer_span = if changes { (0, 0) } else { (seq, self.own.len() as u32) };
+        // The index is at most SPANS_MAX. The span of an entry that stands apart is never extended.
+        log.footer_span = if is_apart { (0, 0) } else { (seq, self.own.len() as u32) };
         self.own.push(Span {
             partition: entry.partition,
             generation: entry.generation,
             a: entry.index,
             count: 1,
             offset: entry.offset as u32, // below the batch's length
-            kind: if changes { RecordKind::Configuration } else { RecordKind::Data },
+            kind: if is_apart { entry.kind } else { RecordKind::Data },
         });
     }
 

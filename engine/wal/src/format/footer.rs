@@ -31,8 +31,8 @@ pub struct Span {
     pub count: u32,
     /// Offset of the span's first record in the batch.
     pub offset: u32,
-    /// [`RecordKind::Data`] for a run of entries other than membership changes; otherwise the record's kind. A
-    /// membership change has its own span, so that recovery knows whether damage may include one.
+    /// [`RecordKind::Data`] for a run of entries; otherwise the record's kind. A membership change, a log start
+    /// and a deletion each have their own span, so that recovery knows whether damage may include one.
     pub kind: RecordKind,
 }
 

@@ -376,10 +376,10 @@ impl Opening<'_, '_> {
                     false => self.put_again(disk, wal, record, whole),
                 }
             }
-            PieceKind::Damaged { first, last, generation, moved: false, changes } => {
+            PieceKind::Damaged { first, last, generation, moved: false, kind } => {
                 let cluster = self.options.cluster_tag;
                 let mut record = damaged_record(part.partition, *first, *last, *generation, cluster);
-                if *changes {
+                if *kind == RecordKind::Configuration {
                     record.kind = RecordKind::LostConfiguration;
                 }
                 self.put_control(disk, wal, &record)

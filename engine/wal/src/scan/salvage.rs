@@ -24,8 +24,9 @@ pub struct Lost {
     pub generation: Generation,
     /// Whether their write was never proven durable, and so may have been incomplete.
     pub suspect: bool,
-    /// Whether this is a single entry that changes the membership.
-    pub changes: bool,
+    /// The kind of a single entry that has [a span of its own](Span::kind), and otherwise `Data`. Among suspect
+    /// entries, only a membership change is sure to keep its kind.
+    pub kind: RecordKind,
 }
 
 /// One salvaged item of a batch.
@@ -43,8 +44,8 @@ pub(crate) enum PieceKind {
     Base { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
-    /// Damaged entries, or with `moved` their damaged newer copies. `changes` marks a membership change.
-    Damaged { first: Index, last: Index, generation: Generation, moved: bool, changes: bool },
+    /// Damaged entries, or with `moved` their damaged newer copies. `kind` is that of their span.
+    Damaged { first: Index, last: Index, generation: Generation, moved: bool, kind: RecordKind },
 }
 
 impl PieceKind {
@@ -92,7 +93,7 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             pieces.push(Piece { partition, what });
             continue;
         }
-        let changes = span.kind == RecordKind::Configuration;
+        let kind = span.kind;
         for index in span.a.0..=span.last().0 {
             let (index, generation) = (Index(index), span.generation);
             let moved = moving > 0;
@@ -103,14 +104,14 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             }
             if let Some(Piece {
                 partition: of,
-                what: PieceKind::Damaged { last, generation: g, moved: m, changes: false, .. },
+                what: PieceKind::Damaged { last, generation: g, moved: m, kind: RecordKind::Data, .. },
             }) = pieces.last_mut()
-                && (*of, *g, *m, changes) == (partition, generation, moved, false)
+                && (*of, *g, *m, kind) == (partition, generation, moved, RecordKind::Data)
                 && last.next() == index
             {
                 *last = index;
             } else {
-                let what = PieceKind::Damaged { first: index, last: index, generation, moved, changes };
+                let what = PieceKind::Damaged { first: index, last: index, generation, moved, kind };
                 pieces.push(Piece { partition, what });
             }
         }

@@ -274,8 +274,11 @@ impl State {
                     return Err(Some("lost entries of an older generation than the one before them"));
                 }
                 log.note_damaged(first, Position::new(last, generation), batch, &mut self.files);
-                let changes = record.kind == RecordKind::LostConfiguration;
-                replay.damaged(partition, Lost { first, last, generation, suspect: true, changes });
+                let kind = match record.kind {
+                    RecordKind::LostConfiguration => RecordKind::Configuration,
+                    _ => RecordKind::Data,
+                };
+                replay.damaged(partition, Lost { first, last, generation, suspect: true, kind });
             }
             RecordKind::LostCopies => {
                 let (partition, generation) = (record.partition, record.generation);
@@ -291,7 +294,10 @@ impl State {
                         log.mark_damaged(Position::new(index, generation), batch, &mut self.files);
                     }
                 }
-                replay.damaged(partition, Lost { first, last, generation, suspect: false, changes: false });
+                replay.damaged(
+                    partition,
+                    Lost { first, last, generation, suspect: false, kind: RecordKind::Data },
+                );
             }
             RecordKind::Joined => {
                 log.clear(&mut self.files);
@@ -379,9 +385,9 @@ impl State {
                 }
                 // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the
                 // newer copy is durable. Without an older copy the entry is damaged.
-                PieceKind::Damaged { first, last, generation, moved: true, changes } => {
+                PieceKind::Damaged { first, last, generation, moved: true, kind } => {
                     let log = self.partitions.of(partition);
-                    let (first, last, generation, changes) = (*first, *last, *generation, *changes);
+                    let (first, last, generation, kind) = (*first, *last, *generation, *kind);
                     for index in first.0..=last.0 {
                         let index = Index(index);
                         if index < log.low_water || log.generation_at(index) != Some(generation) {
@@ -395,12 +401,12 @@ impl State {
                         let older = older.and_then(|lsn| self.files.holding(lsn)).map(|(base, _)| base);
                         if older.is_none_or(|base| self.gone.contains(&base)) {
                             log.mark_damaged(Position::new(index, generation), at, &mut self.files);
-                            let lost = Lost { first: index, last: index, generation, suspect, changes };
+                            let lost = Lost { first: index, last: index, generation, suspect, kind };
                             replay.damaged(partition, lost);
                         }
                     }
                 }
-                PieceKind::Damaged { first, last, generation, moved: false, changes } => {
+                PieceKind::Damaged { first, last, generation, moved: false, kind } => {
                     let log = self.partitions.of(partition);
                     let (first, last, generation) = (*first, *last, *generation);
                     let follows =
@@ -411,7 +417,7 @@ impl State {
                         return Err(wrong(0, first, what));
                     }
                     log.note_damaged(first, Position::new(last, generation), at, &mut self.files);
-                    let lost = Lost { first, last, generation, suspect, changes: *changes };
+                    let lost = Lost { first, last, generation, suspect, kind: *kind };
                     replay.damaged(partition, lost);
                 }
                 // Checkpoints and summaries are written again later. Losing one only costs more reading.
