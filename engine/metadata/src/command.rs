@@ -173,6 +173,8 @@ pub enum Command {
         /// The change.
         change: AccountChange,
     },
+    /// Gives the ids of partitions a random start in a new era. Only the core's leader sends it.
+    Draw(u64),
 }
 
 impl Command {
@@ -207,6 +209,7 @@ impl Command {
                     | Command::Record(_)
                     | Command::Expire(_)
                     | Command::Assign(_)
+                    | Command::Draw(_)
                     | Command::Tick
             )
     }

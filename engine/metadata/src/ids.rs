@@ -1,8 +1,11 @@
 //! The ids of partitions: how they are given out, and what the absence of one means.
 //!
 //! The initial partitions of the log `default` have the ids from 0. All others get the next number of a counter that
-//! begins at [`PARTITIONS_MAX`] and has the core's era in its highest 16 bits. So no id is used twice, even if the core
+//! begins at [`PARTITIONS_MAX`] and has the core's era in its highest 16 bits. So the ids rise even if the core
 //! loses the end of its log.
+//!
+//! Two restores of one copy reach the same era, and know nothing of each other. So in each era but the first, the counter
+//! begins at a random one of 2^46 numbers.
 //!
 //! The core keeps no tombstones. It keeps the ranges of ids that its own history has given out, about one for each era.
 
@@ -12,6 +15,9 @@ use tidelog_types::limits::PARTITIONS_MAX;
 
 /// The most ranges in a list of ids. The description of a log must fit one answer.
 pub(crate) const RANGES_MAX: usize = 1024;
+
+/// The counter has this bit once its start in the era is drawn. The era lies above it.
+const DRAWN: u64 = 1 << 47;
 
 /// The judgement of one state of the core about a partition's id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -108,6 +114,21 @@ impl IdSource {
     /// Leaves out the ids below `floor`, which another history may have given out.
     pub(crate) fn rise_above(&mut self, floor: u64) {
         self.next = self.next.max(floor);
+    }
+
+    /// Whether the counter still needs a random start, once it has risen to `floor`.
+    pub(crate) fn awaits_draw(&self, floor: u64) -> bool {
+        let next = self.next.max(floor);
+        next > DRAWN && next & DRAWN == 0
+    }
+
+    /// Gives the counter its start in this era, unless it has one. Returns whether it had none.
+    pub(crate) fn draw(&mut self, random: u64) -> bool {
+        let awaited = self.awaits_draw(0);
+        if awaited {
+            self.skip(DRAWN + random % (DRAWN / 2));
+        }
+        awaited
     }
 
     /// Leaves out the next `count` ids.

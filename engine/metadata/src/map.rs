@@ -239,6 +239,11 @@ impl Map {
         self.ids.rise_above(floor);
     }
 
+    /// Whether a leader of this generation must append a [`Command::Draw`] before partitions can be placed.
+    pub fn awaits_draw(&self, generation: tidelog_types::Generation) -> bool {
+        self.ids.awaits_draw(crate::leases::floor(generation))
+    }
+
     /// Leaves out the versions and the ids that a node may have given out by applying entries that were skipped.
     pub(crate) fn pass_skipped(&mut self) {
         self.version = self.version.saturating_add(SKIPPED_GAP);
@@ -442,6 +447,10 @@ impl Map {
                     changed |= self.report(partition, members);
                 }
                 changed
+            }
+            Command::Draw(random) => self.ids.draw(random),
+            Command::CreateLog { .. } | Command::AlterLog { .. } if self.ids.awaits_draw(0) => {
+                return Outcome::NotYet("the core's leader has yet to draw the ids of this era".into());
             }
             Command::Plan(plans) => {
                 let mut changed = false;

@@ -507,6 +507,7 @@ fn log_commands() -> impl Strategy<Value = Command> {
     };
     let partition = prop_oneof![0..4u64, 65_536..65_542u64].prop_map(PartitionId);
     prop_oneof![
+        any::<u64>().prop_map(Command::Draw),
         (log(), "[ab]", spec()).prop_map(move |(log, name, spec)| Command::CreateLog {
             log,
             name,

@@ -34,7 +34,7 @@ impl Shard {
                 if !Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
                     return self.pass_command(io, command);
                 }
-                let command = self.complete_command(command);
+                let command = self.complete_command(io, command);
                 let append = Request::append(PartitionId::CORE, AppendOptions::new(), command.into());
                 return self.administer_replica(io, origin, append);
             }

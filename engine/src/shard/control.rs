@@ -174,8 +174,9 @@ impl Shard {
         }
     }
 
-    /// Adds the nodes of the cluster to a client's command that may place partitions.
-    pub(super) fn complete_command(&self, command: Bytes) -> Bytes {
+    /// Adds the nodes of the cluster to a client's command that may place partitions. In a new era, the leader first draws
+    /// their ids.
+    pub(super) fn complete_command(&mut self, io: &mut dyn Io, command: Bytes) -> Bytes {
         let (Some(core), Some((mut decoded, by))) = (self.core_replica(), Command::decode_authored(&command))
         else {
             return command;
@@ -183,6 +184,10 @@ impl Shard {
         let Some(known) = decoded.sites_mut() else { return command };
         let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
         *known = sites(core, self.node.map.as_deref(), nodes);
+        if core.is_leader() && self.node.map.as_ref().is_some_and(|map| map.awaits_draw(core.generation())) {
+            let draw = Command::Draw(io.random());
+            self.command_core(io, &draw);
+        }
         Command::with_author(&decoded.encode(), by).into()
     }
 

@@ -145,6 +145,7 @@ fn of_command(command: Command) -> Need {
         | Command::Expire(_)
         | Command::Assign(_)
         | Command::ReportDisk { .. }
+        | Command::Draw(_)
         | Command::Tick
         | Command::Admit { .. }
         | Command::Confirm(_)

@@ -68,7 +68,7 @@ impl Cluster {
     /// Goes on in the next era, as after a recovery.
     fn recover(&mut self) {
         self.at.generation = self.at.generation.plus_eras(1);
-        self.apply(Command::Tick);
+        self.apply(Command::Draw(0));
     }
 
     fn plan(&mut self) {
@@ -348,4 +348,17 @@ fn the_state_does_not_grow_with_the_logs_that_were_deleted() {
         std::io::copy(&mut cluster.core.save(), &mut std::io::sink()).unwrap()
     });
     assert!(sizes[0] == sizes[2] && sizes[0] < 20_000, "{sizes:?}");
+}
+
+/// The leader's draw is dropped if its WAL has no room.
+#[test]
+fn a_new_era_gives_out_no_id_before_its_draw() {
+    let mut cluster = Cluster::new(3);
+    cluster.at.generation = cluster.at.generation.plus_eras(1);
+    let create = Command::create_log(LogId(7), "orders", LogSpec::default());
+    assert!(matches!(cluster.apply(create.clone()), Outcome::NotYet(_)));
+    cluster.apply(Command::Draw(5));
+    cluster.apply(Command::Draw(9));
+    let Outcome::Log(view) = cluster.apply(create) else { panic!() };
+    assert_eq!(view.info.partitions.get(0), Some(PartitionId((3 << 47) + 5)));
 }

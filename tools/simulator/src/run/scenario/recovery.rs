@@ -446,6 +446,33 @@ fn a_restored_cluster_begins_a_new_era() {
     });
 }
 
+/// Regression: both restores gave out the same id, so the handle of a lost log appended to another log.
+#[test]
+fn two_restores_of_one_copy_give_out_different_ids() {
+    use tidelog_net::client::LogOptions;
+    scenario(|s| {
+        let cluster = s.client().handle.cluster();
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        let copies = Vec::from_iter(s.nodes().into_iter().map(|node| (node, s.world.disk_image(node))));
+        let [lost, live] = ["lost", "live"].map(|name| {
+            running(s).into_iter().for_each(|node| s.stop(node));
+            for (node, copy) in &copies {
+                s.world.put_back(*node, copy);
+                let dir = std::path::Path::new("/data/node");
+                tidelog::internal::adoption::adopt(&mut s.world.node(*node), dir, true, true).unwrap();
+                s.world.kill(*node);
+                s.run.borrow_mut().checkers.alone(*node);
+            }
+            s.start_all();
+            s.leader(CORE);
+            s.wait(cluster.create_log(name, LogOptions::until_trimmed())).unwrap().partition(0)
+        });
+        s.wait(live.append("own")).unwrap();
+        assert!(s.wait(lost.within(secs(1)).append("foreign")).is_err());
+        assert_eq!(s.wait(live.describe()).unwrap().bounds.end, Offset(1));
+    });
+}
+
 /// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
