@@ -211,6 +211,8 @@ pub enum Command {
         /// The log.
         log: LogId,
     },
+    /// Gives the ids of partitions a random start in a new era. Only the core's leader sends it.
+    Draw(u64),
 }
 
 impl Command {
@@ -247,6 +249,7 @@ impl Command {
                     | Command::Record(_)
                     | Command::Expire(_)
                     | Command::Assign(_)
+                    | Command::Draw(_)
                     | Command::Tick
                     | Command::Bootstrap { .. }
             )

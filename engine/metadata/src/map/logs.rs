@@ -35,6 +35,8 @@ impl Map {
         let hosts = u32::try_from(self.hosts(&sites).count()).unwrap_or(u32::MAX);
         self.replication = spec.replicas.unwrap_or(REPLICAS_USUAL).min(hosts).max(1);
         self.version += 1;
+        // A recovery may have lost the first such command. The id is random, and its truncation is intended.
+        self.ids.draw(id.0 as u64);
         let spec = LogSpec { replicas: Some(self.replication), ..spec };
         // The configuration has checked the shape. A refusal must not keep other logs from being created.
         _ = self.create_log(id, PrincipalId::NONE, LogName::DEFAULT.into(), spec, &sites);

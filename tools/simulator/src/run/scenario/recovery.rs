@@ -448,6 +448,33 @@ fn a_restored_cluster_begins_a_new_era() {
     });
 }
 
+/// Regression: both restores gave out the same id, so the handle of a lost log appended to another log.
+#[test]
+fn two_restores_of_one_copy_give_out_different_ids() {
+    use tidelog_net::client::LogOptions;
+    scenario(|s| {
+        let cluster = s.client().handle.cluster();
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        let copies = Vec::from_iter(s.nodes().into_iter().map(|node| (node, s.world.disk_image(node))));
+        let [lost, live] = ["lost", "live"].map(|name| {
+            running(s).into_iter().for_each(|node| s.stop(node));
+            for (node, copy) in &copies {
+                s.world.put_back(*node, copy);
+                let dir = std::path::Path::new("/data/node");
+                tidelog::internal::adoption::adopt(&mut s.world.node(*node), dir, true, true).unwrap();
+                s.world.kill(*node);
+                s.run.borrow_mut().checkers.alone(*node);
+            }
+            s.start_all();
+            s.leader(CORE);
+            s.wait(cluster.create_log(name, LogOptions::until_trimmed())).unwrap().partition(0)
+        });
+        s.wait(live.append("own")).unwrap();
+        assert!(s.wait(lost.within(secs(1)).append("foreign")).is_err());
+        assert_eq!(s.wait(live.describe()).unwrap().bounds.end, Offset(1));
+    });
+}
+
 /// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
@@ -467,6 +494,32 @@ fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
         let first = appended(s).offsets.start;
         assert_eq!(s.wait_within(secs(10), tail.next()), Some(Err(TailError::Diverged { next: first })));
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::Record(record))) if record.offset == first));
+    });
+}
+
+/// Regression: both tails skipped the new records below their offset, and said that they had caught up.
+#[test]
+fn a_tail_from_a_lost_offset_is_told_before_and_after_the_recovery() {
+    use tidelog_net::client::TailError;
+    scenario(|s| {
+        with_a_record_on_three(s);
+        give_up_records(s);
+        s.kill(1);
+        let saved = appended(s).offsets;
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        s.start(1);
+        let client = s.client();
+        let mut early = client.partition(P0).tail(saved.end);
+        let mut cx = Context::from_waker(Waker::noop());
+        s.throughout(secs(3), "the tail waits for a leader", || early.poll_next(&mut cx).is_pending());
+        apply(s, [2, 3]).unwrap();
+
+        let mut late = client.partition(P0).tail(saved.end);
+        let beyond = RequestError::BeyondEnd { asked: saved.end, end: saved.start };
+        assert_eq!(s.wait(late.next()), Some(Err(Error::Refused(beyond).into())));
+        assert_eq!(s.wait(late.next()), None);
+        (0..2).for_each(|_| _ = append(s));
+        assert_eq!(s.wait(early.next()), Some(Err(TailError::Diverged { next: saved.start })));
     });
 }
 
