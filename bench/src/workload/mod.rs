@@ -54,7 +54,7 @@ fn fill(
         writer.flush().wait().map_err(&failed)?;
         progress.step(&format!("{} records", (step + 1) * each));
     }
-    Ok(())
+    writer.close().wait().map_err(&failed)
 }
 
 /// Returns the generator of payloads of this length.

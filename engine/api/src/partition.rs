@@ -14,7 +14,7 @@ use tidelog_protocol::{
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, At, CursorName, Fence, Index, LogId, NodeId, Offset, PartitionId, Position, SessionId,
-    SessionKey, SessionRef,
+    SessionKey, SessionRef, SessionTerms,
 };
 
 /// Most bytes of records that a node is asked for at a time over the network.
@@ -149,11 +149,22 @@ impl Partition {
     }
 
     /// Opens a session, or finds the one that is open under this key: see [`Self::append_once`].
+    ///
+    /// The session holds one of the partition's 4,096 places until it expires or is [closed](Self::close_session).
     pub fn open_session(&self, key: SessionKey) -> Pending<SessionId> {
-        self.request(Request::OpenSession { partition: self.id, key }, |reply| match reply {
-            Reply::SessionOpened { session, .. } => Ok(session),
-            _ => Err(Error::mismatched()),
+        self.request(Request::OpenSession { partition: self.id, key, terms: SessionTerms::NAMED }, |reply| {
+            match reply {
+                Reply::SessionOpened { session, .. } => Ok(session),
+                _ => Err(Error::mismatched()),
+            }
         })
+    }
+
+    /// Closes a session, if it is open under this key. Its requests are then refused, retries included. The key opens a
+    /// new session, whose sequence numbers begin at 1.
+    pub fn close_session(&self, key: SessionKey, session: SessionId) -> Pending<()> {
+        let operation = Operation::CloseSession { key, session };
+        self.request(Request::Operate { partition: self.id, operation }, |_| Ok(()))
     }
 
     /// Waits for room for one append of up to `bytes`, so that the append is not refused for too much in flight in this

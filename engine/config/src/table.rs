@@ -535,7 +535,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Count { field: number!(limits.sessions_per_connection), min: 1, max: 1 << 20 },
         default: Default::Given("256"),
-        effect: "Most sessions that one client connection can open in one partition within limits.session_expiry. Further ones are refused. A partition has at most 4096 sessions, and this bound keeps one connection from taking all of them. It does not bound a client with many connections.",
+        effect: "Most sessions that one client connection can open in one partition within limits.session_expiry. Further ones are refused. Take-overs and closed sessions do not count. A partition has at most 4096 sessions, and this bound keeps one connection from taking all of them. It does not bound a client with many connections.",
         later: None,
     },
     Key {
@@ -543,7 +543,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Time { field: field!(limits.session_expiry), min: ms(1_000), max: YEARS },
         default: Default::Given("1h"),
-        effect: "Time without an append after which a session expires. From then on its requests are refused, retries included, and its place is free. The time is replicated time, so all replicas see the same. The value is written into the log with each session when it is opened, and holds for that session's whole life. While a partition has more than 2048 sessions, new ones get a shorter time, down to a minute. Should be the same on all nodes: the leader's value counts.",
+        effect: "Time without an append after which a session expires. From then on its requests are refused, retries included, and its place is free. The time is replicated time, so all replicas see the same. The value is written into the log with each session when it is opened, and holds for that session's whole life. While a partition has more than 2048 sessions that cannot be evicted, new ones get a shorter time, down to a minute. Should be the same on all nodes: the leader's value counts.",
         later: None,
     },
     Key {

@@ -29,7 +29,7 @@ pub(crate) fn with(control: Control, entry: EntryMeta) -> EntryMeta {
 
 /// Returns the opening of a session that never expires.
 pub(crate) fn session(key: u128) -> Control {
-    Control::Session { key: SessionKey(key), expiry_ms: 0 }
+    Control::Session { key: SessionKey(key), expiry_ms: 0, terms: Default::default(), evicts: None }
 }
 
 /// Returns a log start that releases the entries below `first`.

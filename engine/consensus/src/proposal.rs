@@ -4,7 +4,7 @@ use crate::state::sessions::{FENCES_MAX, SESSIONS_MAX};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
     At, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset, Position,
-    Sequence, SessionKey, SessionRef,
+    Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// A request to append an entry.
@@ -29,6 +29,15 @@ pub enum Proposal {
     OpenSession {
         /// The client's name for the session.
         key: SessionKey,
+        /// The client's promises.
+        terms: SessionTerms,
+    },
+    /// Ends a session, if it is open under the key.
+    CloseSession {
+        /// The client's name for the session.
+        key: SessionKey,
+        /// The session.
+        session: SessionId,
     },
     /// Opens a session, and fences every earlier writer.
     TakeOver {
@@ -36,6 +45,8 @@ pub enum Proposal {
         key: SessionKey,
         /// The writer's token, which must be higher than all before. With `None` the leader chooses it.
         token: Option<u64>,
+        /// See [`SessionTerms::window`].
+        window: u16,
     },
     /// Removes the records below a place.
     Trim {
@@ -125,7 +136,7 @@ pub enum Refused {
     /// The session is not known to this log, or has expired: open another.
     #[error("the session is not known, or expired")]
     SessionExpired,
-    /// The limit of open sessions is reached.
+    /// The limit of open sessions is reached, and none may be evicted.
     #[error(
         "the partition has {SESSIONS_MAX} sessions, as many as it may have: none expires within {} ms",
         until_ms

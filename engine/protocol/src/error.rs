@@ -131,7 +131,9 @@ pub enum RequestError {
     )]
     Unknown,
     /// The session does not exist, or not any more.
-    #[error("no such session in this partition: it has expired, or never existed. Open a new one")]
+    #[error(
+        "no such session in this partition: it has expired, was closed or evicted, or never existed. Open a new one"
+    )]
     SessionExpired,
     /// The limit of open sessions is reached. No session was opened.
     #[error("no session was opened: {scope} has reached the limit of {limit} sessions. An unused one expires in {} s at the earliest; try again then", .retry_after.as_secs())]
@@ -160,7 +162,7 @@ pub enum RequestError {
         expected: Sequence,
     },
     /// The sequence is in the log, but its offsets and payload are no longer known. A node remembers them only for a
-    /// session's newest 4096 sequences. It forgets the position of a removed record after 1024 further leaderships.
+    /// session's newest 4096 sequences at most. It forgets the position of a removed record after 1024 further leaderships.
     #[error("the record is in the log already, too long ago to tell its offset; do not send it again")]
     SequenceTooOld,
     /// The batch, or one of its records, is over its limit.

@@ -25,6 +25,9 @@ pub enum Operation {
         key: SessionKey,
         /// The new token, which must be higher than every earlier one. `None` lets the leader choose.
         token: Option<u64>,
+        /// See [`tidelog_types::SessionTerms::window`]. It travels in the frame's header.
+        #[serde(skip)]
+        window: u16,
     },
     /// Creates or moves a cursor. The answer is [`Bounds`].
     SetCursor {
@@ -45,6 +48,13 @@ pub enum Operation {
     /// Lets the consistent core, or a partition that is being restored, go on in this era or a later one. That takes an
     /// election. The answer is [`Bounds`].
     BeginEra(Era),
+    /// Ends a session, if it is open under this key. The answer is [`Bounds`].
+    CloseSession {
+        /// The session's key, which proves its owner.
+        key: SessionKey,
+        /// The session. A late copy of the request thus cannot end a later session of the key.
+        session: SessionId,
+    },
 }
 
 /// The committed extent of a partition.

@@ -6,7 +6,7 @@ use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
     Address, AppendOptions, At, Fence, Generation, Index, NodeId, Offset, PartitionId, Position, PrincipalId,
-    ReplicatedMs, SessionKey, SessionRef,
+    ReplicatedMs, SessionKey, SessionRef, SessionTerms,
 };
 
 /// How fresh a read must be.
@@ -166,6 +166,8 @@ pub enum Request {
         partition: PartitionId,
         /// The client's name for the session.
         key: SessionKey,
+        /// The client's promises. A session that is open keeps its own.
+        terms: SessionTerms,
     },
     /// Have the leader of a partition change or describe the partition's state.
     Operate {

@@ -22,7 +22,7 @@ use tidelog_consensus::{
 };
 use tidelog_io::Pieces;
 use tidelog_metadata::{Command, Map};
-use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, Clock, EntryMeta, Generation, Incarnation, Index, Lsn, Monotonic, NodeId, PartitionId,
     Position, RecordHeader, RecordKind, record,
@@ -555,7 +555,7 @@ impl PartitionReplica {
         if cx.transport.room(peer, self.id) == 0 {
             return;
         }
-        let Some((message, base)) = self.replica.take_base(cx.clock, peer, bytes_max(cx)) else { return };
+        let Some((message, base)) = self.replica.take_base(cx.clock, peer) else { return };
         let Some(to) = self.replica.configuration().member(peer) else { return };
         match &base {
             Some(base) => tracing::info!(
@@ -586,7 +586,7 @@ impl PartitionReplica {
         if cx.transport.room(to.node, self.id) == 0 || !self.repairer.allow_base(to.node, cx.clock.now) {
             return;
         }
-        if let Some(base) = self.replica.base(removed, bytes_max(cx)) {
+        if let Some(base) = self.replica.base(removed) {
             let record = self.record_of(cx, &base);
             self.send(cx, to, PeerBody::Repair(Repair::Base), [record].into());
         }
@@ -763,11 +763,6 @@ fn begin_read(
     let Some((read, bytes, sweep)) = started else { return false };
     cx.wal.read_in_sweep(cx.io, read, id, first, last, bytes, sweep);
     true
-}
-
-/// The maximum size of a base. It must fit a batch of the receiver's WAL, which is configured like this one.
-fn bytes_max(cx: &Context<'_>) -> usize {
-    PAYLOAD_BYTES_MAX.min(cx.wal.message_bytes_max())
 }
 
 #[cfg(test)]

@@ -100,11 +100,11 @@ impl PartitionReplica {
                 }
                 self.append(cx, origin, (by, session, conditions.unwrap_or_default()), batch, payload_crc);
             }
-            Request::OpenSession { key, .. } => {
+            Request::OpenSession { key, terms, .. } => {
                 if self.writer.is_blocked() || cx.wal.room() == 0 {
                     return Err(origin);
                 }
-                self.open_session(cx, origin, key);
+                self.open_session(cx, origin, key, terms);
             }
             Request::Operate { operation, .. } => {
                 let lacks_room = !cx.wal.is_full() && (self.writer.is_blocked() || cx.wal.room() == 0);

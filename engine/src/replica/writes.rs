@@ -23,7 +23,7 @@ use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
     Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId, RecordKind,
-    SessionKey, SessionRef,
+    SessionKey, SessionRef, SessionTerms,
 };
 use tidelog_wal::Seek;
 
@@ -116,11 +116,17 @@ impl PartitionReplica {
         }
     }
 
-    pub(super) fn open_session(&mut self, cx: &mut Context<'_>, origin: Origin, key: SessionKey) {
+    pub(super) fn open_session(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        key: SessionKey,
+        terms: SessionTerms,
+    ) {
         if let Some(error) = self.refusal_of_session(cx, key) {
             return cx.respond(origin, Err(error));
         }
-        match self.replica.propose(cx.clock, Proposal::OpenSession { key }, &mut cx.scratch.effects) {
+        match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
                 self.await_entry(
@@ -207,7 +213,10 @@ impl PartitionReplica {
                 Some(before),
             ),
             Operation::Seal { fence } => (Proposal::Seal { fence }, None),
-            Operation::TakeOver { key, token } => (Proposal::TakeOver { key, token }, None),
+            Operation::TakeOver { key, token, window } => (Proposal::TakeOver { key, token, window }, None),
+            Operation::CloseSession { key, session } => {
+                (Proposal::CloseSession { key, session: self.replica.session_in_log(session) }, None)
+            }
             Operation::SetCursor { name, at, expiry } => {
                 // 0 would mean that the cursor never expires.
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -290,7 +299,6 @@ impl PartitionReplica {
         let first = self.bounds().start;
         match *operation {
             Operation::Trim { fence, .. } | Operation::Seal { fence } => self.refusal_of_grant(cx, fence),
-            Operation::TakeOver { key, .. } => self.refusal_of_session(cx, key),
             // A snapshot has removed records above the log start.
             Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
                 Some(RequestError::Truncated { first })
@@ -307,7 +315,7 @@ impl PartitionReplica {
                 self.bytes().saturating_sub(self.replica.log().bytes_from_offset(before.offset))
                     < TRIM_PAYS_FROM
             }
-            Operation::TakeOver { .. } | Operation::SetCursor { .. } => true,
+            Operation::TakeOver { .. } | Operation::CloseSession { .. } | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
             | Operation::DeleteCursor { .. }
             | Operation::Describe

@@ -301,7 +301,10 @@ fn a_restart_begins_from_the_snapshot() {
     let mut life = opened(&world, keep());
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 60).unwrap();
-    let session = match life.ask(Request::OpenSession { partition: P, key: SessionKey(7) }).unwrap() {
+    let session = match life
+        .ask(Request::OpenSession { partition: P, key: SessionKey(7), terms: Default::default() })
+        .unwrap()
+    {
         Ok(Reply::SessionOpened { session, .. }) => session,
         other => panic!("{other:?}"),
     };

@@ -23,6 +23,7 @@ mod offset;
 mod position;
 mod principal;
 pub mod record;
+mod session_terms;
 mod slots;
 
 pub use address::{Address, InvalidAddress};
@@ -42,4 +43,5 @@ pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
+pub use session_terms::{KeyKind, SessionTerms};
 pub use slots::Slots;

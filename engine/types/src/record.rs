@@ -14,7 +14,7 @@
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
     BatchHead, CursorName, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
-    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionTerms,
 };
 
 /// Length of the header, and of the extension.
@@ -33,7 +33,7 @@ const NO_OFFSET: u64 = u64::MAX;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// Entry that opens a generation; no payload.
+    /// Entry that opens a generation; no payload. If it is extended, it is a [`Control::SessionClose`].
     Noop = 1,
     /// Entry with a batch of records. Extended with (session, sequence) if it belongs to a session.
     Data = 2,
@@ -227,7 +227,14 @@ pub enum Control {
         key: SessionKey,
         /// The idle time-out in ms of replicated time, or 0 if the session never expires.
         expiry_ms: u64,
+        /// The client's promises.
+        terms: SessionTerms,
+        /// The session that ends to make room for this one.
+        evicts: Option<SessionId>,
     },
+    /// Ends a session at its client's request. It has no kind of its own: reads carry whole entries, and an earlier
+    /// client stops at a kind that it does not know.
+    SessionClose(SessionId),
     /// Opens a session, and raises the token of [`ResourceId::WRITER`].
     TakeOver {
         /// The client's name for the session.
@@ -236,6 +243,8 @@ pub enum Control {
         expiry_ms: u64,
         /// The token that every later append must have.
         token: u64,
+        /// See [`SessionTerms::window`].
+        window: u16,
     },
     /// Moves the start of the log.
     LogStart {
@@ -274,6 +283,7 @@ impl Control {
         Some(match self {
             Control::None => return None,
             Control::Session { .. } => RecordKind::SessionOpen,
+            Control::SessionClose(_) => RecordKind::Noop,
             Control::TakeOver { .. } => RecordKind::TakeOver,
             Control::LogStart { .. } => RecordKind::LogStart,
             Control::Seal => RecordKind::Seal,
@@ -288,9 +298,18 @@ impl Control {
     #[inline]
     pub const fn session(&self) -> Option<(SessionKey, u64)> {
         match *self {
-            Control::Session { key, expiry_ms } | Control::TakeOver { key, expiry_ms, .. } => {
+            Control::Session { key, expiry_ms, .. } | Control::TakeOver { key, expiry_ms, .. } => {
                 Some((key, expiry_ms))
             }
+            _ => None,
+        }
+    }
+
+    /// The session that the entry closes or evicts.
+    pub const fn ended_session(&self) -> Option<SessionId> {
+        match *self {
+            Control::Session { evicts, .. } => evicts,
+            Control::SessionClose(session) => Some(session),
             _ => None,
         }
     }
@@ -298,11 +317,17 @@ impl Control {
     /// The extension of an entry with this content. Every content but [`Control::None`] has one.
     pub fn extension(&self) -> Option<Extension> {
         // The truncation is intended: these are the two halves.
-        let opening = |key: SessionKey, ms, token| [key.0 as u64, (key.0 >> 64) as u64, ms, token, 0, 0, 0];
+        let opening =
+            |key: SessionKey, [c, d, e]: [u64; 3]| [key.0 as u64, (key.0 >> 64) as u64, c, d, e, 0, 0];
         Some(Extension(match *self {
             Control::None => return None,
-            Control::Session { key, expiry_ms } => opening(key, expiry_ms, 0),
-            Control::TakeOver { key, expiry_ms, token } => opening(key, expiry_ms, token),
+            Control::Session { key, expiry_ms, terms, evicts } => {
+                opening(key, [expiry_ms, evicts.map_or(0, SessionId::get), terms.to_number()])
+            }
+            Control::SessionClose(session) => [session.0, 0, 0, 0, 0, 0, 0],
+            Control::TakeOver { key, expiry_ms, token, window } => {
+                opening(key, [expiry_ms, token, window.into()])
+            }
             Control::LogStart { index, offset } => [index.0, offset.0, 0, 0, 0, 0, 0],
             Control::Seal | Control::Delete => [0; 7],
             Control::Import(import) => import.extension().0,
@@ -322,8 +347,16 @@ impl Control {
         let [a, b, c, d, e, f, g] = extension.0;
         let key = SessionKey(u128::from(b) << 64 | u128::from(a));
         Some(match kind {
-            RecordKind::SessionOpen => Control::Session { key, expiry_ms: c },
-            RecordKind::TakeOver => Control::TakeOver { key, expiry_ms: c, token: d },
+            RecordKind::SessionOpen => Control::Session {
+                key,
+                expiry_ms: c,
+                terms: SessionTerms::from_number(e)?,
+                evicts: (d > 0).then_some(SessionId(d)),
+            },
+            RecordKind::Noop if a > 0 => Control::SessionClose(SessionId(a)),
+            RecordKind::TakeOver => {
+                Control::TakeOver { key, expiry_ms: c, token: d, window: e.try_into().ok()? }
+            }
             RecordKind::LogStart => Control::LogStart { index: Index(a), offset: Offset(b) },
             RecordKind::Seal => Control::Seal,
             RecordKind::Delete => Control::Delete,

@@ -10,6 +10,7 @@ use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
 use tidelog_protocol::{Batch, Level, Request, Start, Until, WaitPolicy, read_bounds};
 use tidelog_types::{
     Address, AppendOptions, Generation, Index, NodeId, Offset, PartitionId, Position, SessionKey, SessionRef,
+    SessionTerms,
 };
 
 /// Most bytes of records in the answer to [`ClientRequest::read`].
@@ -103,7 +104,7 @@ impl ClientRequest {
 
     /// Opens a session, or finds the one that is open under `key`.
     pub fn open_session(partition: PartitionId, key: SessionKey) -> ClientRequest {
-        ClientRequest::new(Request::OpenSession { partition, key })
+        ClientRequest::new(Request::OpenSession { partition, key, terms: SessionTerms::NAMED })
     }
 
     /// Reads the records in a range of offsets. A range without a lower bound begins at the first record that is kept.

@@ -230,7 +230,10 @@ impl Gate {
             _ if caller.id == PrincipalId::NONE => {}
             Request::Append { by, .. } => *by = caller.id,
             Request::OpenSession { key, .. }
-            | Request::Operate { operation: Operation::TakeOver { key, .. }, .. } => {
+            | Request::Operate {
+                operation: Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. },
+                ..
+            } => {
                 *key = caller.id.session_key(*key);
             }
             Request::Command { command } if !is_admin => {

@@ -98,6 +98,7 @@ pub(super) fn of_request(request: &Request) -> Need {
             Operation::Trim { .. } => own("trim", log),
             Operation::Seal { .. } => own("seal", log),
             Operation::TakeOver { .. } => own("take over", log),
+            Operation::CloseSession { .. } => need("close a session", &[AppendLogs], log),
             Operation::BeginEra(_) => admin("begin an era"),
         },
         Request::Routes { .. } => need("ask for routes", ANY, Subject::Any),

@@ -159,6 +159,11 @@ impl ClientConnection {
         Ok(())
     }
 
+    /// Stops counting a session that the client closes.
+    pub(crate) fn close_session(&mut self, partition: PartitionId, key: SessionKey) {
+        self.opened.remove(&(partition, key));
+    }
+
     /// Bytes that a request counts for until it is answered.
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES

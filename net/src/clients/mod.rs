@@ -357,10 +357,11 @@ impl ClientServer {
                 continue;
             }
             let request = client.requests.ask(&call, now);
-            if let Request::OpenSession { partition, key: name }
-            | Request::Operate { partition, operation: Operation::TakeOver { key: name, .. } } =
+            if let Request::Operate { partition, operation: Operation::CloseSession { key: name, .. } } =
                 call.request
             {
+                client.requests.close_session(partition, name);
+            } else if let Request::OpenSession { partition, key: name, .. } = call.request {
                 let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
                 if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
                     let (scope, limit) = (SessionScope::Connection, max as u64);

@@ -19,6 +19,7 @@ const PREVIOUS: u8 = 2;
 
 /// Kinds of records that the checkers tell apart (`docs/formats/record.md`).
 pub(crate) mod kind {
+    pub(crate) const NOOP: u8 = 1;
     pub(crate) const DATA: u8 = 2;
     pub(crate) const SESSION_OPEN: u8 = 3;
     pub(crate) const LOG_START: u8 = 4;

@@ -115,7 +115,7 @@ pub(crate) struct Profile {
     /// Whether clients write into each other's sessions.
     pub(crate) rivals: bool,
     /// Sessions that a connection may open.
-    sessions_per_connection: usize,
+    pub(crate) sessions_per_connection: usize,
     log_bytes_target: u64,
     /// Whether the members of partitions change.
     pub(crate) moves: bool,

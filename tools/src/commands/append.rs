@@ -65,6 +65,10 @@ pub(crate) struct Args {
     /// Sequence number of the first record in the session; the others follow it
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=SEQUENCE_MAX))]
     pub(crate) first_sequence: Option<u64>,
+    /// Close the session if every record was acknowledged. This frees its place among the partition's 4096
+    /// sessions. The same command would then append its records again
+    #[arg(long, requires = "session")]
+    pub(crate) close_session: bool,
     /// Append only if the first record gets this offset. Each further record must directly follow the previous one, and
     /// the first failure stops the rest
     #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
@@ -317,6 +321,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         report.progress();
     }
     let exit = report.end()?;
+    if let (Some(name), Some(session), Exit::Done, None) = (&args.session, session, &exit, &failure)
+        && args.close_session
+        && let Err(error) = handle.close_session(session_key(name), session).wait()
+    {
+        // A failure would make the caller repeat the command, perhaps in a new session.
+        logging::say(&format!("warning: the session {name:?} may stay open until it expires: {error}"));
+    }
     match failure {
         Some(failure) => Err(failure),
         None => Ok(exit),

@@ -153,6 +153,8 @@ fn a_session_makes_retries_harmless() {
         let log: Vec<String> = read_local(&cluster, node).into_iter().map(|record| record.payload).collect();
         assert_eq!(log, ["a", "b", "c", "d", "a", "e"], "node {node}");
     }
+    assert_eq!(cluster.append_all("d\ne\n", &[&session("4")[..], &["--close-session"]].concat()), after);
+    assert!(cluster.append_all("f\n", &session("1"))[0] > after[1], "the name stands for a new session");
 }
 
 /// SIGTERM under load: exit code 0, nothing acknowledged is lost, the logs are sound, and

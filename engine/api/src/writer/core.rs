@@ -15,13 +15,15 @@ use tidelog_protocol::{Batch, InvalidReason, Operation, Outcome, Reply, Request,
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, At, Era, Fence, Monotonic, Offsets, PartitionId, Sequence, SessionId, SessionKey,
-    SessionRef,
+    SessionRef, SessionTerms,
 };
 
 /// The first and the longest pause before a retry.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 /// The tag of the request that opens the session. An entry's tag is its sequence number.
 const OPENING: u64 = 0;
+/// The tag of the request that closes the session.
+const CLOSING: u64 = u64::MAX;
 
 /// The state machine of a writer. Its driver sends each request, and reports each answer exactly once.
 #[derive(Debug)]
@@ -44,6 +46,8 @@ pub struct WriterCore {
     retry: Retry,
     outcomes: VecDeque<Result<Offsets, Error>>,
     failure: Option<Error>,
+    /// Whether no send will follow.
+    is_closing: bool,
 }
 
 #[derive(Debug)]
@@ -135,6 +139,7 @@ impl WriterCore {
             retry: Retry::new(now),
             outcomes: VecDeque::new(),
             failure: None,
+            is_closing: false,
         }
     }
 
@@ -190,6 +195,16 @@ impl WriterCore {
         Ok(())
     }
 
+    /// Closes the session once every send has its outcome. No send may follow.
+    pub fn close(&mut self) {
+        self.is_closing = true;
+    }
+
+    /// Whether the writer is to close its session, and has not done so yet.
+    pub fn is_closing(&self) -> bool {
+        self.is_closing && (self.has_work() || self.session.is_some() || self.in_flight > 0)
+    }
+
     /// Returns the outcome of the oldest send, once it is known.
     pub fn next_outcome(&mut self) -> Option<Result<Offsets, Error>> {
         self.outcomes.pop_front()
@@ -204,11 +219,11 @@ impl WriterCore {
     /// Returns the next request to send, with the tag for its answer.
     pub fn next_request(&mut self, now: Monotonic) -> Option<(u64, Request)> {
         if !self.has_work() {
-            return None;
+            return self.closing();
         }
         if now.since(self.retry.since) >= self.options.timeout {
             self.give_up();
-            return None;
+            return self.closing();
         }
         if self.retry.at.is_some_and(|at| self.in_flight > 0 || now < at) {
             return None;
@@ -226,7 +241,7 @@ impl WriterCore {
     /// Takes the answer to the request with this tag.
     pub fn answer(&mut self, tag: u64, answer: Result<Reply, Error>, now: Monotonic) {
         self.in_flight -= 1;
-        if self.failure.is_some() {
+        if self.failure.is_some() || tag == CLOSING {
             return;
         }
         if tag == OPENING {
@@ -262,12 +277,21 @@ impl WriterCore {
     /// Only the first opening takes over. A later session keeps the fence, so it cannot displace a successor.
     fn opening(&self) -> Request {
         let (partition, key) = (self.partition, self.key);
+        let window = u16::try_from(self.options.entries_in_flight).expect("few entries are in flight");
         match self.options.mode {
             Mode::TakeOver { token } if !self.is_open() => {
-                Request::Operate { partition, operation: Operation::TakeOver { key, token } }
+                Request::Operate { partition, operation: Operation::TakeOver { key, token, window } }
             }
-            _ => Request::OpenSession { partition, key },
+            _ => Request::OpenSession { partition, key, terms: SessionTerms::random(window) },
         }
+    }
+
+    /// The request is not repeated: a session that stays open is evicted, or expires.
+    fn closing(&mut self) -> Option<(u64, Request)> {
+        let session = self.session.take_if(|_| self.is_closing && self.in_flight == 0)?;
+        self.in_flight += 1;
+        let operation = Operation::CloseSession { key: self.key, session };
+        Some((CLOSING, Request::Operate { partition: self.partition, operation }))
     }
 
     fn opened(&mut self, answer: Result<Reply, Error>, now: Monotonic) {
@@ -333,7 +357,7 @@ impl WriterCore {
         if error != RequestError::SessionExpired || self.open.iter().any(Entry::may_be_in_log) {
             return self.fail(error);
         }
-        // The session has expired while the writer was idle. No open entry is in the log, so none can be doubled.
+        // The session was idle, and has expired or was evicted. No open entry is in the log, so none can be doubled.
         (self.session, self.first, self.key) = (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
         self.open.iter_mut().for_each(|entry| entry.state = State::Waiting);
         self.retry.failed(error, now);

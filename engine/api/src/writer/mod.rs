@@ -35,7 +35,7 @@ use tidelog_types::{At, Fence, Monotonic, Offset, Offsets, Position, SessionKey}
 ///   [unknown](Error::Unknown). No send succeeds behind one that failed. A writer never takes over again by
 ///   itself.
 ///
-/// Dropping the writer cancels no send, and does not wait.
+/// Dropping the writer cancels no send, and does not wait. The writer closes its session after its last send.
 ///
 /// # Examples
 /// ```
@@ -67,6 +67,7 @@ impl Writer {
             answers: answer::queue(options.entries_in_flight),
             waiters: VecDeque::new(),
             opening: Some(responder),
+            closing: None,
             wants_room: None,
             timer: None,
             alive: None,
@@ -113,6 +114,18 @@ impl Writer {
         Pending::new(answer, |_| Ok(()))
     }
 
+    /// Waits for the earlier sends as [`Self::flush`] does, and then for the attempt to close the session. A program that
+    /// is about to exit calls this instead of dropping the writer.
+    pub fn close(mut self) -> Pending<()> {
+        let (flushed, (responder, answer)) = (self.flush(), channel());
+        self.driver.with(|state, _| {
+            state.core.close();
+            state.closing = Some(responder);
+        });
+        let closed = Pending::new(answer, |_| Ok(()));
+        Pending::from_future(async move { flushed.await.and(closed.await) })
+    }
+
     /// The offset behind this writer's last acknowledged record. Before the first one, it is the end of the log at the
     /// take-over, or 0 for a shared writer.
     pub fn end(&self) -> Offset {
@@ -150,6 +163,12 @@ impl Writer {
             flushed.await?;
             fence.map_or_else(|| partition.seal(), |fence| partition.seal_with(fence)).await
         })
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.driver.with(|state, _| state.core.close());
     }
 }
 
@@ -211,9 +230,10 @@ struct State {
     /// The sends without an outcome, and the flushes between them.
     waiters: VecDeque<Waiter>,
     opening: Option<Responder>,
+    closing: Option<Responder>,
     wants_room: Option<Waker>,
     timer: Option<Timer>,
-    /// Keeps the driver while sends are open, also after the writer was dropped.
+    /// Keeps the driver of a dropped writer until its sends have ended and its session is closed.
     alive: Option<Arc<Driver>>,
 }
 
@@ -299,7 +319,7 @@ impl State {
             self.timer = Some(backend.clock().wake_at(deadline, driver.waker.clone()));
         }
         let woken = self.deliver();
-        if self.waiters.is_empty() {
+        if !self.core.is_closing() {
             self.alive = None;
         } else if self.alive.is_none() {
             self.alive = Some(Arc::clone(driver));
@@ -327,6 +347,9 @@ impl State {
                 woken.extend(flush.finish(failure.clone().map_or(Ok(reply(Offsets::default())), Err)));
             }
             woken.extend(self.wants_room.take());
+        }
+        if let Some(closing) = self.closing.take_if(|_| !self.core.is_closing()) {
+            woken.extend(closing.finish(Ok(reply(Offsets::default()))));
         }
         woken
     }

@@ -3,7 +3,7 @@
 use core::time::Duration;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// The most entries that a writer may have in flight. A session remembers the offsets of many more.
+/// The most entries that a writer may have in flight. A session remembers the offsets of that many.
 pub(super) const ENTRIES_LIMIT: usize = 1024;
 
 /// The way in which a writer holds its partition.

@@ -57,6 +57,11 @@ impl Model {
                     era: position.generation.era(),
                 }));
             }
+            Request::Operate { operation: Operation::CloseSession { key, session }, .. } => {
+                assert_eq!(self.keys[key].0, *session);
+                self.sessions.remove(session);
+                return Ok(Reply::Bounds(Default::default()));
+            }
             Request::Append { session: Some(once), conditions, batch, payload_crc, .. } => {
                 (once, conditions.unwrap_or_default(), batch, *payload_crc)
             }
@@ -244,7 +249,9 @@ fn every_send_is_in_the_log_once_whatever_is_lost_or_overtaken() {
     for seed in 0..300 {
         let mut world = World::new(seed, small(seed));
         (0..400).for_each(|_| world.step());
+        world.writer.close();
         world.drain();
+        assert!(world.model.sessions.is_empty() && !world.writer.is_closing(), "seed {seed}");
         world.check(seed);
         assert!(world.outcomes.iter().all(Result::is_ok), "seed {seed}: {:?}", world.writer.failure());
         assert_eq!(world.model.token, 1 - seed % 2, "a repeated take-over counts once");

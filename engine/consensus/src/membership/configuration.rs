@@ -284,6 +284,9 @@ impl Configuration {
         self.joined_nodes.iter().for_each(|joined_node| joined_node.encode(out));
     }
 
+    /// The most bytes that [`Self::encode`] appends: five lists, and for each member its id, its entry and its directory.
+    pub(crate) const BYTES_MAX: usize = 8 * (5 + 6 * (2 * VOTERS_MAX + LEARNERS_MAX));
+
     /// Decodes a configuration.
     ///
     /// # Errors

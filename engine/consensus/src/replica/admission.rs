@@ -11,10 +11,10 @@ use super::rules::Rules;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Receipt, Refused};
-use crate::state::sessions::{Full, Standing};
+use crate::state::sessions::{Room, Standing};
 use tidelog_types::{
-    Clock, Control, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId, SessionKey,
-    SessionRef,
+    Clock, Control, Fence, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId,
+    SessionKey, SessionRef, SessionTerms,
 };
 
 /// The number of entries by which trims and deletions may exceed the limit on uncommitted entries.
@@ -62,7 +62,7 @@ impl Replica {
                 // A retry is answered first. Its own first attempt could make the other checks fail.
                 if let Some(request) = session
                     && let Some(receipt) =
-                        self.retried(clock, request, (payload_crc, batch.count), effects)?
+                        self.retried(clock, request, fence, (payload_crc, batch.count), effects)?
                 {
                     return Ok(Admitted::Known(receipt));
                 }
@@ -100,12 +100,16 @@ impl Replica {
         &mut self,
         clock: Clock,
         request: SessionRef,
+        fence: Option<Fence>,
         (payload_crc, count): (u32, u32),
         effects: &mut Effects,
     ) -> Result<Option<Receipt>, Refused> {
         let at = self.next_timestamp(clock);
-        let index = match self.log.sessions().standing(request, at) {
+        let index = match self.log.sessions().standing(request, at, self.log.newest_state().writer()) {
             Standing::Next => return Ok(None),
+            Standing::Superseded => {
+                return Rules(&self.log).append(fence, None).and(Err(Refused::SessionExpired));
+            }
             Standing::At(index) => index,
             Standing::TooOld => return Err(Refused::SequenceTooOld),
             Standing::Gap { expected } => return Err(Refused::SequenceGap { expected }),
@@ -132,8 +136,14 @@ impl Replica {
         let now = self.next_timestamp(clock);
         let (rules, state) = (Rules(&self.log), self.log.newest_state());
         let control = match proposal {
-            Proposal::OpenSession { key } => return self.open(key, None, now),
-            Proposal::TakeOver { key, token } => return self.open(key, Some(token), now),
+            Proposal::OpenSession { key, terms } => return self.open(key, terms, now),
+            Proposal::TakeOver { key, token, window } => return self.take_over(key, token, window, now),
+            Proposal::CloseSession { key, session } => {
+                // An expiry counts only if an entry proves it.
+                let proven = self.log.sessions().time_at(self.log.last().index).unwrap_or_default();
+                (self.log.sessions().by_key(key, proven) == Some(session))
+                    .then_some(Control::SessionClose(session))
+            }
             Proposal::Trim { below, hint, fence } => rules.trim(below, hint, fence, now)?,
             Proposal::Seal { fence } => rules.seal(fence)?,
             Proposal::Delete => Some(Control::Delete),
@@ -149,18 +159,33 @@ impl Replica {
         Ok(control.map_or_else(|| Decision::Answer(self.unchanged()), Decision::Enter))
     }
 
-    /// Decides the opening of a session. `take_over` has the wanted token, if the opening is a take-over.
-    fn open(
-        &mut self,
+    /// Decides the opening of a session.
+    fn open(&self, key: SessionKey, terms: SessionTerms, now: ReplicatedMs) -> Result<Decision, Refused> {
+        let sessions = self.log.sessions();
+        if let Some(id) = sessions.by_key(key, now) {
+            let position = self.position(Index(id.0));
+            return Ok(Decision::Answer(Receipt { position, offset: Offset::ZERO, count: 0, token: 0 }));
+        }
+        if sessions.is_retired(key, now) {
+            return Err(Refused::SessionExpired);
+        }
+        let room =
+            Room::find(sessions, now, self.log.high_water(), self.log.newest_state().writer().is_some())?;
+        let expiry_ms = room.expiry_ms(self.config.session_expiry);
+        Ok(Decision::Enter(Control::Session { key, expiry_ms, terms, evicts: room.evicts }))
+    }
+
+    /// Decides a take-over. It needs no room in the table.
+    fn take_over(
+        &self,
         key: SessionKey,
-        take_over: Option<Option<u64>>,
+        wanted: Option<u64>,
+        window: u16,
         now: ReplicatedMs,
     ) -> Result<Decision, Refused> {
-        if let Some(id) = self.log.sessions().by_key(key, now) {
-            let (token, offset) = match take_over {
-                Some(_) => self.log.sessions().take_over(id).ok_or(Refused::KeyInUse)?,
-                None => (0, Offset::ZERO),
-            };
+        let sessions = self.log.sessions();
+        if let Some(id) = sessions.by_key(key, now) {
+            let (token, offset) = sessions.take_over(id).ok_or(Refused::KeyInUse)?;
             return Ok(Decision::Answer(Receipt {
                 position: self.position(Index(id.0)),
                 offset,
@@ -168,13 +193,12 @@ impl Replica {
                 token,
             }));
         }
-        let token = take_over.map(|wanted| Rules(&self.log).writer_token(wanted)).transpose()?;
-        self.room_for_session(now)?;
-        let expiry_ms = self.log.sessions().life_of_next(self.config.session_expiry);
-        Ok(Decision::Enter(match token {
-            Some(token) => Control::TakeOver { key, expiry_ms, token },
-            None => Control::Session { key, expiry_ms },
-        }))
+        if sessions.is_retired(key, now) {
+            return Err(Refused::TokenTooOld { newest: self.log.newest_state().writer().unwrap_or(0) });
+        }
+        let token = Rules(&self.log).writer_token(wanted)?;
+        let expiry_ms = Room::default().expiry_ms(self.config.session_expiry);
+        Ok(Decision::Enter(Control::TakeOver { key, expiry_ms, token, window }))
     }
 
     /// Whether this leader would give the owner of `key` more than `limit` sessions by opening one under that key.
@@ -222,19 +246,6 @@ impl Replica {
             tidelog_types::Branch::ExpiryProven.mark();
         }
         Refused::SessionExpired
-    }
-
-    fn room_for_session(&mut self, at: ReplicatedMs) -> Result<(), Refused> {
-        let State::Leader(leader) = &mut self.state else { return Ok(()) };
-        // Scanning the whole table for each of many requests would delay other work.
-        if at >= leader.sessions_full_until {
-            match self.log.sessions().room(at) {
-                Ok(()) => return Ok(()),
-                Err(Full::ForNow) => return Err(Refused::Busy),
-                Err(Full::Until(until)) => leader.sessions_full_until = until,
-            }
-        }
-        Err(Refused::SessionsFull { until_ms: leader.sessions_full_until.0.saturating_sub(at.0) })
     }
 
     /// Confirms a refusal that was based on the current end of the log. That end may still be truncated, and this
@@ -324,6 +335,9 @@ impl Replica {
         Position::new(index, self.log.generations().remembered_generation(index).unwrap_or(Generation::ZERO))
     }
 }
+
+#[cfg(test)]
+mod session_tests;
 
 #[cfg(test)]
 pub(super) mod tests {
@@ -434,7 +448,7 @@ pub(super) mod tests {
     fn sessions_are_bounded_and_open_ones_are_found() {
         let (mut replica, noop, mut effects) = leader();
         let open = |replica: &mut Replica, key: u128| {
-            let proposal = Proposal::OpenSession { key: SessionKey(key) };
+            let proposal = Proposal::OpenSession { key: SessionKey(key), terms: SessionTerms::NAMED };
             replica.propose(Clock::default(), proposal, &mut Effects::default())
         };
         for key in 0..SESSIONS_MAX as u64 {
@@ -455,7 +469,8 @@ pub(super) mod tests {
         let mut ticket = noop.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {
             let clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-            let proposal = Proposal::OpenSession { key: SessionKey(u128::from(key)) };
+            let proposal =
+                Proposal::OpenSession { key: SessionKey(u128::from(key)), terms: SessionTerms::NAMED };
             let answer = replica.propose(clock, proposal, &mut Effects::default());
             if matches!(answer, Ok(Admitted::New(_))) {
                 ticket += 1;
@@ -484,7 +499,8 @@ pub(super) mod tests {
         let (mut replica, noop, mut effects) = leader();
         let mut lives = Vec::new();
         for key in 0..SESSIONS_MAX as u64 {
-            let proposal = Proposal::OpenSession { key: SessionKey(u128::from(key)) };
+            let proposal =
+                Proposal::OpenSession { key: SessionKey(u128::from(key)), terms: SessionTerms::NAMED };
             let Ok(Admitted::New(entry)) =
                 replica.propose(Clock::default(), proposal, &mut Effects::default())
             else {
@@ -506,7 +522,7 @@ pub(super) mod tests {
     #[test]
     fn a_retry_whose_generation_is_forgotten_gets_no_position() {
         let (mut replica, _, mut effects) = leader();
-        let open = Proposal::OpenSession { key: SessionKey(7) };
+        let open = Proposal::OpenSession { key: SessionKey(7), terms: SessionTerms::NAMED };
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
         let data = data(Some(request), 128);
         let mut propose = |replica: &mut Replica, it| replica.propose(Clock::default(), it, &mut effects);
@@ -535,7 +551,7 @@ pub(super) mod tests {
     fn an_expiry_is_told_from_the_log_and_not_from_the_clock() {
         let (mut replica, noop, mut effects) = leader();
         let clock = |ms: u64| Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-        let open = Proposal::OpenSession { key: SessionKey(7) };
+        let open = Proposal::OpenSession { key: SessionKey(7), terms: SessionTerms::NAMED };
         assert!(replica.propose(clock(10), open, &mut effects).is_ok());
         replica.durable(clock(10), Ticket(noop.0 + 1), &mut effects);
         effects = Effects::default();

@@ -26,7 +26,7 @@ use crate::PartitionState;
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
 use crate::message::{Append, Entries, Free};
-use crate::state::base::Base;
+use crate::state::base::{self, Base};
 use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
@@ -51,9 +51,9 @@ impl Replica {
         self.environment.has_state_machine && !state.keeps_entries()
     }
 
-    /// Returns the base of this log in at most `bytes_max` bytes, or `None` if there is none now. The base is at the
+    /// Returns the base of this log, or `None` if there is none now. The base is at the
     /// entry before the log start, or at `removed`, the last entry that the requester has removed, if that is higher.
-    pub fn base(&self, removed: Index, bytes_max: usize) -> Option<Base> {
+    pub fn base(&self, removed: Index) -> Option<Base> {
         let (mut start, covered) = (self.base_index(), self.log.snapshot().index);
         if self.environment.has_state_machine && covered >= self.log.base().index {
             // The peer can then use the snapshot that exists.
@@ -73,8 +73,9 @@ impl Replica {
         let configuration = self.configuration_at(start.index)?;
         let told = self.log.meta_at(end, self.membership.initial())?;
         let log_start = self.log.starts().committed().min(start.index.next());
-        let mut base = Base { start, log_start, configuration, told };
-        base.fit(bytes_max).then_some(base)
+        // Only the entries of a faulty leader can exceed the bound.
+        Some(Base::new(start, log_start, configuration, told))
+            .filter(|it| it.encode().len() <= base::BYTES_MAX)
     }
 
     /// Whether `peer` needs removed entries. Otherwise [`Self::take_base`] has nothing for it.
@@ -89,12 +90,7 @@ impl Replica {
 
     /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
     /// [`Self::take_append`]. If there is no base, the peer needs a snapshot.
-    pub fn take_base(
-        &mut self,
-        clock: Clock,
-        peer: NodeId,
-        bytes_max: usize,
-    ) -> Option<(Free, Option<Base>)> {
+    pub fn take_base(&mut self, clock: Clock, peer: NodeId) -> Option<(Free, Option<Base>)> {
         let begin = self.log.base().index;
         let State::Leader(leader) = &mut self.state else { return None };
         let round = leader.round;
@@ -103,7 +99,7 @@ impl Replica {
         if !progress.wants_base() {
             return None;
         }
-        let base = self.base(Index::ZERO, bytes_max);
+        let base = self.base(Index::ZERO);
         // A snapshot would drop records that the peer is to keep, and there is a base when the own disk has caught up.
         if base.is_none() && self.gives_base() && self.counted() < self.log.high_water() {
             return None;

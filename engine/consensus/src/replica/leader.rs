@@ -85,8 +85,6 @@ pub(super) struct Leader {
     pub(super) reads: Reads,
     /// Refusals that wait until the entries they are based on can no longer change.
     pub(super) refusals: Reads,
-    /// The session table is full, and no session expires before this time.
-    pub(super) sessions_full_until: ReplicatedMs,
 
     /// The newest round begun.
     pub(super) round: u64,
@@ -144,7 +142,6 @@ impl Replica {
             timestamps: Timestamps::default(),
             reads: Reads::default(),
             refusals: Reads::default(),
-            sessions_full_until: ReplicatedMs(0),
             round: 0,
             round_begun: None,
             samples: VecDeque::new(),

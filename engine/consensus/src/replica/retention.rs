@@ -241,7 +241,10 @@ mod tests {
         assert!(!replica.recall(&other), "of another log");
         assert!(replica.recall(&meta) && replica.may_stand());
         assert_eq!(replica.log.unknown_from(Index(1)), None);
-        assert_eq!(replica.log.sessions(), opened(false).log.sessions());
+        assert_eq!(
+            *replica.log.sessions(),
+            opened(false).log.sessions().clone().compacted(Index(3), Index::ZERO)
+        );
     }
 
     #[test]
@@ -251,7 +254,7 @@ mod tests {
         r.low_water(Index(3));
         let replica = Replica::new(config(1), r, Clock::default());
         assert_eq!(replica.log_start(), Index(1));
-        assert_eq!(replica.base(Index::ZERO, 1 << 20).map(|base| base.start().index), Some(Index(2)));
+        assert_eq!(replica.base(Index::ZERO).map(|base| base.start().index), Some(Index(2)));
     }
 
     #[test]

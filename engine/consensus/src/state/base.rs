@@ -15,15 +15,27 @@
 use crate::codec::{DecodeError, Input, put};
 use crate::membership::Configuration;
 use crate::state::configurations::Placed;
-use crate::state::sessions::RETRIES_KEPT;
+use crate::state::generations::RUNS_BELOW_MAX;
+use crate::state::partition::PartitionState;
+use crate::state::sessions::Sessions;
 use crate::state::snapshot_meta::SnapshotMeta;
 use std::sync::Arc;
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Generation, Index, Position};
 
 /// The version written now.
 const VERSION: u64 = 2;
-/// The approximate size of a base without its sessions and its state: two configurations and some generations.
-const OTHER_BYTES: usize = 24 << 10;
+/// The most generations that a base names after that of its start. If it has that many, earlier ones may be missing.
+const RUNS_ABOVE_MAX: usize = 1024;
+/// The most bytes of a base: its 15 single numbers, and the bound of each part.
+pub(crate) const BYTES_MAX: usize = 8 * 15
+    + 2 * Configuration::BYTES_MAX
+    + 16 * (RUNS_BELOW_MAX + 1 + RUNS_ABOVE_MAX)
+    + Sessions::BYTES_MAX
+    + PartitionState::BYTES_MAX;
+
+const _: () =
+    assert!(BYTES_MAX <= PAYLOAD_BYTES_MAX, "any base fits one record, and so one message and one batch");
 
 /// The state of a log up to the entry after which it begins.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,10 +52,22 @@ pub struct Base {
 }
 
 impl Base {
+    /// Creates a base. It keeps only the generations just before `start`, and the newest ones.
+    pub(crate) fn new(
+        start: Position,
+        log_start: Index,
+        configuration: Placed,
+        mut told: SnapshotMeta,
+    ) -> Base {
+        let after = told.runs.partition_point(|run| run.first <= start.index);
+        told.runs.drain(after..told.runs.len().saturating_sub(RUNS_ABOVE_MAX).max(after));
+        told.runs.drain(..after.saturating_sub(RUNS_BELOW_MAX + 1));
+        Base { start, log_start, configuration, told }
+    }
+
     /// Returns the base of a log that begins after a snapshot.
     pub(crate) fn of_snapshot(meta: &SnapshotMeta) -> Base {
-        let (start, log_start) = (meta.position, meta.log_start);
-        Base { start, log_start, configuration: meta.configuration.clone(), told: meta.clone() }
+        Base::new(meta.position, meta.log_start, meta.configuration.clone(), meta.clone())
     }
 
     /// The entry after which the log begins.
@@ -61,22 +85,12 @@ impl Base {
         self.told.position
     }
 
-    /// The generation of an entry up to [`Self::told_to`], as far back as it is remembered.
+    /// The generation of an entry up to [`Self::told_to`], if it is remembered.
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
         let after = self.told.runs.partition_point(|run| run.first <= index);
         let run = after.checked_sub(1).and_then(|at| self.told.runs.get(at))?;
-        (index <= self.told.position.index).then_some(run.generation)
-    }
-
-    /// Drops the indexes of the oldest requests until the encoding fits into `bytes`. Returns false if that is not
-    /// enough.
-    pub(crate) fn fit(&mut self, bytes: usize) -> bool {
-        let mut kept = RETRIES_KEPT;
-        while self.told.sessions.bytes() + self.told.state.bytes() + OTHER_BYTES > bytes && kept > 0 {
-            kept /= 4;
-            self.told.sessions.keep_newest(kept);
-        }
-        self.encode().len() <= bytes
+        let may_be_missing = index > self.start.index && self.told.runs.len() - after >= RUNS_ABOVE_MAX;
+        (index <= self.told.position.index && !may_be_missing).then_some(run.generation)
     }
 
     /// Returns the encoding.
@@ -117,5 +131,31 @@ impl Base {
             return Err(DecodeError::Contradiction("members"));
         }
         Ok(base)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::log::Log;
+    use tidelog_types::NodeId;
+
+    #[test]
+    fn a_base_names_few_of_many_generations_and_none_wrongly() {
+        let mut log = Log::default();
+        (1..=9000).for_each(|at| log.append(&crate::fixtures::entry(at, at, at - 1)).unwrap());
+        log.commit(Index(9000));
+        let told = log.meta_at(Index(9000), &Arc::new(Configuration::new(vec![NodeId(1)]))).unwrap();
+        let start = Position::new(Index(4000), Generation(4000));
+        let bytes = Base::new(start, Index(1), told.configuration.clone(), told.clone()).encode();
+        let mut parts = Vec::new();
+        (0..2).for_each(|_| told.configuration().encode(&mut parts));
+        told.sessions.encode(&mut parts);
+        told.state.encode(&mut parts);
+        let bound_of_parts = 2 * Configuration::BYTES_MAX + Sessions::BYTES_MAX + PartitionState::BYTES_MAX;
+        assert_eq!(bytes.len() - parts.len(), BYTES_MAX - bound_of_parts);
+        let base = Base::decode(&bytes).unwrap();
+        let named = (1..=9000).filter_map(|at| base.generation_at(Index(at)).map(|it| assert_eq!(it.0, at)));
+        assert_eq!(named.count(), RUNS_BELOW_MAX + 1 + RUNS_ABOVE_MAX);
     }
 }

@@ -153,7 +153,7 @@ mod tests {
                     let session = SessionId(*id);
                     let next = (1..).find(|n| {
                         let request = SessionRef { session, sequence: Sequence(*n) };
-                        restored.log.sessions().standing(request, ReplicatedMs(0))
+                        restored.log.sessions().standing(request, ReplicatedMs(0), None)
                             == crate::state::sessions::Standing::Next
                     });
                     entry.session = next.map(|n| SessionRef { session, sequence: Sequence(n) });

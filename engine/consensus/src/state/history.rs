@@ -202,7 +202,7 @@ mod tests {
         let name = ["a", "b"][number as usize % 2].parse().unwrap();
         let control = match number % 7 {
             0 => Control::None,
-            1 => Control::TakeOver { key: SessionKey(0), expiry_ms: 0, token: index },
+            1 => Control::TakeOver { key: SessionKey(0), expiry_ms: 0, token: index, window: 0 },
             2 => Control::LogStart { index: Index(1), offset: Offset(index - 1) },
             3 => Control::Cursor { name, offset: None, expiry_ms: 0 },
             4 if number > 30 => Control::Seal,

@@ -668,7 +668,7 @@ impl Log {
         self.size.encode(out);
         self.damage.encode(out);
         self.sessions.unknown().encode(out);
-        self.sessions.encode(out);
+        self.sessions.clone().compacted(self.high_water, base).encode(out);
         self.ends.encode(self.high_water, out);
         self.history.encode(self.high_water, self.sessions.first_unknown(), out);
     }
@@ -731,7 +731,7 @@ impl Log {
         self.ends.shrink(self.high_water);
         self.history.settle(0, self.sessions.first_unknown());
         self.size.shrink();
-        self.sessions.shrink();
+        self.sessions.shrink(self.high_water);
     }
 }
 

@@ -73,7 +73,8 @@ impl Change {
     #[inline]
     pub(crate) fn of(entry: &EntryMeta) -> Option<Change> {
         let (index, era) = (entry.position.index, entry.position.generation.era());
-        let is_plain = matches!(entry.control, Control::None | Control::Session { .. });
+        let is_plain =
+            matches!(entry.control, Control::None | Control::Session { .. } | Control::SessionClose(_));
         (!is_plain || era != entry.prev_generation.era()).then_some(Change {
             index,
             era,
@@ -226,7 +227,7 @@ impl PartitionState {
         }
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
-            Control::None | Control::Session { .. } => {}
+            Control::None | Control::Session { .. } | Control::SessionClose(_) => {}
             Control::TakeOver { token, .. } => self.writer = self.writer.max(token),
             Control::LogStart { offset, .. } => self.start = self.start.max(offset),
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
@@ -268,10 +269,8 @@ impl PartitionState {
         }
     }
 
-    /// Length of the bytes that [`Self::encode`] appends, or a little more.
-    pub(crate) fn bytes(&self) -> usize {
-        8 * (14 + 3 * usize::from(self.imported.is_some()) + 7 * self.cursors.len() + 2 * self.eras.len())
-    }
+    /// An upper bound of the bytes that [`Self::encode`] appends.
+    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * CURSORS_MAX + 2 * ERAS_MAX);
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         [self.start.0, self.writer, u64::from(self.deleted) | u64::from(self.imported.is_some()) << 1]
@@ -402,7 +401,7 @@ mod tests {
         let mut state = PartitionState::default();
         for control in [
             Control::None,
-            Control::TakeOver { key: SessionKey(1), expiry_ms: 2, token: 3 },
+            Control::TakeOver { key: SessionKey(1), expiry_ms: 2, token: 3, window: 4 },
             Control::LogStart { index: Index(1), offset: Offset(4) },
             Control::Settings { version: 0, settings },
             cursor("a", Some(5), 6),
@@ -413,7 +412,8 @@ mod tests {
             state.apply(&change);
             assert_ne!(state, before);
             state.encode(&mut bytes);
-            assert!(bytes.len() <= state.bytes());
+            let unused = 8 * (10 * (CURSORS_MAX - state.cursors.len()) + 2 * (ERAS_MAX - state.eras.len()));
+            assert!(bytes.len() + unused <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
             let mut input = Input::new(&bytes);
             assert_eq!(PartitionState::decode(&mut input).as_ref(), Ok(&state));

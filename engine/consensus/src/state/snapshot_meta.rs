@@ -157,7 +157,12 @@ mod tests {
     fn sample() -> SnapshotMeta {
         let mut sessions = Sessions::default();
         let open = crate::fixtures::with(
-            Control::Session { key: SessionKey(7 << 70), expiry_ms: 3_600_000 },
+            Control::Session {
+                key: SessionKey(7 << 70),
+                expiry_ms: 3_600_000,
+                terms: Default::default(),
+                evicts: None,
+            },
             entry(2),
         );
         sessions.apply(&open, Index::ZERO).unwrap();
@@ -186,8 +191,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_pinned() {
-        assert_eq!(sample().encode().len(), 8 * 69);
-        assert_eq!(crc32c(&sample().encode()), 0xe9a6827d);
+        assert_eq!(sample().encode().len(), 8 * 67);
+        assert_eq!(crc32c(&sample().encode()), 0x00f4379a);
     }
 
     /// CRC32C, bit by bit: enough to pin a few hundred bytes.

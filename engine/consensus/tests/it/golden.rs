@@ -37,8 +37,12 @@ fn restored() -> Restored {
     let mut restored = Restored::new();
     restored.hard_state(Generation(1), None);
     restored.entry(&entry(RecordKind::Noop, 1, 0, (0, 1)));
-    let control =
-        Control::Session { key: SessionKey(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10), expiry_ms: 3_600_000 };
+    let control = Control::Session {
+        key: SessionKey(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10),
+        expiry_ms: 3_600_000,
+        terms: Default::default(),
+        evicts: None,
+    };
     restored.entry(&EntryMeta { control, ..entry(RecordKind::SessionOpen, 2, 0, (1, 1)) });
     restored.entry(&EntryMeta { session: request(1), ..entry(RecordKind::Data, 3, 0, (1, 1)) });
     restored.hard_state(Generation(3), Some(NodeId(2)));
@@ -119,9 +123,9 @@ fn replica_state() {
     assert_eq!(take(1), [1], "one session");
     assert_eq!(take(4), [2, 1, 0x090a_0b0c_0d0e_0f10, 0x0102_0304_0506_0708], "id, keyed, key");
     assert_eq!(take(1), [3_600_000], "it expires after so long");
-    assert_eq!(take(7), [3, 2, 1002, 3, 1003, 4, 1004], "when it was used");
+    assert_eq!(take(3), [1, 4, 1004], "its last committed use");
     assert_eq!(take(2), [0, 1], "its runs: none forgotten, one");
-    assert_eq!(take(3), [1, 3, 2], "sequence 1 at index 3, two of them");
+    assert_eq!(take(2), [3, 2], "sequence 1 at index 3, two of them");
     assert_eq!(take(5), [2, 5 << 32 | 0x1003, 0, 5 << 32 | 0x1004, 5], "their counts, checksums and offsets");
     assert_eq!(take(1), [0], "no fences");
     assert_eq!(
@@ -186,8 +190,7 @@ fn the_payload_of_a_base() {
         ..entry(RecordKind::LogStart, 4, 5, (3, 3))
     });
     restored.high_water(Index(4));
-    let base =
-        Replica::new(config(), restored, Clock::default()).base(Index::ZERO, 1 << 20).expect("it is short");
+    let base = Replica::new(config(), restored, Clock::default()).base(Index::ZERO).expect("it is short");
     pinned(RECORD, 3, &base.encode());
 
     let bytes = example(RECORD, 3);

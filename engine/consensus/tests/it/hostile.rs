@@ -388,7 +388,7 @@ fn base() -> &'static [u8] {
     static BASE: OnceLock<Vec<u8>> = OnceLock::new();
     BASE.get_or_init(|| {
         let events = [Event::Elect].into_iter().chain((0..5).map(|_| Event::Propose)).chain([Event::Durable]);
-        play(events.collect()).base(Index(6), 1 << 20).expect("the log has that entry").encode()
+        play(events.collect()).base(Index(6)).expect("the log has that entry").encode()
     })
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
     Address, At, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
-    PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// The end of a read that has none.
@@ -36,10 +36,10 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
             (kind, [number, partition.0, session, sequence, batch])
         }
-        Request::OpenSession { partition, key } => {
+        Request::OpenSession { partition, key, terms } => {
             // The truncation is intended: these are the two halves.
             let (low, high) = (key.0 as u64, (key.0 >> 64) as u64);
-            (FrameKind::OpenSession, [number, partition.0, low, high, 0])
+            (FrameKind::OpenSession, [number, partition.0, low, high, terms.to_number()])
         }
         Request::Command { command } => {
             (FrameKind::Command, [number, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
@@ -58,7 +58,8 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         }
         Request::Operate { partition, operation } => {
             let crc = tidelog_types::checksum(&operation_bytes(operation));
-            (FrameKind::Operate, [number, partition.0, 0, 0, u64::from(crc)])
+            let window = if let Operation::TakeOver { window, .. } = operation { *window } else { 0 };
+            (FrameKind::Operate, [number, partition.0, 0, window.into(), u64::from(crc)])
         }
         Request::Status { first, partitions_max } => {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
@@ -128,6 +129,17 @@ pub fn request_payload(request: &Request) -> Bytes {
 
 fn operation_bytes(operation: &Operation) -> Vec<u8> {
     postcard::to_allocvec(operation).expect("an operation has only numbers and names")
+}
+
+/// Adds the window from a frame's header to its operation. Only a take-over has one.
+fn with_window(operation: Operation, window: u64) -> Result<Operation, WireError> {
+    match (operation, u16::try_from(window)) {
+        (Operation::TakeOver { key, token, .. }, Ok(window)) => {
+            Ok(Operation::TakeOver { key, token, window })
+        }
+        (_, Ok(0)) => Ok(operation),
+        _ => Err(WireError::Field("window of an operation")),
+    }
 }
 
 /// The metadata of a request's frame, if it has any.
@@ -317,8 +329,9 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
                 by: PrincipalId::NONE,
             }
         }
-        FrameKind::OpenSession if c == 0 => {
-            Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)) }
+        FrameKind::OpenSession => {
+            let terms = SessionTerms::from_number(c).ok_or(WireError::Field("terms of a session"))?;
+            Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)), terms }
         }
         FrameKind::Command if [partition.0, a, b] == [0; 3] => {
             if u64::from(tidelog_types::checksum(&payload)) != c {
@@ -340,9 +353,9 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             let (to, bytes_max) = ((b != NO_END).then_some(Offset(b)), c as u32);
             Request::Read { partition, from, to, bytes_max, level, wait_policy }
         }
-        FrameKind::Operate if [a, b] == [0; 2] => match postcard::take_from_bytes(&payload) {
+        FrameKind::Operate if a == 0 => match postcard::take_from_bytes(&payload) {
             Ok((operation, [])) if u64::from(tidelog_types::checksum(&payload)) == c => {
-                Request::Operate { partition, operation }
+                Request::Operate { partition, operation: with_window(operation, b)? }
             }
             _ => return Err(WireError::Field("operation")),
         },
@@ -395,8 +408,7 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
         FrameKind::Transfer if [b, c] == [0; 2] => {
             Request::Transfer { partition, to: (a != 0).then_some(NodeId(a)) }
         }
-        FrameKind::OpenSession
-        | FrameKind::Operate
+        FrameKind::Operate
         | FrameKind::Command
         | FrameKind::Status
         | FrameKind::Snapshot

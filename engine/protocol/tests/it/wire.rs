@@ -15,7 +15,7 @@ use tidelog_protocol::{
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
     At, BatchHead, CursorName, Era, Fence, Generation, Index, NodeId, Offset, Offsets, PartitionId, Position,
-    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// CRC32C bit by bit.
@@ -152,8 +152,13 @@ fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         (at(), fence()).prop_map(|(before, fence)| Operation::Trim { before, fence }),
         fence().prop_map(|fence| Operation::Seal { fence }),
-        any::<(u128, Option<u64>)>()
-            .prop_map(|(key, token)| Operation::TakeOver { key: SessionKey(key), token }),
+        any::<(u128, Option<u64>)>().prop_map(|(key, token)| Operation::TakeOver {
+            key: SessionKey(key),
+            token,
+            window: key as u16
+        }),
+        any::<(u128, u64)>()
+            .prop_map(|(key, id)| Operation::CloseSession { key: SessionKey(key), session: SessionId(id) }),
         (cursor_name(), at(), any::<Option<Duration>>())
             .prop_map(|(name, at, expiry)| Operation::SetCursor { name, at, expiry }),
         cursor_name().prop_map(|name| Operation::DeleteCursor { name }),
@@ -304,8 +309,11 @@ fn request() -> impl Strategy<Value = Request> {
                 by: tidelog_types::PrincipalId::NONE
             }
         ),
-        (partition.clone(), any::<u128>())
-            .prop_map(|(partition, key)| Request::OpenSession { partition, key: SessionKey(key) }),
+        (partition.clone(), any::<u128>()).prop_map(|(partition, key)| Request::OpenSession {
+            partition,
+            key: SessionKey(key),
+            terms: SessionTerms::from_number(key as u64 % (3 << 16)).unwrap()
+        }),
         (partition.clone(), operation())
             .prop_map(|(partition, operation)| Request::Operate { partition, operation }),
         ((partition.clone(), start()), prop::option::of(0..u64::MAX), any::<u32>(), level(), wait_policy())

@@ -40,8 +40,14 @@ fn every_control_entry_carries_its_content_in_its_extension() {
     let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse().unwrap());
     let settings = LogSettings::from_numbers([1, 2, 3, 4, 1]).unwrap();
     for control in [
-        Control::Session { key, expiry_ms: 3_600_000 },
-        Control::TakeOver { key, expiry_ms: 1, token: u64::MAX },
+        Control::Session {
+            key,
+            expiry_ms: 3_600_000,
+            terms: SessionTerms::random(8),
+            evicts: Some(SessionId(4)),
+        },
+        Control::SessionClose(SessionId(5)),
+        Control::TakeOver { key, expiry_ms: 1, token: u64::MAX, window: 9 },
         Control::LogStart { index: Index(71), offset: Offset(900) },
         Control::Seal,
         Control::Import(Import::Gap { end: Offset(7) }),

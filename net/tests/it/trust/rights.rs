@@ -23,7 +23,17 @@ fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::own(1), token: u64::MAX }) });
     vec![
         (&[ReadLogs], vec![R::read(P, .., Level::Local), R::query(P, "?", Level::Local)]),
-        (&[AppendLogs], vec![R::append(P, "x"), R::open_session(P, SessionKey(1))]),
+        (
+            &[AppendLogs],
+            vec![
+                R::append(P, "x"),
+                R::open_session(P, SessionKey(1)),
+                operate(
+                    P,
+                    Operation::CloseSession { key: SessionKey(3), session: tidelog_types::SessionId(1) },
+                ),
+            ],
+        ),
         (
             &[ReadLogs, AppendLogs, OwnLogs, Observe],
             vec![
@@ -40,7 +50,7 @@ fn requests() -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(P, Operation::Trim { before: at, fence: None }),
                 operate(P, Operation::SetCursor { name: cursor, at, expiry: None }),
                 operate(P, Operation::DeleteCursor { name: cursor }),
-                operate(P, Operation::TakeOver { key: SessionKey(2), token: None }),
+                operate(P, Operation::TakeOver { key: SessionKey(2), token: None, window: 0 }),
                 operate(P, Operation::Seal { fence: None }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
                 command(Command::alter_log(LOG, None, LogSpec { partitions: 2, ..LogSpec::default() })),

@@ -66,7 +66,7 @@ fn main() {
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
         ("frame/read", Request::Read { partition, from, to, bytes_max: 4096, level, wait_policy }),
         ("frame/trim", operate(Operation::Trim { before: at, fence: Some(fence) })),
-        ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4) })),
+        ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
         ("frame/cursor", operate(Operation::SetCursor { name, at, expiry })),
     ] {
         let append = encode_request(1, &request);
@@ -84,7 +84,7 @@ fn main() {
     connection(
         "admin",
         &[
-            Request::OpenSession { partition, key: SessionKey(9) },
+            Request::OpenSession { partition, key: SessionKey(9), terms: Default::default() },
             Request::Query { partition: PartitionId::CORE, level, wait_policy, query },
             Request::Snapshot { partition: PartitionId::CORE },
             Request::Import { partition, entries: example("record", 0).into() },

@@ -48,7 +48,7 @@ type Proof = (u8, u64, [u64; 7]);
 struct Log {
     /// The last entry that opened or used each session.
     used: BTreeMap<u64, u64>,
-    /// Sessions that a client was told have expired.
+    /// Sessions that an entry has ended, or that a client was told have expired.
     expired: BTreeSet<u64>,
     entries: Vec<Committed>,
     /// Pairs of (commit index, generation): a leader of that generation or an older one committed up to that index.
@@ -443,12 +443,17 @@ impl Commits {
         if let Some((session, sequence)) = content.session {
             ensure(21, !log.expired.contains(&session), || {
                 format!(
-                    "partition {partition}: session {session} was reported as expired, and its sequence {sequence} is committed at {index}"
+                    "partition {partition}: session {session} has ended or was reported as expired, and its sequence {sequence} is committed at {index}"
                 )
             })?;
             log.used.insert(session, index);
         } else if matches!(content.kind, kind::SESSION_OPEN | kind::TAKE_OVER) {
             log.used.insert(index, index);
+        }
+        if let (kind::NOOP, [ended @ (1..), ..]) | (kind::SESSION_OPEN, [_, _, _, ended @ (1..), ..]) =
+            (content.kind, content.numbers)
+        {
+            log.expired.insert(ended);
         }
         if let Some(fence) = content.fence {
             let newest = Log::token(&log.fences, fence.resource);

@@ -550,7 +550,7 @@ impl Words<'_> {
     /// Returns the base of the receiver's log, with some of its numbers replaced.
     fn base(&mut self) -> Vec<u8> {
         let removed = Index(self.random.below(self.mark() + 1));
-        let true_one = self.replica.and_then(|replica| replica.base(removed, 1 << 20));
+        let true_one = self.replica.and_then(|replica| replica.base(removed));
         let Some(mut bytes) = true_one.map(|base| base.encode()) else { return self.any_bytes(300) };
         for _ in 0..self.random.below(3) {
             let words = bytes.len() as u64 / 8;

@@ -97,6 +97,8 @@ pub(super) async fn write(desk: &Desk) {
             judge(desk, &mut open).await;
         }
     }
+    // The writer closes its session behind the sends that are still open.
+    drop(writer);
     judge(desk, &mut open).await;
 }
 
@@ -141,15 +143,7 @@ pub(super) async fn prove(desk: &Desk) {
             match desk.client.cluster().open_log(name).await {
                 Ok(log) => {
                     let Some(partition) = log.get_partition(proven) else { break };
-                    let serves = match open(desk, &partition, WriterOptions::take_over()).await {
-                        // Some clusters allow a connection only a few sessions. A cursor needs a commit too.
-                        Err(Error::Refused(RequestError::SessionsFull { .. })) => {
-                            let end = partition.describe().await.unwrap_or_default().bounds.end;
-                            partition.set_cursor_for("proof", end, Duration::from_millis(1)).await.is_ok()
-                        }
-                        opened => opened.is_ok(),
-                    };
-                    if serves {
+                    if open(desk, &partition, WriterOptions::take_over()).await.is_ok() {
                         reader::read(desk, &partition).await;
                         proven += 1;
                         continue;

@@ -15,6 +15,7 @@ mod keys;
 mod leases;
 mod logs;
 mod members;
+mod producers;
 mod quiet;
 mod reads;
 mod recovery;

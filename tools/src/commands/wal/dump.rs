@@ -185,6 +185,7 @@ impl Control {
 #[serde(untagged)]
 enum Change {
     Import { import: String },
+    SessionEnd { ended_session: u64 },
     TakeOver { writer_token: u64 },
     LogStart { start_index: u64, start_offset: u64 },
     Settings { settings_version: u64, settings: LogSettings },
@@ -195,6 +196,9 @@ impl Change {
     fn of(header: &RecordHeader) -> Option<Change> {
         use tidelog_types::Control as Content;
         Some(match header.control() {
+            Content::SessionClose(id) | Content::Session { evicts: Some(id), .. } => {
+                Change::SessionEnd { ended_session: id.get() }
+            }
             Content::TakeOver { token, .. } => Change::TakeOver { writer_token: token },
             Content::LogStart { index, offset } => {
                 Change::LogStart { start_index: index.get(), start_offset: offset.get() }
@@ -215,6 +219,7 @@ impl std::fmt::Display for Change {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Change::Import { import } => f.write_str(import),
+            Change::SessionEnd { ended_session } => write!(f, "ends the session {ended_session}"),
             Change::TakeOver { writer_token } => write!(f, "writer's token {writer_token}"),
             Change::LogStart { start_index, start_offset } => {
                 write!(f, "readers begin at offset {start_offset}, in entry {start_index} or a later one")

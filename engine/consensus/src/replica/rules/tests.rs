@@ -83,7 +83,7 @@ fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
 }
 
 fn take_over(key: u128, token: Option<u64>) -> Proposal {
-    Proposal::TakeOver { key: SessionKey(key), token }
+    Proposal::TakeOver { key: SessionKey(key), token, window: 0 }
 }
 
 fn start(index: u64, offset: u64) -> Control {
@@ -94,7 +94,11 @@ fn start(index: u64, offset: u64) -> Control {
 fn a_retry_gets_its_offsets_after_a_trim_a_take_over_and_a_seal() {
     let mut log = Partition::new(LogSettings::default());
     log.ask(plain(2)).unwrap();
-    let opening = log.ask(Proposal::OpenSession { key: SessionKey(1) }).unwrap().position.index;
+    let opening = log
+        .ask(Proposal::OpenSession { key: SessionKey(1), terms: Default::default() })
+        .unwrap()
+        .position
+        .index;
     let session = Some(SessionRef { session: SessionId(opening.0), sequence: Sequence(1) });
     let request = append(3, session, None, Some(Offset(2).into()));
     let first = log.ask(request).unwrap();
@@ -139,7 +143,7 @@ fn a_take_over_admits_only_its_own_token() {
         assert_eq!(log.refusal(late), Refused::TokenTooOld { newest: 7 }, "{late:?}");
     }
     assert!(log.ask(fenced(7)).is_ok() && log.ask(trim(1)).is_ok());
-    log.ask(Proposal::OpenSession { key: SessionKey(3) }).unwrap();
+    log.ask(Proposal::OpenSession { key: SessionKey(3), terms: Default::default() }).unwrap();
     assert_eq!(log.refusal(take_over(3, None)), Refused::KeyInUse);
 }
 

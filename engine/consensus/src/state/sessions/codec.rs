@@ -1,16 +1,48 @@
 //! The table as bytes, in snapshots and checkpoints; `docs/formats/snapshot.md` has the fields.
 
 use super::fences::Fences;
-use super::session::{Session, Summary};
+use super::keys::Keys;
+use super::session::{Ending, Session, Summary};
 use super::times::Times;
 use super::{RETRIES_KEPT, Run, Sessions};
 use crate::codec::{DecodeError, Input, put};
 use crate::state::index_set::IndexSet;
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
-use tidelog_types::{Index, Offset, ReplicatedMs, SessionId, SessionKey};
+use tidelog_types::{Index, Offset, ReplicatedMs, SessionId, SessionKey, SessionTerms};
 
-const WRONG: DecodeError = DecodeError::Contradiction("sessions");
+pub(super) const WRONG: DecodeError = DecodeError::Contradiction("sessions");
+
+/// Bytes of an empty table.
+pub(super) const TABLE_BYTES: usize = 8 * 4;
+/// Bytes of a timestamp with its index.
+pub(super) const TIME_BYTES: usize = 8 * 2;
+/// Bytes of an open session with one timestamp and no answers.
+pub(super) const SESSION_BYTES: usize = 8 * 9 + TIME_BYTES;
+/// The further bytes of a take-over's session.
+pub(super) const TAKE_OVER_BYTES: usize = 8 * 2;
+/// The most bytes of an answer: a run of its own, and its summary.
+pub(super) const ANSWER_BYTES: usize = 8 * 4;
+
+pub(super) fn put_key(out: &mut Vec<u8>, key: SessionKey) {
+    out.extend_from_slice(&key.0.to_le_bytes());
+}
+
+pub(super) fn take_key(input: &mut Input<'_>) -> Result<SessionKey, DecodeError> {
+    Ok(SessionKey(u128::from(input.number()?) | u128::from(input.number()?) << 64))
+}
+
+/// Appends the index and the count of each run. Sequences that unknown entries hold are a run with the index 0.
+fn put_runs(out: &mut Vec<u8>, session: &Session) {
+    let (mut next, mut runs) = (session.forgotten + 1, Vec::new());
+    for run in &session.runs {
+        runs.extend((run.sequence > next).then(|| [0, run.sequence - next]));
+        runs.push([run.index, run.count]);
+        next = run.end();
+    }
+    put(out, runs.len() as u64);
+    runs.into_iter().flatten().for_each(|number| put(out, number));
+}
 
 fn put_times(out: &mut Vec<u8>, times: &Times) {
     put(out, times.iter().len() as u64);
@@ -35,17 +67,6 @@ fn times(input: &mut Input<'_>, first: u64, last: Index) -> Result<Times, Decode
 }
 
 impl Sessions {
-    /// Length of the bytes that [`Self::encode`] appends.
-    pub(crate) fn bytes(&self) -> usize {
-        let session = |session: &Session| {
-            let pairs =
-                usize::from(session.take_over.is_some()) + session.used.iter().len() + session.sums.len();
-            9 + 2 * pairs + 3 * session.runs.len()
-        };
-        8 * (4 + 2 * self.time.iter().len() + self.sessions.values().map(session).sum::<usize>())
-            + self.fences.bytes()
-    }
-
     /// Appends the table's bytes. The unknown entries are not among them.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut ids: Vec<SessionId> = self.sessions.keys().copied().collect();
@@ -56,28 +77,31 @@ impl Sessions {
         for id in ids {
             let Some(session) = self.sessions.get(&id) else { continue };
             put(out, id.0);
-            put(out, u64::from(session.key.is_some()) + u64::from(session.take_over.is_some()));
-            out.extend_from_slice(&session.key.map_or(0, |key| key.0).to_le_bytes());
+            let keyed = u64::from(session.key.is_some()) + u64::from(session.take_over.is_some());
+            let ended = session.ending.map_or(0, |ending| 1 + u64::from(ending.is_eviction));
+            put(out, keyed | ended << 8 | session.terms.to_number() << 16);
+            put_key(out, session.key.unwrap_or(SessionKey(0)));
             put(out, session.expiry_ms);
             if let Some((token, end)) = session.take_over {
                 put(out, token);
                 put(out, end.0);
             }
+            session.ending.iter().for_each(|ending| put(out, ending.index.0));
             put_times(out, &session.used);
             put(out, session.forgotten);
-            put(out, session.runs.len() as u64);
-            for run in &session.runs {
-                [run.sequence, run.index, run.count].iter().for_each(|number| put(out, *number));
-            }
+            put_runs(out, session);
             put(out, session.sums.len() as u64);
             for sum in &session.sums {
                 put(out, sum.map_or(0, |sum| u64::from(sum.count.get()) << 32 | u64::from(sum.payload_crc)));
                 put(out, sum.map_or(0, |sum| sum.offset.0));
             }
         }
-        put(out, u64::from(!self.fences.is_empty()));
+        put(out, u64::from(!self.fences.is_empty()) | u64::from(self.keys.has_retired()) << 1);
         if !self.fences.is_empty() {
             self.fences.encode(out);
+        }
+        if self.keys.has_retired() {
+            self.keys.encode(out);
         }
     }
 
@@ -97,12 +121,20 @@ impl Sessions {
         let mut before = 0;
         for _ in 0..input.count(48)? {
             let id = input.number()?;
-            let keyed = input.number()?;
-            let key = u128::from(input.number()?) | u128::from(input.number()?) << 64;
-            let mut session = Session { key: (keyed > 0).then_some(SessionKey(key)), ..Session::default() };
+            let (flags, key) = (input.number()?, take_key(input)?);
+            let (keyed, ended) = (flags & 0xff, flags >> 8 & 0xff);
+            let terms = SessionTerms::from_number(flags >> 16).ok_or(WRONG)?;
+            let mut session = Session { key: (keyed > 0).then_some(key), terms, ..Session::default() };
             session.expiry_ms = input.number()?;
             if keyed == 2 {
                 session.take_over = Some((input.number()?, Offset(input.number()?)));
+            }
+            if ended > 0 {
+                let index = Index(input.number()?);
+                if ended > 2 || index.0 <= id || index > last {
+                    return Err(WRONG);
+                }
+                session.ending = Some(Ending { index, is_eviction: ended == 2 });
             }
             session.used = times(input, id, last)?;
             session.forgotten = input.number()?;
@@ -117,11 +149,15 @@ impl Sessions {
             before = id;
             table.sessions.insert(SessionId(id), session);
         }
-        if input.flag("sessions")? {
+        let parts @ 0..4 = input.number()? else { return Err(WRONG) };
+        if parts & 1 != 0 {
             table.fences = Fences::decode(input, last)?.into();
         }
+        if parts & 2 != 0 {
+            table.keys = Keys::decode(input)?.into();
+        }
         table.find_keys();
-        if table.keys_contradict() { Err(WRONG) } else { Ok(table) }
+        if table.contradicted_key().is_some() { Err(WRONG) } else { Ok(table) }
     }
 
     fn runs(
@@ -135,12 +171,15 @@ impl Sessions {
         let mut runs = VecDeque::new();
         // The sequence and the index that follow the previous run.
         let mut end = (forgotten.checked_add(1).ok_or(WRONG)?, id.checked_add(1).ok_or(WRONG)?);
-        for _ in 0..input.count(24)? {
-            let run = Run { sequence: input.number()?, index: input.number()?, count: input.number()? };
+        for _ in 0..input.count(16)? {
+            let run = Run { sequence: end.0, index: input.number()?, count: input.number()? };
             let behind = (run.sequence.checked_add(run.count), run.index.checked_add(run.count));
             let (Some(sequence), Some(index)) = behind else { return Err(WRONG) };
-            let follows = if strict { run.sequence == end.0 } else { run.sequence >= end.0 };
-            if run.count == 0 || !follows || run.index < end.1 || index - 1 > last.0 {
+            if run.index == 0 && !strict {
+                end.0 = sequence;
+                continue;
+            }
+            if run.count == 0 || run.index < end.1 || index - 1 > last.0 {
                 return Err(WRONG);
             }
             end = (sequence, index);

@@ -206,9 +206,15 @@ impl Fences {
         })
     }
 
-    /// Length of the bytes that [`Self::encode`] appends.
-    pub(super) fn bytes(&self) -> usize {
-        if self.is_empty() { 0 } else { 8 * (3 + 3 * self.tokens.len() + 4 * self.raises.len()) }
+    /// The most bytes of settled fences: the floor, the tokens, and the changes that are kept individually.
+    pub(super) const BYTES_MAX: usize = 8 * (3 + 3 * FENCES_MAX + 4 * TOLD_APART as usize);
+
+    /// Evicts tokens until at most [`FENCES_MAX`] are committed. A follower may have evicted fewer than its leader.
+    pub(super) fn limit(&mut self, high_water: Index) {
+        let mut before = usize::MAX;
+        while self.tokens.len() < core::mem::replace(&mut before, self.tokens.len()) {
+            self.forget(FENCES_MAX, high_water);
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

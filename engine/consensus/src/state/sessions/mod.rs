@@ -12,47 +12,51 @@
 //! replica agrees, and a truncation undoes it. The table keeps an expired session until a committed entry proves the
 //! expiry.
 //!
+//! **Ending.** An entry closes a session, or evicts it for the one that it opens ([`room`]). The session then counts as
+//! expired. A take-over ends the sessions of earlier take-overs, but these still answer retries for a while.
+//!
 //! [`Sessions::apply`] lets each (session, sequence) into a log at most once, in order, and never after the
 //! session expired. An entry that does not fit is refused with its [`Fault`] and changes nothing. The table
 //! does not know clients, clocks, or which entries are durable. Snapshots keep a table as of the entry that
 //! they cover ([`crate::state::snapshot_meta`]).
 //!
 //! [`session`] has one session, [`codec`] the table's bytes, [`unknown`] the entries that were damaged before
-//! they were read.
+//! they were read, and [`compaction`] the bound of the table.
 
 mod codec;
+mod compaction;
 mod fences;
+mod keys;
+mod room;
 mod session;
 mod times;
 mod unknown;
 
 use crate::state::index_set::IndexSet;
-use core::time::Duration;
 use fences::Fences;
 pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
-use session::{Session, Summary};
-use std::collections::BTreeMap;
+use keys::Keys;
+pub(crate) use room::Room;
+use session::{Ending, Session, Summary};
 use tidelog_types::memory::Rare;
 use tidelog_types::{
-    EntryMeta, Fence, FixedMap, Index, Offset, PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId,
-    SessionKey, SessionRef,
+    Control, EntryMeta, Fence, FixedMap, Index, Offset, PrincipalId, ReplicatedMs, ResourceId, Sequence,
+    SessionId, SessionKey, SessionRef,
 };
-use times::Times;
+use times::{TOLD_APART, Times};
 
 /// The most runs kept per session. A session that writes alone has one run. If it is interleaved with others, this is
 /// the number of its newest requests whose retries get their index.
 pub const RUNS_MAX: usize = 1024;
 /// The number of a session's newest sequences whose retries get their index.
 pub const RETRIES_KEPT: usize = 4096;
-/// The most unexpired sessions of one partition. Requests to open more are refused, but log entries are always
-/// accepted.
+/// The most open sessions of one partition, beside those of take-overs. A further one evicts another or is refused,
+/// but log entries are always accepted.
 pub const SESSIONS_MAX: usize = 4096;
-/// The shortest idle time-out that a session gets because the table is filling up.
-const SCARCE_LIFE: Duration = Duration::from_secs(60);
-/// Most sessions in the table, those included whose expiry is not committed yet.
-const TABLE_MAX: usize = 2 * SESSIONS_MAX;
-/// Expired sessions are dropped once per this many openings.
+/// Sessions that are over are dropped once per this many openings.
 const SWEEP_EVERY: usize = 64;
+/// A running table forgets answers at the requests whose index is a multiple of this prime.
+const FORGET_EVERY: u64 = 4093;
 
 /// Consecutive sequences at consecutive indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -123,6 +127,8 @@ pub enum Fault {
 pub(crate) enum Standing {
     /// The next request, which may be appended.
     Next,
+    /// The next request of a session that a later take-over has ended.
+    Superseded,
     /// In the log, at this index.
     At(Index),
     /// In the log, too long ago to know where.
@@ -132,17 +138,8 @@ pub(crate) enum Standing {
         /// The missing sequence.
         expected: Sequence,
     },
-    /// No such session, or it has expired.
+    /// No such session, or it has expired, or was closed or evicted.
     Expired,
-}
-
-/// Why no session can be opened.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Full {
-    /// The limit is reached, and no session expires before this time.
-    Until(ReplicatedMs),
-    /// Enough have expired, and their expiry is about to be committed.
-    ForNow,
 }
 
 /// Why an entry with a fence is not admitted.
@@ -159,8 +156,7 @@ pub(crate) enum FenceRefusal {
 pub(crate) struct Sessions {
     /// The keys are indexes of the log, never what a client chose, so the fixed hasher cannot be attacked.
     sessions: FixedMap<SessionId, Session>,
-    /// The newest session of each key.
-    keys: Rare<BTreeMap<SessionKey, SessionId>>,
+    keys: Rare<Keys>,
     /// The table cannot be reconstructed as of an earlier entry, because a request's index or a session was forgotten.
     /// In a log that began after a base, the entries up to here may not have arrived yet ([`Sessions::adopt`]).
     forgotten: Index,
@@ -174,7 +170,13 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// The session open under `key` at that time.
     pub(crate) fn by_key(&self, key: SessionKey, at: ReplicatedMs) -> Option<SessionId> {
-        self.keys.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| !s.is_expired(at)))
+        self.keys.newest.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| s.is_open(at)))
+    }
+
+    /// Whether a key without an open session must open none at that time: see [`keys`].
+    pub(crate) fn is_retired(&self, key: SessionKey, at: ReplicatedMs) -> bool {
+        let in_table = self.keys.newest.get(&key).and_then(|id| self.sessions.get(id)?.key_retired_until());
+        Some(at) < in_table.max(self.keys.retired_until(key))
     }
 
     /// The client that has opened a session, if the session is known.
@@ -182,12 +184,13 @@ impl Sessions {
         self.sessions.get(&session)?.key.map(PrincipalId::of_session)
     }
 
-    /// The number of sessions that the owner of `key` has open at that time.
+    /// The number of sessions that the owner of `key` has open at that time, beside those of take-overs.
     pub(crate) fn of_same_owner(&self, key: SessionKey, at: ReplicatedMs) -> usize {
         let owner = PrincipalId::of_session(key);
-        let keys = self.keys.range(owner.session_key(SessionKey(0))..).map(|(key, _)| *key);
+        let keys = self.keys.newest.range(owner.session_key(SessionKey(0))..).map(|(key, _)| *key);
         keys.take_while(|key| PrincipalId::of_session(*key) == owner)
             .filter_map(|key| self.by_key(key, at))
+            .filter(|id| self.take_over(*id).is_none())
             .count()
     }
 
@@ -227,45 +230,21 @@ impl Sessions {
         }
     }
 
-    /// Checks that a client may open another session at time `at`. The error says when there will be room.
-    pub(crate) fn room(&self, at: ReplicatedMs) -> Result<(), Full> {
-        if self.sessions.len() < SESSIONS_MAX {
-            return Ok(());
-        }
-        let open = || self.sessions.values().filter(|session| !session.is_expired(at));
-        if open().count() < SESSIONS_MAX {
-            return if self.sessions.len() < TABLE_MAX { Ok(()) } else { Err(Full::ForNow) };
-        }
-        let first = open().filter_map(Session::expires_at).min();
-        Err(Full::Until(first.unwrap_or(ReplicatedMs(u64::MAX))))
-    }
-
-    /// Returns the idle time-out in milliseconds for a session opened now. It is `configured` until half of
-    /// [`SESSIONS_MAX`] are in use, and then shrinks with the free slots. A client that opens all the sessions it can
-    /// thus blocks others for a minute, not for the whole configured time. The opening entry carries the result, so it
-    /// is the same on every replica.
-    pub(crate) fn life_of_next(&self, configured: Duration) -> u64 {
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (free, half) =
-            (SESSIONS_MAX.saturating_sub(self.sessions.len()) as u128, SESSIONS_MAX as u128 / 2);
-        let share = u128::from(ms(configured)) * free.min(half) / half;
-        u64::try_from(share).unwrap_or(u64::MAX).max(ms(configured.min(SCARCE_LIFE)))
-    }
-
     /// Whether the session is in the table and has expired at that time, though no entry of the log proves it
     /// yet.
     pub(crate) fn expires_unproven(&self, session: SessionId, at: ReplicatedMs) -> bool {
         let end = self.time.last().unwrap_or(ReplicatedMs(0));
-        self.sessions.get(&session).is_some_and(|session| session.is_expired(at) && !session.is_expired(end))
+        self.sessions.get(&session).is_some_and(|session| session.is_expired(at) && session.is_open(end))
     }
 
-    /// Returns the status of a request, for an entry with timestamp `at`.
-    pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs) -> Standing {
-        let session = self.sessions.get(&request.session).filter(|session| !session.is_expired(at));
+    /// Returns the status of a request, for an entry with timestamp `at`. `writer` is the token of the last take-over.
+    pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs, writer: Option<u64>) -> Standing {
+        let session = self.sessions.get(&request.session).filter(|session| session.is_open(at));
         let Some(session) = session else { return Standing::Expired };
         let (sequence, next) = (request.sequence.0, session.next());
         if sequence == next {
-            return Standing::Next;
+            let is_superseded = session.take_over.is_some_and(|(token, _)| Some(token) < writer);
+            return if is_superseded { Standing::Superseded } else { Standing::Next };
         }
         // Sequences begin at 1: nothing was ever appended under 0.
         if sequence > next || sequence == 0 {
@@ -299,7 +278,7 @@ impl Sessions {
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
         }
-        if entry.fence.is_some() || entry.session.is_some() || entry.control.session().is_some() {
+        if entry.fence.is_some() || entry.session.is_some() || !matches!(entry.control, Control::None) {
             self.apply_to_table(entry, high_water)?;
         }
         self.time.note(index, timestamp);
@@ -319,7 +298,7 @@ impl Sessions {
         match (entry.control.session(), entry.session) {
             (Some(opening), _) => self.open(opening, entry, high_water)?,
             (_, Some(request)) => self.place(request, entry, high_water)?,
-            _ => {}
+            _ => self.end(entry),
         }
         if let Some(fence) = resource_fence(entry) {
             self.fences.raise(entry.position.index, fence);
@@ -335,7 +314,9 @@ impl Sessions {
         high_water: Index,
     ) -> Result<(), Fault> {
         let key = opening.0;
-        if let Some(session) = self.by_key(key, entry.timestamp) {
+        if let Some(session) =
+            self.by_key(key, entry.timestamp).filter(|id| self.holds_key(*id, entry.position.index))
+        {
             return Err(Fault::KeyInUse { session });
         }
         if self.sessions.len().is_multiple_of(SWEEP_EVERY) {
@@ -344,20 +325,37 @@ impl Sessions {
         let index = entry.position.index;
         let mut session = Session::default();
         session.open(opening, entry);
-        self.keys.insert(key, SessionId(index.0));
+        self.end(entry);
+        self.keys.newest.insert(key, SessionId(index.0));
         self.sessions.insert(SessionId(index.0), session);
         Ok(())
     }
 
+    /// Whether an open session rules out that the entry `index` opens its key. An unknown entry may have closed it, and
+    /// the leader may have forgotten a take-over.
+    fn holds_key(&self, id: SessionId, index: Index) -> bool {
+        self.take_over(id).is_none()
+            && self.unknown.first_from(Index(id.0)).is_none_or(|(first, _)| first > index)
+    }
+
+    /// Ends the session that the entry closes or evicts, unless this table has dropped it already.
+    fn end(&mut self, entry: &EntryMeta) {
+        let (index, is_eviction) = (entry.position.index, entry.control.session().is_some());
+        if let Some(id) = entry.control.ended_session().filter(|id| id.0 < index.0)
+            && (self.sessions.contains_key(&id) || self.unknown.contains(Index(id.0)))
+        {
+            self.sessions.entry(id).or_default().ending.get_or_insert(Ending { index, is_eviction });
+        }
+    }
+
     fn place(&mut self, request: SessionRef, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
         let (index, SessionRef { session: id, sequence }) = (entry.position.index, request);
-        // An unknown entry may have opened it.
-        let absent = !self.sessions.contains_key(&id);
-        if absent && (self.unknown.is_empty() || !self.unknown.contains(Index(id.0))) {
-            return Err(Fault::Unknown { session: id });
-        }
-        let fresh = Session::default();
-        let session = self.sessions.get(&id).unwrap_or(&fresh);
+        let session = match self.sessions.get(&id) {
+            Some(session) if session.ending.is_none() => session,
+            // An unknown entry may have opened it.
+            None if self.unknown.contains(Index(id.0)) => &Session::default(),
+            _ => return Err(Fault::Unknown { session: id }),
+        };
         // Unknown entries after the last known one may have held the skipped sequences.
         let (next, after) = (session.next(), session.runs.back().map_or(id.0, Run::last_index));
         let skipped = sequence.0.checked_sub(next);
@@ -371,29 +369,16 @@ impl Sessions {
             return Err(Fault::Unknown { session: id });
         }
         let runs_max = self.runs_max();
-        let session = self.sessions.entry(id).or_insert(fresh);
+        let session = self.sessions.entry(id).or_default();
         session.push(sequence.0, index.0, Summary::of(entry));
         session.used.note(index, entry.timestamp);
         session.used.settle(high_water);
         let trimmed = session.trim(runs_max, high_water);
         self.forgotten = self.forgotten.max(trimmed);
-        Ok(())
-    }
-
-    /// Drops the sessions whose expiry is proven by an entry that can no longer be truncated.
-    fn sweep(&mut self, high_water: Index) {
-        let Some((proof, now)) = self.time.at(high_water) else { return };
-        let (before, unknown) = (self.sessions.len(), &self.unknown);
-        self.sessions.retain(|id, session| {
-            session.used.settle(high_water);
-            // An unknown entry may have used it.
-            !session.is_expired(now)
-                || !unknown.is_empty() && unknown.count_within(Index(id.0), Index(u64::MAX)) > 0
-        });
-        if self.sessions.len() < before {
-            self.forgotten = self.forgotten.max(proof);
-            self.find_keys();
+        if index.0.is_multiple_of(FORGET_EVERY) {
+            self.forget_answers(Index(high_water.0.saturating_sub(TOLD_APART)), Index::ZERO);
         }
+        Ok(())
     }
 
     /// Undoes all entries above `keep`. `keep` is at or above every high-water mark given to [`Sessions::apply`], so
@@ -408,7 +393,7 @@ impl Sessions {
         self.sessions.values_mut().for_each(|session| session.truncate(keep));
         // Drop sessions that were known only from the truncated entries.
         self.sessions
-            .retain(|_, session| session.key.is_some() || !session.runs.is_empty() || session.forgotten > 0);
+            .retain(|_, session| session.key.is_some() || session.next() > 1 || session.ending.is_some());
         if self.sessions.len() < before {
             self.find_keys();
         }
@@ -416,41 +401,45 @@ impl Sessions {
 
     /// Rebuilds the map from each key to its newest session.
     fn find_keys(&mut self) {
-        self.keys.clear();
+        self.keys.newest.clear();
         for (id, session) in &self.sessions {
             if let Some(key) = session.key {
-                let newest = self.keys.entry(key).or_insert(*id);
+                let newest = self.keys.newest.entry(key).or_insert(*id);
                 *newest = (*newest).max(*id);
             }
         }
     }
 
-    /// Whether a session was opened with a key that another session still had.
-    fn keys_contradict(&self) -> bool {
-        if self.keys.len() == self.sessions.len() {
-            return false;
+    /// Returns a session that still had its key when another one was opened with it.
+    fn contradicted_key(&self) -> Option<SessionId> {
+        if self.keys.newest.len() == self.sessions.len() {
+            return None;
         }
         let keyed = self.sessions.iter().filter_map(|(id, session)| Some((session.key?, *id, session)));
         let mut keyed: Vec<_> = keyed.collect();
         keyed.sort_unstable_by_key(|(key, id, _)| (*key, *id));
-        keyed.windows(2).any(|pair| {
-            let [(key, _, older), (other, _, newer)] = pair else { return false };
+        keyed.windows(2).find_map(|pair| {
+            let [(key, id, older), (other, later, newer)] = pair else { return None };
             // The time of its opening may have been thinned out. Its first known use is then later still.
-            key == other && newer.used.first().is_none_or(|(_, timestamp)| !older.is_expired(timestamp))
+            let was_open = older.ending.is_none_or(|ending| ending.index.0 > later.0)
+                && newer.used.first().is_none_or(|(_, timestamp)| !older.is_expired(timestamp));
+            (key == other && was_open && self.holds_key(*id, Index(later.0))).then_some(*id)
         })
     }
 
-    /// Returns the table as of entry `index`, or `None` if the needed history was forgotten or an entry up to `index`
-    /// is unknown.
+    /// Returns the compacted table as of the committed entry `index`, or `None` if the needed history was forgotten
+    /// or an entry up to `index` is unknown.
     pub(crate) fn as_of(&self, index: Index) -> Option<Sessions> {
         let known = self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > index);
         let told = |(id, session): (&SessionId, &Session)| {
             id.0 > index.0 || session.expiry_ms == 0 || session.used.at(index).is_some()
         };
-        (known && self.forgotten <= index && self.sessions.iter().all(told)).then(|| {
+        // Expired sessions can be dropped only if the time is known.
+        let is_bounded = self.len() <= SESSIONS_MAX || self.time.at(index).is_some();
+        (known && is_bounded && self.forgotten <= index && self.sessions.iter().all(told)).then(|| {
             let mut table = self.clone();
             table.truncate(index);
-            table
+            table.compacted(index, Index::ZERO)
         })
     }
 
@@ -469,11 +458,6 @@ impl Sessions {
     pub(crate) fn told_to(&self) -> Index {
         self.forgotten
     }
-
-    /// Forgets the indexes of all but the newest `count` sequences of each session.
-    pub(crate) fn keep_newest(&mut self, count: usize) {
-        self.sessions.values_mut().for_each(|session| session.keep_newest(count as u64));
-    }
 }
 
 /// Returns the fence of an entry, unless it is the writer's. Only take-overs raise that token, and
@@ -488,7 +472,7 @@ mod tests {
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::{Control, RecordKind, ReplicatedMs};
+    use tidelog_types::{RecordKind, SessionTerms};
 
     pub(super) fn entry(index: u64, kind: RecordKind) -> EntryMeta {
         EntryMeta { kind, timestamp: ReplicatedMs(0), ..crate::fixtures::entry(index, 1, 1) }
@@ -501,8 +485,15 @@ mod tests {
     /// Returns the content of `entry` with another idle time-out. Every third opening becomes a take-over.
     pub(super) fn expiring(entry: &EntryMeta, expiry_ms: u64) -> Control {
         match (entry.control.session(), entry.position.index.0) {
-            (Some((key, _)), token) if token % 3 == 0 => Control::TakeOver { key, expiry_ms, token },
-            (Some((key, _)), _) => Control::Session { key, expiry_ms },
+            (Some((key, _)), token) if token % 3 == 0 => {
+                Control::TakeOver { key, expiry_ms, token, window: 3 }
+            }
+            (Some((key, _)), _) => Control::Session {
+                key,
+                expiry_ms,
+                terms: SessionTerms::default(),
+                evicts: entry.control.ended_session(),
+            },
             (None, _) => entry.control,
         }
     }
@@ -515,8 +506,8 @@ mod tests {
         SessionRef { session: SessionId(session), sequence: Sequence(sequence) }
     }
 
-    fn at(sessions: &Sessions, session: u64, sequence: u64) -> Standing {
-        sessions.standing(request(session, sequence), ReplicatedMs(0))
+    pub(super) fn at(sessions: &Sessions, session: u64, sequence: u64) -> Standing {
+        sessions.standing(request(session, sequence), ReplicatedMs(0), None)
     }
 
     pub(super) fn applied(entries: &[EntryMeta]) -> Sessions {
@@ -674,7 +665,7 @@ mod tests {
                     if let Some(request) = e.session {
                         let index = e.position.index;
                         let alive = sessions.sessions[&request.session].used.last().unwrap();
-                        prop_assert_eq!(sessions.standing(request, alive), Standing::At(index));
+                        prop_assert_eq!(sessions.standing(request, alive, None), Standing::At(index));
                         prop_assert_eq!(sessions.summary(request), Some(Summary::of(e)));
                     }
                 }

@@ -4,7 +4,7 @@ use super::times::Times;
 use super::{RETRIES_KEPT, Run};
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
-use tidelog_types::{Control, EntryMeta, Index, Offset, ReplicatedMs, SessionKey};
+use tidelog_types::{Control, EntryMeta, Index, KeyKind, Offset, ReplicatedMs, SessionKey, SessionTerms};
 
 /// The checksum and the offsets of a request, with which its retries are compared and answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,6 +21,16 @@ impl Summary {
     }
 }
 
+/// The time beyond its session's expiry for which a repeated take-over is recognised.
+const TAKE_OVER_KNOWN_MS: u64 = 3_600_000;
+
+/// The entry that has closed or evicted a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Ending {
+    pub(super) index: Index,
+    pub(super) is_eviction: bool,
+}
+
 /// A session of the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Session {
@@ -30,6 +40,8 @@ pub(super) struct Session {
     pub(super) expiry_ms: u64,
     /// The token and the log's end at the take-over that opened the session, if one did.
     pub(super) take_over: Option<(u64, Offset)>,
+    pub(super) terms: SessionTerms,
+    pub(super) ending: Option<Ending>,
     /// The entries that opened and used it.
     pub(super) used: Times,
     /// The highest sequence whose index was forgotten.
@@ -44,8 +56,12 @@ impl Session {
     /// Records the entry that opened the session.
     pub(super) fn open(&mut self, (key, expiry_ms): (SessionKey, u64), entry: &EntryMeta) {
         (self.key, self.expiry_ms) = (Some(key), expiry_ms);
-        if let Control::TakeOver { token, .. } = entry.control {
-            self.take_over = Some((token, entry.offset));
+        match entry.control {
+            Control::TakeOver { token, window, .. } => {
+                (self.take_over, self.terms) = (Some((token, entry.offset)), SessionTerms::random(window))
+            }
+            Control::Session { terms, .. } => self.terms = terms,
+            _ => {}
         }
         self.used.note(entry.position.index, entry.timestamp);
     }
@@ -64,6 +80,33 @@ impl Session {
     /// Whether the session has expired at time `at`, unless it is used before.
     pub(super) fn is_expired(&self, at: ReplicatedMs) -> bool {
         self.expires_at().is_some_and(|end| end <= at)
+    }
+
+    /// Whether the session has neither ended nor expired at time `at`.
+    pub(super) fn is_open(&self, at: ReplicatedMs) -> bool {
+        self.ending.is_none() && !self.is_expired(at)
+    }
+
+    /// Returns the time until which the key must open nothing once this session is over, if there is one.
+    pub(super) fn key_retired_until(&self) -> Option<ReplicatedMs> {
+        let expiry = self.expires_at().unwrap_or(ReplicatedMs(u64::MAX));
+        if self.take_over.is_some() {
+            return Some(ReplicatedMs(expiry.0.saturating_add(TAKE_OVER_KNOWN_MS)));
+        }
+        let is_evicted = self.ending.is_some_and(|ending| ending.is_eviction);
+        (is_evicted && self.terms.key != KeyKind::Random).then_some(expiry)
+    }
+
+    /// The entry of the newest request.
+    pub(super) fn last_request(&self) -> Option<Index> {
+        self.runs.back().map(|run| Index(run.last_index()))
+    }
+
+    /// Returns the sequence after the last one that is forgotten, or lies at or before `index`.
+    pub(super) fn next_as_of(&self, index: Index) -> u64 {
+        let after = self.runs.partition_point(|run| run.index <= index.0);
+        let run = after.checked_sub(1).and_then(|at| self.runs.get(at));
+        run.map_or(self.forgotten + 1, |run| run.sequence + run.count.min(index.0 - run.index + 1))
     }
 
     /// Whether the opening entry and all kept sequences are known.
@@ -136,21 +179,26 @@ impl Session {
         let gone = usize::try_from(before - self.next()).unwrap_or(usize::MAX);
         self.sums.truncate(self.sums.len().saturating_sub(gone));
         self.used.truncate(keep);
+        self.ending.take_if(|ending| ending.index > keep);
     }
 
-    /// Forgets the indexes of all but the newest `count` sequences. All sequences must be known and committed.
-    pub(super) fn keep_newest(&mut self, count: u64) {
-        let first = self.next().saturating_sub(count);
+    /// Forgets the sequences below `first`, which must be committed. Returns the index of the last one forgotten.
+    pub(super) fn forget_below(&mut self, first: u64) -> Index {
+        let mut last = Index::ZERO;
         while let Some(run) = self.runs.front_mut().filter(|run| run.sequence < first) {
             let drop = run.count.min(first - run.sequence);
             (run.sequence, run.index, run.count) = (run.sequence + drop, run.index + drop, run.count - drop);
             self.forgotten = run.sequence - 1;
+            last = Index(run.index - 1);
             if run.count == 0 {
                 self.runs.pop_front();
             }
         }
         let kept = usize::try_from(self.next() - 1 - self.forgotten).unwrap_or(usize::MAX);
         self.sums.drain(..self.sums.len().saturating_sub(kept));
+        self.sums.shrink_to(4 * self.sums.len());
+        self.runs.shrink_to(4 * self.runs.len());
+        last
     }
 
     /// Forgets the oldest sequences beyond the limits, as far as they are committed. Returns the index of the last one

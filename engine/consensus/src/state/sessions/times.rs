@@ -5,16 +5,17 @@
 
 use super::Sessions;
 use super::fences::Fences;
-use std::collections::{BTreeMap, VecDeque};
+use super::keys::Keys;
+use std::collections::VecDeque;
 use tidelog_types::memory::{Prefetch, Unused};
 use tidelog_types::{Index, ReplicatedMs};
 
 /// The number of entries below the high-water mark whose timestamps are kept. The table can be reconstructed that far
 /// back. A snapshot needs this, because the applied entries may lag a little behind the committed ones.
-const TOLD_APART: u64 = 1024;
+pub(super) const TOLD_APART: u64 = 1024;
 /// Like `TOLD_APART`, for a log that never had a session. Such a log needs no old timestamps, and thousands of
 /// partitions would each keep 16 KiB of them, in memory and in every checkpoint.
-const TOLD_APART_UNUSED: u64 = 4;
+pub(super) const TOLD_APART_UNUSED: u64 = 4;
 
 /// The entries at which the timestamp rose, with their timestamps. Both ascend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -76,7 +77,8 @@ impl Times {
         self.thin_out(high_water, TOLD_APART);
     }
 
-    fn thin_out(&mut self, high_water: Index, told_apart: u64) {
+    /// Thins out the history from `told_apart` entries below `high_water` down.
+    pub(super) fn thin_out(&mut self, high_water: Index, told_apart: u64) {
         let settled = Index(high_water.0.saturating_sub(told_apart));
         while self.0.get(1).is_some_and(|(at, _)| *at <= settled) {
             self.0.pop_front();
@@ -97,10 +99,11 @@ impl Sessions {
         P::ends(&self.time.0);
     }
 
-    /// Frees unused memory.
-    pub(crate) fn shrink(&mut self) {
+    /// Frees the memory that an idle log does not need.
+    pub(crate) fn shrink(&mut self, high_water: Index) {
+        self.forget_answers(high_water, Index::ZERO);
         self.time.0.shrink_to_fit();
-        self.keys.shrink_if(BTreeMap::is_empty);
+        self.keys.shrink_if(|keys| keys == Keys::UNUSED);
         self.fences.shrink_if(|fences| fences == Fences::UNUSED);
     }
 }

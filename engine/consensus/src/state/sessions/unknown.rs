@@ -1,5 +1,5 @@
-//! Unknown entries: they were damaged before this replica had read them, so they may have opened sessions or
-//! used them.
+//! Unknown entries: they were damaged before this replica had read them, so they may have opened, used or
+//! ended sessions.
 //!
 //! While there are unknown entries, the table tolerates exactly what they can explain: a session may be missing if its
 //! opening entry is unknown, and sequences may be skipped as far as unknown entries can have held them.
@@ -10,7 +10,7 @@
 use super::session::{Session, Summary};
 use super::{Fault, RUNS_MAX, Run, Sessions, resource_fence};
 use crate::state::index_set::IndexSet;
-use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionKey, SessionRef};
+use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionRef};
 
 /// The most summaries of a session that are merged. It exceeds the number that may be uncommitted.
 const SUMS_MAX: u64 = 1 << 17;
@@ -59,66 +59,70 @@ impl Sessions {
         if let Some(fence) = resource_fence(entry) {
             self.fences.judge(at, settled, fence)?;
         }
-        let (id, before) = match (entry.control.session(), entry.session) {
-            (Some(opening), _) => {
-                let id = SessionId(at.0);
-                if let Some(session) = self.contradicted_key(opening, id, entry) {
-                    return Err(Fault::KeyInUse { session });
-                }
-                let before = self.sessions.get(&id).cloned();
-                self.sessions.entry(id).or_default().open(opening, entry);
-                (Some(id), before)
-            }
-            // Another entry used a session with this id, so this entry must have opened it.
-            _ if self.sessions.contains_key(&SessionId(at.0)) => {
-                return Err(Fault::Unknown { session: SessionId(at.0) });
-            }
-            (_, Some(SessionRef { session: id, sequence })) => {
-                if !self.sessions.contains_key(&id) && !self.unknown.contains(Index(id.0)) {
-                    return Err(Fault::Unknown { session: id });
-                }
-                let before = self.sessions.get(&id).cloned();
-                let session = self.sessions.entry(id).or_default();
-                let end = session.next();
-                if let Err(expected) = session.patch(sequence.0, at.0, id.0) {
-                    self.put_back(id, before);
-                    return Err(Fault::Sequence {
-                        session: id,
-                        expected: Sequence(expected),
-                        found: sequence,
-                    });
-                }
-                session.skip_sums(session.next() - end);
-                session.set_sum(sequence.0, Summary::of(entry));
-                session.used.note(at, timestamp);
-                (Some(id), before)
-            }
-            _ => (None, None),
-        };
-        self.unknown.remove(at, at);
+        let touched =
+            [Some(SessionId(at.0)), entry.session.map(|it| it.session), entry.control.ended_session()];
+        let before = touched.map(|id| id.map(|id| (id, self.sessions.get(&id).cloned())));
+        if let Err(fault) = self.patch_sessions(entry) {
+            self.unknown.insert(at, at);
+            before.into_iter().flatten().for_each(|(id, session)| self.put_back(id, session));
+            self.find_keys();
+            return Err(fault);
+        }
         if self.unknown.is_empty() {
-            // The whole log is known, so all tolerated gaps must be filled.
-            let wrong =
-                self.sessions.iter().find(|(_, session)| !session.is_dense()).map(|(id, s)| (*id, s.next()));
-            if let Some((wrong, next)) = wrong {
-                self.unknown.insert(at, at);
-                if let Some(id) = id {
-                    self.put_back(id, before);
-                }
-                return Err(Fault::Sequence {
-                    session: wrong,
-                    expected: Sequence(next),
-                    found: Sequence(next),
-                });
-            }
             self.trim(high_water);
         }
         if let Some(fence) = resource_fence(entry) {
             self.fences.patch(at, settled, fence);
         }
         self.time.note(at, timestamp);
-        if entry.control.session().is_some() {
-            self.find_keys();
+        Ok(())
+    }
+
+    /// The part of [`Self::patch`] for the sessions. After an error, the caller undoes its changes.
+    fn patch_sessions(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+        let at = entry.position.index;
+        self.unknown.remove(at, at);
+        match (entry.control.session(), entry.session) {
+            (Some(opening), _) => {
+                self.sessions.entry(SessionId(at.0)).or_default().open(opening, entry);
+                self.find_keys();
+            }
+            // Another entry used a session with this id, so this entry must have opened it.
+            _ if self.sessions.contains_key(&SessionId(at.0)) => {
+                return Err(Fault::Unknown { session: SessionId(at.0) });
+            }
+            (_, Some(SessionRef { session: id, sequence })) => {
+                let was_open = |session: &Session| session.ending.is_none_or(|ending| at < ending.index);
+                if !self.sessions.get(&id).map_or(self.unknown.contains(Index(id.0)), was_open) {
+                    return Err(Fault::Unknown { session: id });
+                }
+                let session = self.sessions.entry(id).or_default();
+                let end = session.next();
+                session.patch(sequence.0, at.0, id.0).map_err(|expected| Fault::Sequence {
+                    session: id,
+                    expected: Sequence(expected),
+                    found: sequence,
+                })?;
+                session.skip_sums(session.next() - end);
+                session.set_sum(sequence.0, Summary::of(entry));
+                session.used.note(at, entry.timestamp);
+            }
+            _ => {}
+        }
+        self.end(entry);
+        // Only the last unknown entry between two openings of a key can show that they contradict each other.
+        let has_neighbour = self.unknown.contains(at.prev()) || self.unknown.contains(at.next());
+        if (entry.control.session().is_some() || !has_neighbour)
+            && let Some(session) = self.contradicted_key()
+        {
+            return Err(Fault::KeyInUse { session });
+        }
+        // Once the whole log is known, all tolerated gaps must be filled.
+        if self.unknown.is_empty()
+            && let Some((id, wrong)) = self.sessions.iter().find(|(_, session)| !session.is_dense())
+        {
+            let next = Sequence(wrong.next());
+            return Err(Fault::Sequence { session: *id, expected: next, found: next });
         }
         Ok(())
     }
@@ -128,26 +132,6 @@ impl Sessions {
             Some(before) => drop(self.sessions.insert(id, before)),
             None => drop(self.sessions.remove(&id)),
         }
-    }
-
-    /// Returns a session that rules out that `entry` opened session `id` under `key`: one with the same key whose
-    /// lifetime overlaps.
-    fn contradicted_key(
-        &self,
-        (key, expiry_ms): (SessionKey, u64),
-        id: SessionId,
-        entry: &EntryMeta,
-    ) -> Option<SessionId> {
-        let of_key = self.sessions.iter().filter(|(_, session)| session.key == Some(key));
-        let contradicts = |(other, session): &(&SessionId, &Session)| {
-            if **other < id {
-                return !session.is_expired(entry.timestamp);
-            }
-            let until = entry.timestamp.0.saturating_add(expiry_ms);
-            let opened = session.used.first().map(|(_, timestamp)| timestamp.0);
-            expiry_ms == 0 || opened.is_some_and(|opened| opened < until)
-        };
-        of_key.filter(contradicts).map(|(other, _)| *other).next()
     }
 
     /// Resolves the unknown entries up to `end` from `before`, the table as of `end`. Entries up to `high_water` can no
@@ -160,7 +144,9 @@ impl Sessions {
         table.unknown = self.unknown.clone();
         table.unknown.remove(Index(1), end);
         table.forgotten = table.forgotten.max(self.forgotten);
-        let then = table.time.last();
+        // A session that this table has dropped is over, perhaps by an entry after `end`.
+        table.sessions.retain(|id, _| self.sessions.contains_key(id) || self.unknown.contains(Index(id.0)));
+        table.keys.merge(&self.keys);
         self.time
             .iter()
             .filter(|(at, _)| *at > end)
@@ -172,11 +158,8 @@ impl Sessions {
             }
             let goes_on = match table.sessions.get_mut(id) {
                 Some(known) => known.go_on(session, end),
-                // The session must have expired by `end`.
-                None => {
-                    session.runs.back().is_none_or(|run| run.last_index() <= end.0)
-                        && (session.key.is_none() || then.is_some_and(|then| session.is_expired(then)))
-                }
+                // The session must have been over by `end`.
+                None => session.last_request().is_none_or(|last| last <= end),
             };
             if !goes_on {
                 return false;
@@ -187,7 +170,7 @@ impl Sessions {
         }
         table.find_keys();
         let whole = table.unknown.is_empty();
-        if table.keys_contradict() || whole && !table.sessions.values().all(Session::is_dense) {
+        if table.contradicted_key().is_some() || whole && !table.sessions.values().all(Session::is_dense) {
             return false;
         }
         if whole {
@@ -217,6 +200,7 @@ impl Session {
         if other.key.is_some_and(|key| Some(key) != self.key) {
             return false;
         }
+        self.ending = self.ending.or(other.ending);
         other
             .used
             .iter()
@@ -298,7 +282,7 @@ mod tests {
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::{Fence, RecordKind, ReplicatedMs, ResourceId};
+    use tidelog_types::{Control, Fence, RecordKind, ReplicatedMs, ResourceId};
 
     /// Returns the table of `log` with the entries `lost` unknown.
     fn without(log: &[EntryMeta], lost: &[u64]) -> Sessions {
@@ -353,7 +337,7 @@ mod tests {
 
     /// Any log of a few sessions.
     fn log() -> impl Strategy<Value = Vec<EntryMeta>> {
-        proptest::collection::vec((0u8..8, 0u64..8), 1..60).prop_map(|steps| {
+        proptest::collection::vec((0u8..10, 0u64..8), 1..60).prop_map(|steps| {
             let mut log: Vec<EntryMeta> = Vec::new();
             let mut sessions = Sessions::default();
             for (what, number) in steps {
@@ -363,7 +347,18 @@ mod tests {
                     .filter(|e| e.control.session().is_some())
                     .map(|e| e.position.index.0)
                     .collect();
+                let victim = ids
+                    .get(number as usize % ids.len().max(1))
+                    .map(|id| SessionId(*id))
+                    .filter(|id| sessions.sessions[id].ending.is_none());
                 let next = match what {
+                    8 | 9 if victim.is_some() => {
+                        let (key, terms) =
+                            (tidelog_types::SessionKey(u128::from(index % 8)), Default::default());
+                        let eviction = Control::Session { key, expiry_ms: 0, terms, evicts: victim };
+                        let control = victim.filter(|_| what == 8).map_or(eviction, Control::SessionClose);
+                        crate::fixtures::with(control, entry(index, RecordKind::Noop))
+                    }
                     0 | 1 => open(index, u128::from(number)),
                     2 => entry(index, RecordKind::Noop),
                     _ if ids.is_empty() => entry(index, RecordKind::Data),
@@ -490,6 +485,29 @@ mod tests {
             log.truncate(keep as usize);
             table.truncate(Index(keep));
             prop_assert!(holds(&table, &log), "{table:?}");
+        }
+
+        /// Replicas compact at different entries, with and without unknown ones. A repair or a recall brings no session
+        /// back and loses none, and every table survives its encoding.
+        #[test]
+        fn compactions_leave_the_same_sessions_open(
+            log in log(),
+            lost in proptest::collection::vec(1u64..60, 0..4),
+            (end, saved) in (0usize..60, 0usize..60),
+        ) {
+            let (end, saved, last) = (end.min(log.len()), saved.min(log.len()), Index(log.len() as u64));
+            let compacted = |table: Sessions, at: usize| table.compacted(Index(at as u64), Index::ZERO);
+            let (mut table, mut bytes) = (compacted(without(&log, &lost), saved), Vec::new());
+            table.encode(&mut bytes);
+            prop_assert_eq!(&Sessions::decode(&mut Input::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
+            prop_assert!(table.recall(&compacted(applied(&log[..end]), end), Index(end as u64), Index::ZERO));
+            log.iter().for_each(|entry| table.patch(entry, Index::ZERO).unwrap());
+            let outcome = |table: Sessions| {
+                let table = compacted(table, log.len());
+                let next = (1..=last.0).map(|id| table.sessions.get(&SessionId(id)).map(Session::next));
+                (next.collect::<Vec<_>>(), table.keys)
+            };
+            prop_assert_eq!(outcome(table), outcome(applied(&log)));
         }
 
         /// The table of a prefix resolves all its entries at once. Later entries stay unknown.

@@ -22,7 +22,7 @@ pub(super) fn turn(world: &mut World, on: u64, random: &mut Random, number: u64,
         3 if may_seal => Proposal::Seal { fence },
         3 | 4 => {
             let token = random.one_in(2).then(|| random.below(number));
-            Proposal::TakeOver { key: SessionKey(u128::from(number / 64) << 64), token }
+            Proposal::TakeOver { key: SessionKey(u128::from(number / 64) << 64), token, window: 0 }
         }
         _ => {
             let name = if random.one_in(2) { "a" } else { "b" }.parse().unwrap();

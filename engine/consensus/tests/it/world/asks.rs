@@ -89,7 +89,7 @@ impl World {
         let (fence, expect) = std::mem::take(&mut self.conditions);
         let batch = BatchHead::framed(1 + payload_crc % self.batch_max);
         let proposal = match key {
-            Some(key) => Proposal::OpenSession { key },
+            Some(key) => Proposal::OpenSession { key, terms: Default::default() },
             None => Proposal::Append { batch, session, fence, expect, record_bytes: 128, payload_crc },
         };
         self.submit(id, name, payload, proposal)

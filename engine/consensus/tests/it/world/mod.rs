@@ -39,8 +39,6 @@ use tidelog_types::{
 pub const ELECTION: Duration = Duration::from_millis(100);
 pub const HEARTBEAT: Duration = Duration::from_millis(10);
 pub const STALL: Duration = Duration::from_millis(200);
-/// Most bytes of a base.
-pub const BASE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -539,7 +537,7 @@ impl World {
                 }
                 Some((fits, bytes))
             };
-            if let Some((message, base)) = replica.take_base(clock, peer, BASE_BYTES) {
+            if let Some((message, base)) = replica.take_base(clock, peer) {
                 let to = replica.configuration().member(peer).expect("a peer is a member");
                 let mut packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
                 packet.base = base;

@@ -74,7 +74,7 @@ impl Models {
                 next.cursors.extend(offset.map(|offset| (name, (offset, expires))));
                 offset.is_none_or(|offset| (next.start..=next.end).contains(&offset))
             }
-            Control::None | Control::Session { .. } | Control::Delete => true,
+            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
             Control::Import(_) => false,
         };
         assert!(is_allowed && entry.offset == next.end, "{event}: {entry:?} follows {:?}", self.0.last());

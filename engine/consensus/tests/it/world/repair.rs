@@ -1,7 +1,7 @@
 //! The shard's part in repairing damaged entries.
 
 use super::disk::Stored;
-use super::{BASE_BYTES, Body, Packet, World, changes};
+use super::{Body, Packet, World, changes};
 use tidelog_consensus::{Base, DamagedRange, Entries, LogOpKind, Member, Repair};
 use tidelog_types::{EntryMeta, Index, NodeId, Position};
 
@@ -18,8 +18,7 @@ impl World {
         let back = (numbers.1, numbers.0);
         match repair {
             Repair::FetchBase { removed } => {
-                let base =
-                    self.node(to).replica.as_ref().and_then(|replica| replica.base(removed, BASE_BYTES));
+                let base = self.node(to).replica.as_ref().and_then(|replica| replica.base(removed));
                 let message = Body::Repair(Repair::Base);
                 if base.is_some() {
                     let packet =
