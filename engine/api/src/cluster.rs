@@ -260,6 +260,8 @@ impl Call {
         let outcome =
             self.repeat(request, |reply| match appended(reply)?.result.as_deref().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
+                // An earlier try may itself have changed the version. The outcome then stays unknown.
+                Some(Some(Outcome::LogRefused(changed @ LogRefusal::Changed { .. }))) => Err(changed.into()),
                 Some(Some(Outcome::LogRefused(refusal))) => Ok(Err(refusal)),
                 Some(Some(Outcome::NotYet(why))) => {
                     Err(RequestError::unavailable(UnavailableReason::Other, why).into())

@@ -211,6 +211,23 @@ impl Command {
             )
     }
 
+    /// Whether a client may send it again after an unknown outcome. Such a command names the lease, the entry or the
+    /// version that it concerns, or only takes what is free. A second copy of any other could undo a later change.
+    pub fn is_repeatable(&self) -> bool {
+        matches!(
+            self,
+            Command::Grant { .. }
+                | Command::Join { .. }
+                | Command::Keep(_)
+                | Command::Revoke(_)
+                | Command::GiveBack { .. }
+                | Command::Skip(_)
+                | Command::CreateLog { .. }
+                | Command::AlterLog { expected: Some(_), .. }
+                | Command::DeleteLog { .. }
+        )
+    }
+
     /// Whether any node may send it to the core's leader.
     pub fn is_report(&self) -> bool {
         matches!(

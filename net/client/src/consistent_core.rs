@@ -9,13 +9,15 @@ use tidelog_metadata::{
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
 use tidelog_types::{Index, NodeId, PartitionId, PrincipalId};
 
-/// The most attempts for a command whose outcome is unknown. Such commands must be safe to apply twice.
+/// The most attempts for a [repeatable](Command::is_repeatable) command whose outcome is unknown.
 const TRIES: usize = 4;
 /// The longest wait of one query at a node. The node must reach the leader for each query, so the client leaves an
 /// isolated node after twice this time.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The consistent core of a cluster: see [`Client::consistent_core`].
+///
+/// A change of a key, an account, a node or a move is made at most once. After [`Error::Unknown`], look at the state.
 #[derive(Clone, Debug)]
 pub struct ConsistentCore {
     pub(crate) client: Client,
@@ -188,7 +190,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Runs a command that is safe to apply twice.
+    /// Runs a command, and returns the version after it.
     pub(crate) fn command(&self, command: Command) -> Pending<u64> {
         let core = self.clone();
         Pending::from_future(async move {
@@ -199,7 +201,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Runs a command that is safe to apply twice, and returns its outcome. A refusal is an error, and `NotYet` becomes
+    /// Runs a command, and returns its outcome. A refusal is an error, and `NotYet` becomes
     /// [`RequestError::Unavailable`].
     pub(crate) async fn outcome(&self, command: Command) -> Result<Outcome, Error> {
         let mut earlier = None;
@@ -213,7 +215,7 @@ impl ConsistentCore {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Err(error) => error,
             };
-            if error.outcome() != Effect::Unknown {
+            if error.outcome() != Effect::Unknown || !command.is_repeatable() {
                 // This try does not undo what an earlier one may have done.
                 return Err(earlier.unwrap_or(error));
             }

@@ -54,8 +54,8 @@ impl ConsistentCore {
 
     /// Sets a key unconditionally. Returns its new version, which is higher than that of every earlier change.
     ///
-    /// A change with an unknown outcome is retried, so it may take effect twice and overwrite what others wrote in
-    /// between. Use [`ConsistentCore::put_if`] for keys that several programs change.
+    /// The change is made at most once. After [`crate::Error::Unknown`] it may have been made, or may still be. Use
+    /// [`ConsistentCore::put_if`] for keys that several programs change.
     pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pending<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
     }

@@ -197,8 +197,15 @@ impl Change {
         }
     }
 
+    /// Gives a command to the core. It is not repeated after an unknown outcome, because that could undo a later command.
     async fn order(&self, command: Command) -> Result<u64, Error> {
-        self.until(|| async { Ok(self.client().consistent_core().command(command.clone()).await?) }).await
+        self.until(|| async {
+            match self.client().consistent_core().command(command.clone()).await {
+                Err(unknown @ Error::Unknown { .. }) => Err(NotDone::Never(unknown)),
+                version => Ok(version?),
+            }
+        })
+        .await
     }
 
     async fn progress(&self, node: NodeId) -> Result<NodeProgress, NotDone> {

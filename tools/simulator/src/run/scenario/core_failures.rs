@@ -45,6 +45,7 @@ fn an_operator_skips_an_entry_that_no_node_can_apply() {
             for failed in [put("poison"), put("poison too"), put("lost")] {
                 assert!(s.wait(failed).is_err());
             }
+            s.until(PATIENCE, "the node stalls", || stalled_at(s, 1).is_some());
             let entry = stalled_at(s, 1).unwrap();
 
             // The partitions go on, also after a start of all nodes.
@@ -96,7 +97,11 @@ fn a_node_that_fails_alone_gets_the_state_of_a_peer() {
                 s.make_leader(leader, CORE);
                 let put = client.spawn(client.core().put("poison", "1"));
                 s.until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
-                s.wait(put).unwrap();
+                // A leader that stalls cannot tell the outcome.
+                assert_eq!(
+                    s.wait(put).err().map(|error| error.outcome()),
+                    (leader == 1).then_some(tidelog::Outcome::Unknown)
+                );
                 s.until(secs(5), "the node goes on", || stalled_at(s, 1).is_none());
                 s.wait(client.core().put("later", "1")).unwrap();
                 all_have(s, &client, &["later", "poison"]);

@@ -5,7 +5,7 @@ use crate::key_history::{Asked, Told};
 use tidelog::internal::request::{InvalidReason, Request};
 use tidelog_metadata::Command;
 use tidelog_net::Target;
-use tidelog_net::client::{Conflict, Outcome};
+use tidelog_net::client::{Conflict, LogChange, LogOptions, Outcome};
 use tidelog_types::{AppendOptions, SessionKey};
 
 /// Regression: a program counted partitions from 1, and so appended to the core. One of its records parsed as a
@@ -56,6 +56,8 @@ fn a_cluster_without_replication_has_a_core() {
                 assert_eq!(s.wait(core.put("a", "1")), Ok(1));
                 s.nodes().into_iter().for_each(|node| s.crash(node));
                 s.start_all();
+                // A put on a connection from before the crash would be unknown.
+                let core = s.client().core();
                 assert_eq!(s.wait(core.put("b", "2")), Ok(2));
                 // Every node learns the core's log, so that it knows which tokens were granted.
                 let has_map = |node| s.status(node).map_version.is_some();
@@ -196,4 +198,53 @@ async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<Tol
     };
     run.borrow_mut().checkers.keys.answer(call, told);
     result
+}
+
+/// Runs a command whose leader dies after it has sent the entry to its followers. `later` runs before the client notices.
+fn unanswered<T: 'static>(
+    s: &Scenario,
+    client: &Client,
+    command: impl Future<Output = T> + 'static,
+    later: impl FnOnce(),
+) -> T {
+    s.rest();
+    let leader = s.leader(CORE);
+    let last = |node| s.run.borrow().cluster.replica(node, CORE).map(|replica| replica.marks().last);
+    let (before, task) = (last(leader), client.spawn(command));
+    s.until(PATIENCE, "a follower has the command", || {
+        s.others(leader).into_iter().any(|node| last(node) > before)
+    });
+    s.pause(client.id());
+    s.kill(leader);
+    s.leader(CORE);
+    later();
+    s.resume(client.id());
+    s.start(leader);
+    s.wait(task)
+}
+
+/// Regression: the client sent such a command again, and so undid the change of another client.
+#[test]
+fn a_command_with_an_unknown_outcome_is_not_made_again_over_a_later_one() {
+    scenario(|s| {
+        let (first, other) = (s.client(), || s.client().core());
+        let is_unknown = |result: Result<u64, Error>| matches!(result, Err(Error::Unknown { .. }));
+        for change in [first.core().put("k", "early"), first.core().delete("k")] {
+            let result = unanswered(s, &first, change, || _ = s.wait(other().put("k", "late")).unwrap());
+            assert_eq!(s.wait(other().get("k")).unwrap().unwrap().value, b"late");
+            assert!(is_unknown(result));
+        }
+        let result = unanswered(s, &first, first.core().set_balancing(false), || {
+            _ = s.wait(other().set_balancing(true)).unwrap()
+        });
+        assert!(is_unknown(result) && s.wait(other().is_balancing()).unwrap());
+
+        let cluster = first.handle.cluster();
+        s.wait(cluster.create_log("wal", LogOptions::until_trimmed())).unwrap();
+        s.pass(secs(2));
+        let limit = |bytes| LogChange::new().record_bytes_max(Some(bytes));
+        let alter = async move { cluster.alter_log("wal", limit(1000)).await.map(|log| log.info().version) };
+        let later = || _ = s.wait(s.client().handle.cluster().alter_log("wal", limit(2000))).unwrap();
+        assert!(is_unknown(unanswered(s, &first, alter, later)));
+    });
 }

@@ -262,7 +262,8 @@ fn a_watch_goes_on_when_nodes_die() {
         let mut watch = watcher.core().watch("a/", 1);
         let changes = watcher.repeat(Duration::ZERO, async move |_| watch.next().await);
         for number in 0..40u8 {
-            s.wait(core.put("b/other", [number])).unwrap();
+            // The put that meets the dead leader may be unknown.
+            assert!(s.wait(core.put("b/other", [number])).is_ok() || number == 21);
             s.wait(core.put("a/1", [number])).unwrap();
             if number == 20 {
                 s.kill(s.leader(CORE));
@@ -271,7 +272,6 @@ fn a_watch_goes_on_when_nodes_die() {
         s.pass(secs(1));
         let seen: Vec<_> = changes.take().into_iter().map(Result::unwrap).collect();
         assert!(seen.is_sorted_by(|a, b| a.version < b.version), "{seen:?}");
-        // The put that met the dead leader is of the other key, so no change of this key was made twice.
         let values: Vec<u8> = seen.into_iter().map(|change| change.value.unwrap()[0]).collect();
         assert_eq!(values, Vec::from_iter(0..40));
     });
