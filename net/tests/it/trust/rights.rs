@@ -24,7 +24,17 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::own(1), token: u64::MAX }) });
     vec![
         (&[ReadLogs], vec![R::read(P, .., Level::Local), R::query(P, "?", Level::Local)]),
-        (&[AppendLogs], vec![R::append(P, "x"), R::open_session(P, SessionKey(1))]),
+        (
+            &[AppendLogs],
+            vec![
+                R::append(P, "x"),
+                R::open_session(P, SessionKey(1)),
+                operate(
+                    P,
+                    Operation::CloseSession { key: SessionKey(3), session: tidelog_types::SessionId(1) },
+                ),
+            ],
+        ),
         (
             &[ReadLogs, AppendLogs, OwnLogs, Observe],
             vec![
@@ -41,7 +51,7 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(P, Operation::Trim { before: at, by: tidelog::Authority::Force }),
                 operate(P, Operation::SetCursor { name: cursor, at, expiry: None, by: Default::default() }),
                 operate(P, Operation::DeleteCursor { name: cursor, by: Default::default() }),
-                operate(P, Operation::TakeOver { key: SessionKey(2), token: None }),
+                operate(P, Operation::TakeOver { key: SessionKey(2), token: None, window: 0 }),
                 operate(P, Operation::Seal { by: tidelog::Authority::Force }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
                 command(Command::alter_log(log, None, LogSpec { partitions: 2, ..LogSpec::default() })),
