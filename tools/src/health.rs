@@ -67,6 +67,9 @@ fn advice(kind: &str) -> &'static str {
             "Start it, or restart it if it hangs. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
         }
         "under_replicated" => "Stop no further node until the replicas have caught up.",
+        "state_missing" => {
+            "Run the program with the state machine on these nodes, or on others. If the state is obsolete, run `tidelog partition forget-state`."
+        }
         "restoring" => "Repeat `tidelog restore` if it was interrupted.",
         "no_answer" => "Check --cluster and --cluster-name.",
         "stray_address" => "Take it out of --cluster.",
@@ -139,6 +142,7 @@ impl Health {
             let (nodes, text) = describe(weak.len(), &weak, "with too few replicas in sync");
             findings.push(Finding::new(Severity::Warning, "under_replicated", nodes, text, 0));
         }
+        findings.extend(view.missing_states());
         findings.extend(view.differences());
         findings.sort_by_key(|finding| finding.severity);
         Health {
@@ -191,7 +195,11 @@ pub(crate) fn obstacle_to_stop(lines: &[Line], node: NodeId) -> Option<String> {
     // A silent node may have the only replica of a partition.
     let is_known = view.up.get(&node).is_some_and(|status| status.has_all_shards());
     let all = needing.len() + if is_known { 0 } else { view.unseen() };
-    (all > 0).then(|| describe(all, &needing, "would have no working majority").1)
+    let last = Vec::from_iter(view.partitions.values().filter(|it| it.copies().eq([node])));
+    let without_state = || describe(last.len(), &last, "would have no working copy of the state").1;
+    (all > 0)
+        .then(|| describe(all, &needing, "would have no working majority").1)
+        .or_else(|| (!last.is_empty()).then(without_state))
 }
 
 /// Describes `all` partitions, of which some are known. Also returns their voters that do not work.
@@ -219,11 +227,18 @@ struct Partition<'a> {
     status: &'a PartitionStatus,
     /// The voters that answer and can write. If there is a leader, they are also in sync with it.
     working: Vec<NodeId>,
+    /// The voters that lack the state of the partition's state machine.
+    stateless: Vec<NodeId>,
 }
 
 impl Partition<'_> {
     fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.status.voters.iter().chain(&self.status.outgoing).copied()
+    }
+
+    /// The working voters that have everything.
+    fn copies(&self) -> impl Iterator<Item = NodeId> {
+        self.working.iter().copied().filter(|node| !self.stateless.contains(node))
     }
 
     fn working_among(&self, voters: &[NodeId], without: Option<NodeId>) -> usize {
@@ -262,6 +277,9 @@ impl<'a> View<'a> {
                 .filter(|(_, it)| it.damaged > 0 || it.excluded)
                 .map(|(node, it)| (node, it.partition)),
         );
+        let lacking = BTreeSet::from_iter(
+            view.replicas().filter(|(_, it)| it.lacks_state).map(|(node, it)| (node, it.partition)),
+        );
         for (_, status) in Vec::from_iter(view.replicas()) {
             // A replica that the map lacks belongs to a log that was deleted.
             let exists = status.replicas > 0 || status.partition == PartitionId::CORE;
@@ -277,7 +295,9 @@ impl<'a> View<'a> {
                         && status.followers.iter().all(|follower| follower.node != *node || follower.in_sync)
                 };
                 let working = status.voters.iter().chain(&status.outgoing).copied().filter(works).collect();
-                view.partitions.insert(status.partition, Partition { status, working });
+                let lacks = |node: &NodeId| lacking.contains(&(*node, status.partition));
+                let stateless = status.voters.iter().copied().filter(lacks).collect();
+                view.partitions.insert(status.partition, Partition { status, working, stateless });
             }
         }
         view
@@ -324,6 +344,20 @@ impl<'a> View<'a> {
             old.partition
         );
         Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
+    }
+
+    /// Finds the partitions that have too few copies of their state, because voters lack it.
+    fn missing_states(&self) -> Option<Finding> {
+        let is_short = |it: &&Partition<'_>| {
+            !it.stateless.is_empty() && it.copies().count() < it.status.replicas as usize
+        };
+        let short = Vec::from_iter(self.partitions.values().filter(is_short));
+        let fewest = short.iter().map(|it| it.copies().count()).min()?;
+        let nodes = BTreeSet::from_iter(short.iter().flat_map(|it| it.stateless.iter().copied()));
+        let (_, text) =
+            describe(short.len(), &short, &format!("without a copy of the state on {}", nodes_text(&nodes)));
+        let severity = if fewest == 0 { Severity::Error } else { Severity::Warning };
+        Some(Finding::new(severity, "state_missing", nodes, text, 0))
     }
 
     /// The reason why a node does not serve.
@@ -482,6 +516,19 @@ pub(crate) mod tests {
         assert_eq!(found(&lines)[0], "unavailable nodes 2, 3", "node 1 still believes that it leads");
         stop(&mut lines[0]);
         assert!(Health::of(&lines).findings[0].text.contains("2 on no node that answers"));
+    }
+
+    #[test]
+    fn a_voter_without_the_state_is_no_copy() {
+        let mut lines = cluster();
+        lines[2].status.partitions[0].lacks_state = true;
+        assert_eq!(found(&lines), ["state_missing node 3"]);
+        assert_eq!(obstacle_to_stop(&lines, NodeId(1)), None);
+        lines[1].status.partitions[0].lacks_state = true;
+        assert!(obstacle_to_stop(&lines, NodeId(1)).unwrap().contains("no working copy of the state"));
+        assert!(Health::of(&lines).serves());
+        lines[0].status.partitions[0].lacks_state = true;
+        assert!(!Health::of(&lines).serves());
     }
 
     /// `status` exited with 0 in both cases.

@@ -5,6 +5,7 @@
 use crate::access::AccountChange;
 use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec, OrphanPartition};
 use crate::groups::Assignment;
+use crate::machines::MachineReport;
 use crate::map::{Map, Members};
 use crate::plan::{Planned, Site};
 use crate::query::LogView;
@@ -213,6 +214,15 @@ pub enum Command {
     },
     /// Gives the ids of partitions a random start in a new era. Only the core's leader sends it.
     Draw(u64),
+    /// A node says for which partitions it runs a state machine. Only nodes send it.
+    ReportMachines {
+        /// The node.
+        node: NodeId,
+        /// Its statements.
+        reports: Vec<(PartitionId, MachineReport)>,
+    },
+    /// Ends the protection of a partition's state, until a replica reports a state machine again.
+    ForgetState(PartitionId),
 }
 
 impl Command {
@@ -268,6 +278,8 @@ impl Command {
                 | Command::Skip(_)
                 | Command::CreateLog { .. }
                 | Command::AlterLog { expected: Some(_), .. }
+                | Command::GrowLog { expected: Some(_), .. }
+                | Command::SealLog { .. }
                 | Command::DeleteLog { .. }
         )
     }
@@ -276,7 +288,11 @@ impl Command {
     pub fn is_report(&self) -> bool {
         matches!(
             self,
-            Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_) | Command::Attained(_)
+            Command::Report(_)
+                | Command::ReportDisk { .. }
+                | Command::Confirm(_)
+                | Command::Attained(_)
+                | Command::ReportMachines { .. }
         )
     }
 
@@ -292,7 +308,7 @@ impl Command {
             !items.is_empty()
         }
         let counts = match &mut self {
-            Command::ReportDisk { node, .. } => *node == from,
+            Command::ReportDisk { node, .. } | Command::ReportMachines { node, .. } => *node == from,
             Command::Report(items) => {
                 any_left(items, |(id, members)| members.voters.contains(&from) || has_replica(*id))
             }
@@ -321,6 +337,7 @@ impl Command {
             Command::Assign(items) => items.truncate(ITEMS_MAX),
             Command::Confirm(items) => items.truncate(ITEMS_MAX),
             Command::Attained(items) => items.truncate(ITEMS_MAX),
+            Command::ReportMachines { reports, .. } => reports.truncate(ITEMS_MAX),
             Command::CreateLog { sites, .. }
             | Command::AlterLog { sites, .. }
             | Command::GrowLog { sites, .. } => {

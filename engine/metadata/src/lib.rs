@@ -40,6 +40,7 @@ mod history;
 mod ids;
 mod keys;
 mod leases;
+mod machines;
 mod map;
 mod order;
 mod pages;
@@ -65,6 +66,7 @@ pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
+pub use machines::{MachineReport, Machines};
 pub use map::{Map, Members, NodeMarks, directory_tag};
 pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, Planned, Site, plan};

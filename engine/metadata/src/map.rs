@@ -14,6 +14,7 @@ use crate::catalog::{Catalog, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
 use crate::ids::{Fate, IdSource, PartitionIds};
+use crate::machines::{MachineReport, Machines};
 use crate::order::{Order, Reason};
 use crate::pages::Pages;
 use crate::plan::Planned;
@@ -183,7 +184,8 @@ impl Map {
         let mut table = Table::default();
         for view in &told.partitions {
             let (members, reported, replicas) = (plain(&view.members), view.reported, view.replicas);
-            table.insert(view.partition, Held { members, reported, replicas, ..Held::default() });
+            let machines = view.machines.clone();
+            table.insert(view.partition, Held { members, reported, replicas, machines, ..Held::default() });
         }
         let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
         let marks = |view: &NodeView| {
@@ -396,6 +398,11 @@ impl Map {
         2 * (self.zone_mates(voters).max().unwrap_or(0) + 1) < voters.len()
     }
 
+    /// Whether a partition feeds a state machine, and the node is known to run none for it.
+    pub fn is_plain(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.held(partition).is_some_and(|held| held.machines.is_plain(node))
+    }
+
     /// Whether the node has left the cluster.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.gone.contains(&node)
@@ -488,6 +495,20 @@ impl Map {
                 Ok(()) => true,
                 Err(why) => return Outcome::Refused(why),
             },
+            Command::ReportMachines { node, reports } => {
+                let mut changed = false;
+                for (partition, report) in reports {
+                    changed |= self.note_machine(partition, node, report);
+                }
+                changed
+            }
+            Command::ForgetState(partition) => {
+                let Some(fed) = self.held(partition).map(|held| held.machines.fed) else {
+                    return Outcome::Refused(format!("the cluster has no partition {partition}"));
+                };
+                self.table.change(partition, |held| held.machines = Machines::default());
+                fed
+            }
             Command::Left(node) => self.leave(node),
             Command::Joined(node) => self.joining.remove(&node),
             Command::Admit { stated, replaces } => match self.admit(stated, replaces) {
@@ -565,6 +586,18 @@ impl Map {
             held.shrinks &= moves || held.has_spare_voters();
         });
         true
+    }
+
+    /// Applies a node's report about its state machine. Returns whether the map changed.
+    fn note_machine(&mut self, partition: PartitionId, node: NodeId, report: MachineReport) -> bool {
+        let counts = self.held(partition).is_some_and(|held| held.takes(node, report));
+        if counts {
+            self.table.change(partition, |held| {
+                held.machines.plain.retain(|node| !self.gone.contains(node));
+                held.machines.note(node, report);
+            });
+        }
+        counts
     }
 
     /// Starts a planned membership change, replacing any that is in progress. Returns whether the map changed.
@@ -654,6 +687,11 @@ impl Map {
         }
         if self.is_drained(to) {
             return refused(format!("node {to} is drained"));
+        }
+        if held.machines.is_loss(from, to) {
+            return refused(format!(
+                "partition {partition} feeds a state machine, and node {to} runs none for it: start the program that has it there, or choose another node"
+            ));
         }
         if self.is_full(to) && !held.members.has(to) {
             return refused(format!("the disk of node {to} is full: free space there first"));

@@ -47,6 +47,8 @@ pub enum Reason {
     Replaced(NodeId),
     /// The log's number of replicas was lowered.
     Surplus,
+    /// This node runs no state machine for the partition.
+    Plain(NodeId),
 }
 
 impl core::fmt::Display for Reason {
@@ -59,6 +61,7 @@ impl core::fmt::Display for Reason {
             Reason::Cancelled => f.write_str("the move is taken back"),
             Reason::Operator => f.write_str("an operator wants it"),
             Reason::Replaced(node) => write!(f, "node {node} has a new data directory"),
+            Reason::Plain(node) => write!(f, "node {node} runs no state machine for it"),
             Reason::Surplus => f.write_str("the partition has too many replicas"),
         }
     }

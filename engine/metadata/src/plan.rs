@@ -8,7 +8,8 @@
 //! 2. replicas on lost data directories, missing replicas, replicas on drained or leaving nodes, and those beyond a
 //!    lowered number of replicas. Partitions with the fewest good copies come first;
 //! 3. partitions whose replicas can be spread more evenly over the zones;
-//! 4. nodes whose loads differ by more than one replica. This waits for drains and for learners that are about to vote,
+//! 4. voters that lack their partition's state machine, while another node may have it;
+//! 5. nodes whose loads differ by more than one replica. This waits for drains and for learners that are about to vote,
 //!    which change the loads anyway.
 //!
 //! A partition that lacks a replica does not move for zones or loads: a member may be being replaced. Neither does
@@ -19,6 +20,8 @@
 //!
 //! A replica on a node that is down stays where it is, because the node may return with all its data. An operator
 //! drains or replaces a node that is gone for good.
+//!
+//! No copy of a state moves to a node that is known to run no state machine for it. A move that finds this out is cancelled.
 //!
 //! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
 //! unless it holds up a drain that another node could help with.
@@ -74,6 +77,7 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>, absent: &[NodeId]) -> Vec
     planner.end_learners();
     if !map.is_frozen() {
         planner.separate();
+        planner.leave_plain_nodes();
         if !planner.loads_change {
             planner.level();
         }
@@ -199,14 +203,17 @@ impl<'a> Planner<'a> {
         self.planned.push(Planned { partition, after, replaces, voters, learners, reason });
     }
 
-    /// Whether an open node could hold another replica of a partition.
-    fn can_hold(&self, partition: PartitionId, node: NodeId) -> bool {
-        !self.voters(partition).contains(&node) && self.has_room(partition, node)
+    /// Whether an open node could hold another replica of a partition, or the one of the node `from`.
+    fn can_hold(&self, partition: PartitionId, from: Option<NodeId>, node: NodeId) -> bool {
+        let is_loss = |from| self.map.held(partition).is_some_and(|held| held.machines.is_loss(from, node));
+        !self.voters(partition).contains(&node)
+            && self.has_room(partition, node)
+            && !from.is_some_and(is_loss)
     }
 
     /// Returns the fewest same-zone pairs that a new replica can lead to, or `None` if no node could hold one.
     fn fewest_pairs(&self, partition: PartitionId, without: Option<NodeId>) -> Option<usize> {
-        let places = self.open.iter().filter(|node| self.can_hold(partition, **node));
+        let places = self.open.iter().filter(|node| self.can_hold(partition, without, **node));
         places.map(|node| self.zone_pairs(partition, without, Some(*node))).min()
     }
 
@@ -219,10 +226,16 @@ impl<'a> Planner<'a> {
         let able = self
             .ring
             .preference(partition)
-            .filter(|node| self.has_time(*node) && self.can_hold(partition, *node));
+            .filter(|node| self.has_time(*node) && self.can_hold(partition, without, *node));
         let best = able.filter(|node| self.zone_pairs(partition, without, Some(*node)) == fewest);
-        // A node that has the log already comes first.
-        best.min_by_key(|node| (!learners.contains(node), self.loads.get(node).copied().unwrap_or(0)))
+        // A node that may have the state machine comes first, and then one that has the log already.
+        best.min_by_key(|node| {
+            (
+                self.map.is_plain(partition, *node),
+                !learners.contains(node),
+                self.loads.get(node).copied().unwrap_or(0),
+            )
+        })
     }
 
     /// Returns the node for a missing replica. If the partition has learners, it is one of them.
@@ -259,12 +272,25 @@ impl<'a> Planner<'a> {
                 }
                 _ => order.moved().0.iter().any(cannot),
             };
-            if stuck {
+            if stuck || self.wastes_copy(held, order) {
                 self.give(partition, Some(order), held.members.voters.clone(), Reason::Cancelled);
             } else if matches!(order.reason, Reason::Replaced(node) if map.is_lost(&order.to, node)) {
                 // The new directory is lost as well.
                 self.give(partition, Some(order), order.to.voters.clone(), order.reason);
             }
+        }
+    }
+
+    /// Whether an order would not have been given with the present knowledge of plain nodes.
+    fn wastes_copy(&self, held: &Held, order: &Order) -> bool {
+        let (machines, (come, go)) = (&held.machines, order.moved());
+        let Some(&from) = go.first().filter(|_| !machines.plain.is_empty()) else { return false };
+        let is_loss = |to: &NodeId| machines.is_loss(from, *to);
+        match order.reason {
+            Reason::Plain(_) => machines.among(&come) == 0,
+            Reason::Surplus => self.works(&order.from, from) && order.to.voters.iter().any(is_loss),
+            Reason::Drained(_) if come.is_empty() => !self.may_drop(from, held),
+            _ => come.iter().any(is_loss),
         }
     }
 
@@ -314,8 +340,13 @@ impl<'a> Planner<'a> {
         }
         self.loads_change = true;
         let worth = |node: &NodeId| {
-            let fitness =
-                (!map.is_lost(now, *node), self.is_up(*node), self.works(now, *node), !map.is_drained(*node));
+            let fitness = (
+                !map.is_lost(now, *node),
+                self.is_up(*node),
+                self.works(now, *node),
+                !held.machines.is_plain(*node),
+                !map.is_drained(*node),
+            );
             let load = self.loads.get(node).copied().unwrap_or(0);
             (fitness, self.zone_pairs(partition, Some(*node), None), std::cmp::Reverse(load))
         };
@@ -328,7 +359,8 @@ impl<'a> Planner<'a> {
     /// Whether a drained node gives up its replica of a partition even if no other node takes it.
     fn may_drop(&self, node: NodeId, held: &Held) -> bool {
         let forced = self.map.marks(node).is_some_and(|marks| marks.forced);
-        held.has_spare_voters() || forced && held.members.voters.len() > 1
+        let has_other_copy = |other: &NodeId| *other != node && !held.machines.is_plain(*other);
+        held.can_spare(node) || forced && held.members.voters.iter().any(has_other_copy)
     }
 
     /// Plans to replace a lost data directory by its node's new one. Returns false if there is none to replace.
@@ -381,7 +413,7 @@ impl<'a> Planner<'a> {
             return;
         }
         // An operator may have given the partition more replicas than its log asks for.
-        let has_place = !held.has_spare_voters() && self.fewest_pairs(partition, Some(from)).is_some();
+        let has_place = !held.can_spare(from) && self.fewest_pairs(partition, Some(from)).is_some();
         if !has_place && self.may_drop(from, held) {
             self.replace(partition, Some(from), None, Reason::Drained(from));
         } else if let Some(to) = self.place_for(partition, Some(from)) {
@@ -424,6 +456,23 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Moves a voter without a state machine to a node that may have one, unless that is worse for the zones.
+    fn leave_plain_nodes(&mut self) {
+        for (partition, held) in self.complete() {
+            let (voters, machines) = (&held.members.voters, &held.machines);
+            let better = |from: NodeId| {
+                let to = self.place_for(partition, Some(from)).filter(|to| !machines.is_plain(*to))?;
+                let spreads = self.zone_pairs(partition, Some(from), Some(to)) <= self.map.zone_pairs(voters);
+                (spreads && self.has_time(from) && !self.is_full()).then_some((from, to))
+            };
+            if let Some((from, to)) =
+                voters.iter().copied().filter(|it| machines.is_plain(*it)).find_map(better)
+            {
+                self.replace(partition, Some(from), Some(to), Reason::Plain(from));
+            }
+        }
+    }
+
     /// Moves replicas from the most to the least loaded nodes, until their loads differ by at most one.
     fn level(&mut self) {
         let mut free = self.complete();
@@ -449,6 +498,7 @@ impl<'a> Planner<'a> {
                     let voters = &held.members.voters;
                     voters.contains(from)
                         && !voters.contains(to)
+                        && !held.machines.is_loss(*from, *to)
                         && self.has_room(*partition, *to)
                         && self.zone_pairs(*partition, Some(*from), Some(*to)) <= self.map.zone_pairs(voters)
                 };

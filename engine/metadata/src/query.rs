@@ -8,6 +8,7 @@ use crate::history::{self, Change};
 use crate::ids::Fate;
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
+use crate::machines::Machines;
 use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
@@ -263,6 +264,8 @@ pub struct PartitionView {
     pub reported: bool,
     /// The change that is under way.
     pub order: Option<Order>,
+    /// Its state machines.
+    pub machines: Machines,
 }
 
 /// A node in an answer.
@@ -413,6 +416,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
                 members: held.members.clone(),
                 reported: held.reported,
                 order: map.order(partition).cloned(),
+                machines: held.machines.clone(),
             });
             let (partitions, next) = fitting(views);
             let next = next.map(|view| view.partition);

@@ -12,6 +12,8 @@ use tidelog_types::{NodeId, PartitionId};
 pub enum Stall {
     /// No other node is up, undrained and has room for the replicas of this drained node.
     NoPlace(NodeId),
+    /// The nodes that could take the replicas of this drained node run no state machine for them.
+    NoMachine(NodeId),
     /// Partitions lack replicas, and no node can take one.
     TooFewNodes,
     /// Partitions lack replicas, and balancing is off.
@@ -39,13 +41,18 @@ pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (Par
         }
         let lost = now.all().find(|node| map.is_lost(now, *node) && !map.is_drained(*node));
         let leaver = now.voters.iter().copied().find(|node| map.is_drained(*node));
-        let has_place =
-            || open.iter().any(|node| !now.voters.contains(node) && (now.has(*node) || !map.is_full(*node)));
+        let is_place =
+            |node: &&NodeId| !now.voters.contains(node) && (now.has(**node) || !map.is_full(**node));
+        let places = || open.iter().filter(is_place);
+        let has_place = || places().next().is_some();
         let learners = || now.learners.iter().copied().filter(|node| !map.is_drained(*node));
         match (lost, leaver) {
             _ if !held.reported => lost.or(leaver).map(|_| Stall::Unreported),
             (Some(node), _) if !is_up(node) => Some(Stall::Away(node)),
             (_, Some(node)) if !has_place() => Some(Stall::NoPlace(node)),
+            (_, Some(node)) if places().all(|to| held.machines.is_loss(node, *to)) => {
+                Some(Stall::NoMachine(node))
+            }
             _ if !held.lacks_voters() => None,
             _ if map.is_frozen() => Some(Stall::Frozen),
             _ if learners().any(is_up) => None,

@@ -1,6 +1,7 @@
 //! The table of live partitions, and the load that they put on each node.
 
 use crate::leases::era_of;
+use crate::machines::{MachineReport, Machines};
 use crate::map::{Members, directory_tag};
 use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,8 @@ pub struct Held {
     pub reported: bool,
     /// Whether it has yet to report the log's settings, or its deletion.
     pub pending: bool,
+    /// Its state machines.
+    pub machines: Machines,
     /// The eras in which the catalog last had the partition's settings, or newer ones.
     pub compared: Eras,
 }
@@ -70,6 +73,7 @@ impl Held {
             members,
             reported: true,
             pending: true,
+            machines: Machines::default(),
             compared: Eras { partition: Era(0), core: era_of(since) },
         }
     }
@@ -92,6 +96,11 @@ impl Held {
         self.initial.first().map(|(node, _)| *node)
     }
 
+    /// Whether a node's report would change this entry. Only members speak about replicas.
+    pub fn takes(&self, node: NodeId, report: MachineReport) -> bool {
+        self.machines.is_news(node, report) && self.members.has(node) != (report == MachineReport::Unknown)
+    }
+
     /// Whether it has fewer voters than it should.
     pub(crate) fn lacks_voters(&self) -> bool {
         self.members.voters.len() < self.replicas as usize
@@ -100,6 +109,12 @@ impl Held {
     /// Whether it has more voters than it needs.
     pub(crate) fn has_spare_voters(&self) -> bool {
         self.members.voters.len() > self.replicas as usize
+    }
+
+    /// Whether it has enough voters and copies of its state without this voter.
+    pub(crate) fn can_spare(&self, node: NodeId) -> bool {
+        let copies = self.machines.among(&self.members.voters);
+        self.has_spare_voters() && (self.machines.is_plain(node) || copies > self.replicas as usize)
     }
 }
 

@@ -346,7 +346,8 @@ pub struct PartitionStatus {
     pub snapshot: Index,
     /// The reason why the log does not begin later: `snapshot` or `log_start` (a newer one would free more),
     /// `apply`, `reader` or `backup` (a pin), `repair`, `follower N` (it is behind), `followers` (this node
-    /// does not lead, and must be able to), `no snapshot and no log start`.
+    /// does not lead, and must be able to), `state` (a state machine on another node may need the entries),
+    /// `no snapshot and no log start`.
     #[serde(default)]
     pub low_water_held_by: String,
     /// At a leader: how far each of the other replicas is behind.
@@ -363,6 +364,10 @@ pub struct PartitionStatus {
     pub durable: Index,
     /// The highest index that the state machine has applied, or `None` if the partition has no state machine.
     pub applied: Option<Index>,
+    /// The partition feeds a state machine, and this replica does not have the state: its node runs no state machine for it,
+    /// or the state is yet to come from a peer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_state: bool,
     /// Entries between this replica's high-water mark and the highest mark of any node. Programs that ask
     /// several nodes fill it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -14,7 +14,7 @@
 //! core would be idle beside one that leads two partitions.
 //!
 //! **Moves.** A replica that is to move to another node gets no leadership, because it would only have to transfer it
-//! again.
+//! again. Neither does one that lacks its partition's state machine.
 //!
 //! **Failures.** A node that did not take a partition over is not asked again until all others were. Each check that
 //! finds a failure doubles the wait for the next one, because clients wait during a transfer that fails.
@@ -181,7 +181,7 @@ impl LeaderBalancer {
     /// Whether `to` could take a partition over now, keeps its replica, and has not failed a transfer of it.
     fn is_open(&self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>, (id, to): Move) -> bool {
         !self.in_vain.contains(&(id, to))
-            && keeps_vote(view.map, (id, to))
+            && keeps_lead(view.map, (id, to))
             && view
                 .replicas
                 .find(id)
@@ -196,7 +196,7 @@ impl LeaderBalancer {
                 continue;
             }
             let open = |node: NodeId| !self.in_vain.contains(&(id, node));
-            let stays = replica.successor(clock, &|node| open(node) && keeps_vote(view.map, (id, node)));
+            let stays = replica.successor(clock, &|node| open(node) && keeps_lead(view.map, (id, node)));
             match stays.or_else(|| replica.successor(clock, &open)) {
                 Some(to) => moves.push((id, to)),
                 // All voters have failed, so the next check starts over.
@@ -258,9 +258,10 @@ impl LeaderBalancer {
     }
 }
 
-/// Whether a voter of a partition is to stay one, as far as the partition map says.
-fn keeps_vote(map: Option<&Map>, (id, node): Move) -> bool {
+/// Whether a voter of a partition is to stay one and is not plain, as far as the partition map says.
+fn keeps_lead(map: Option<&Map>, (id, node): Move) -> bool {
     map.and_then(|map| map.order(id)).is_none_or(|order| order.to.voters.contains(&node))
+        && !map.is_some_and(|map| map.is_plain(id, node))
 }
 
 /// Partitions that have the same voters.

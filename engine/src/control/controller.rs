@@ -7,6 +7,7 @@
 //!   operator can ask for ([`Moves`]).
 //! - It reports the members of its partition until the map has them ([`MemberReporter`]).
 //! - It writes the settings and the deletion of its log into the partition, and reports them too ([`Goals`]).
+//! - Every replica reports whether it has a state machine ([`MachineReporter`]).
 //! - Shard 0 reports whether the disk of the node is full, so that the node gets no new replicas then
 //!   ([`DiskReporter`]).
 //! - The core's own leader plans the next orders, and maintains the core's members ([`Planner`]). It also expires
@@ -19,7 +20,7 @@ use super::goals::{Goals, GoalsDue};
 use super::lease_keeper::LeaseKeeper;
 use super::moves::Moves;
 use super::planner::Planner;
-use super::reports::{DiskReporter, MemberReporter};
+use super::reports::{DiskReporter, MachineReporter, MemberReporter};
 use super::{
     Actions, CoreView, MemberChange, NEVER, Nodes, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet,
     ReplicaView,
@@ -52,6 +53,7 @@ pub(crate) struct Controller {
     leases: LeaseKeeper,
     moves: Moves,
     members: MemberReporter,
+    pub(crate) machines: MachineReporter,
     goals: Goals,
     disk: DiskReporter,
 }
@@ -70,6 +72,7 @@ impl Controller {
             leases: LeaseKeeper::default(),
             moves: Moves::default(),
             members: MemberReporter::default(),
+            machines: MachineReporter::default(),
             goals: Goals::default(),
             disk: DiskReporter::default(),
         }
@@ -81,6 +84,7 @@ impl Controller {
             self.report_at = now.after(REPORT_AFTER);
         }
         self.members.watch(partition);
+        self.machines.watch(now, partition);
         self.goals.watch(partition);
         self.hasten(now);
     }
@@ -104,14 +108,21 @@ impl Controller {
     /// Cancels all checks, because the shard stops.
     pub(crate) fn suspend(&mut self) {
         (self.lead_at, self.orders_at, self.report_at) = (NEVER, NEVER, NEVER);
+        self.machines = MachineReporter::default();
         self.goals = Goals::default();
     }
 
     /// The time of the next check.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let report_at = if self.members.is_idle() { NEVER } else { self.report_at };
-        Some(self.orders_at.min(report_at).min(self.lead_at).min(self.goals.deadline()))
-            .filter(|at| *at != NEVER)
+        Some(
+            self.orders_at
+                .min(report_at)
+                .min(self.lead_at)
+                .min(self.goals.deadline())
+                .min(self.machines.deadline()),
+        )
+        .filter(|at| *at != NEVER)
     }
 
     /// The changes of members that wait, as far as this shard sees them.
@@ -176,6 +187,7 @@ impl Controller {
         self.orders_at = NEVER;
         self.report_at = now.after(REPEAT_AFTER);
         self.goals = Goals::default(); // the first map has news for every partition
+        self.machines = MachineReporter::default();
     }
 
     /// Returns the proposals and the report that bring the logs and the catalog into agreement. `replicas` is `None`
@@ -197,6 +209,7 @@ impl Controller {
     pub(crate) fn leaders_are_due(&self, now: Monotonic) -> bool {
         self.goals_are_due(now)
             || self.orders_are_due(now)
+            || now >= self.machines.deadline()
             || now >= self.report_at && !self.members.is_idle()
     }
 
@@ -223,7 +236,7 @@ impl Controller {
         due.to_report.into_iter().for_each(|partition| self.members.watch(partition));
         self.orders_at = if self.moves.are_under_way() { clock.now.after(ORDERS_EVERY) } else { NEVER };
         let confirm = (!due.to_confirm.is_empty()).then_some(Command::Confirm(due.to_confirm));
-        Actions { changes: due.changes, commands: Vec::from_iter(confirm) }
+        Actions { changes: due.changes, commands: Vec::from_iter(confirm), to_ask: due.to_ask }
     }
 
     /// Returns the node to which a leader transfers its leadership instead of proposing a change.
@@ -238,7 +251,7 @@ impl Controller {
     ) -> Option<NodeId> {
         let stays = |node| change.keeps_vote(node);
         let tries = !stays(self.own) && self.moves.tries_transfer(change.partition(), leader.generation());
-        tries.then(|| leader.successor(clock, &stays)).flatten()
+        tries.then(|| leader.successor(clock, &|node| stays(node) && !change.is_plain(node))).flatten()
     }
 
     /// Records that a replica has refused a change. A later check returns the change again.

@@ -4,8 +4,8 @@ use super::{Nodes, PeerDirectories, ReplicaSet, ReplicaView};
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::{Bootstrapped, Member};
 use std::collections::BTreeMap;
-use tidelog_consensus::Configuration;
-use tidelog_metadata::{Command, Core, Goal, Map, Stated, Statement};
+use tidelog_consensus::{ChangeRefused, Configuration};
+use tidelog_metadata::{Command, Core, Goal, Map, Members, Stated, Statement};
 use tidelog_types::{
     Address, Clock, ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position,
 };
@@ -147,6 +147,18 @@ impl ReplicaView for FakeReplica {
     }
     fn bytes_to_copy(&self) -> Option<u64> {
         Some(self.bytes)
+    }
+    fn has_machine(&self) -> bool {
+        false
+    }
+    fn check_copies(
+        &self,
+        _: Clock,
+        _: &Members,
+        _: &Map,
+        _: &dyn Fn(NodeId) -> bool,
+    ) -> Result<(), ChangeRefused> {
+        Ok(())
     }
     fn attained(&self) -> Option<Goal> {
         Some(self.attained)

@@ -45,7 +45,7 @@ pub(crate) use view::{Nodes, ReplicaSet, ReplicaView};
 
 use std::time::Duration;
 use tidelog_metadata::Command;
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
 
 /// The deadline when nothing needs a check until something changes.
 const NEVER: Monotonic = Monotonic(u64::MAX);
@@ -62,4 +62,6 @@ pub(crate) struct Actions {
     pub(crate) changes: Vec<MemberChange>,
     /// Commands for the core's log. Each may be lost.
     pub(crate) commands: Vec<Command>,
+    /// Partitions whose leaders are to ask the members about their copies of the state.
+    pub(crate) to_ask: Vec<PartitionId>,
 }

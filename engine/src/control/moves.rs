@@ -28,6 +28,8 @@ enum Obstacle {
     Unconnected(NodeId),
     /// The node has not nearly caught up with the log.
     Behind(NodeId),
+    /// Too few usable copies of the state would remain, for this reason.
+    Copies(String),
     /// The replica has refused the change, for this reason.
     Refused(String),
 }
@@ -40,6 +42,8 @@ pub(crate) struct MemberChange {
     next: Members,
     /// The joined nodes whose data directories enter the configuration.
     joined_nodes: Vec<JoinedNode>,
+    /// The nodes that lack the state machine. They would give a leadership back.
+    plain: Vec<NodeId>,
 }
 
 impl MemberChange {
@@ -49,7 +53,7 @@ impl MemberChange {
         next: Members,
         joined_nodes: Vec<JoinedNode>,
     ) -> Self {
-        MemberChange { partition, now, next, joined_nodes }
+        MemberChange { partition, now, next, joined_nodes, plain: Vec::new() }
     }
 
     pub(crate) fn partition(&self) -> PartitionId {
@@ -59,6 +63,10 @@ impl MemberChange {
     /// Whether a node votes before and after the change.
     pub(super) fn keeps_vote(&self, node: NodeId) -> bool {
         self.now.voters.contains(&node) && self.next.voters.contains(&node)
+    }
+
+    pub(super) fn is_plain(&self, node: NodeId) -> bool {
+        self.plain.contains(&node)
     }
 
     /// The change as the protocol takes it.
@@ -76,6 +84,8 @@ pub(super) struct Due {
     pub(super) to_confirm: Vec<(PartitionId, u64)>,
     /// Partitions whose members the map does not have.
     pub(super) to_report: Vec<PartitionId>,
+    /// Partitions whose step waits for copies of the state.
+    pub(super) to_ask: Vec<PartitionId>,
 }
 
 /// The next step of one partition.
@@ -144,6 +154,15 @@ impl Moves {
             if progress.obstacle.is_some() {
                 continue;
             }
+            // The replica enforces this. It is checked here too, so that the core's consent is the last thing to wait for.
+            let is_connected = |node| nodes.runs_on(node).is_some();
+            if let Err(ChangeRefused::Copies { why, .. }) =
+                replica.check_copies(clock, &next, map, &is_connected)
+            {
+                progress.obstacle = Some(Obstacle::Copies(why));
+                due.to_ask.push(partition);
+                continue;
+            }
             if order.needs_consent(&now, &next) {
                 progress.obstacle = Some(Obstacle::Core);
                 if clock.now >= progress.ask_at {
@@ -156,7 +175,8 @@ impl Moves {
             let is_new = |node: &NodeId| !now.has(*node) || now.directory(*node) != next.directory(*node);
             let joined_nodes =
                 next.all().filter(is_new).filter_map(|node| joined_node_in(map, node)).collect();
-            let step = MemberChange { partition, now, next, joined_nodes };
+            let plain = now.all().filter(|node| map.is_plain(partition, *node)).collect();
+            let step = MemberChange { partition, now, next, joined_nodes, plain };
             match begins.filter(|_| is_large) {
                 Some(node) => {
                     let repairs = matches!(order.reason, Reason::Missing | Reason::Replaced(_));
@@ -218,11 +238,15 @@ impl Moves {
                 Obstacle::Core => "an answer of the consistent core".to_owned(),
                 Obstacle::Unconnected(node) => format!("a connection to node {node}"),
                 Obstacle::Behind(node) => format!("node {node} to catch up with the log"),
+                Obstacle::Copies(why) => format!("a usable copy of the state ({why})"),
                 Obstacle::Refused(why) => format!("its leader to accept it ({why})"),
             };
             let command = match (obstacle, map.order(*partition).map(|order| order.reason)) {
                 (Obstacle::Unconnected(node) | Obstacle::Behind(node), None | Some(Reason::Replaced(_))) => {
                     format!("tidelog member remove {node}")
+                }
+                (Obstacle::Copies(_), Some(Reason::Replaced(_) | Reason::Cancelled)) => {
+                    "tidelog cluster health".to_owned()
                 }
                 (Obstacle::Core, _) | (_, None | Some(Reason::Replaced(_) | Reason::Cancelled)) => {
                     "tidelog recover plan".to_owned()

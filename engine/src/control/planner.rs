@@ -96,7 +96,7 @@ impl Planner {
             let sites = presence.into_iter().filter(|(node, _)| members.has(*node)).map(site).collect();
             commands.extend(self.plan_moves(now, map, &sites, &absent));
         }
-        Actions { changes, commands }
+        Actions { changes, commands, to_ask: Vec::new() }
     }
 
     /// Returns the presence of each present or initial member, and the time for which it has been unfit for a replica.

@@ -1,14 +1,14 @@
 //! The reports of a shard to the consistent core. A report may be lost, so it is repeated until the map shows it.
 
-use super::{ORDERS_EVERY, REPEAT_AFTER, ReplicaSet, ReplicaView};
-use std::collections::BTreeMap;
+use super::{NEVER, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet, ReplicaView};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_metadata::{Command, Map};
-use tidelog_types::{Monotonic, PartitionId, Position};
+use tidelog_metadata::{Command, ITEMS_MAX, MachineReport, Map};
+use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The maximum number of partitions in one report.
 const REPORTED_MAX: usize = 256;
-/// The maximum number of doublings of the time between two reports of the disk.
+/// The maximum number of doublings of the time between two reports of the disk, or of a state machine.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// Reports the members of the partitions that this shard leads.
@@ -54,6 +54,64 @@ impl MemberReporter {
             true
         });
         ((!reports.is_empty()).then_some(Command::Report(reports)), again)
+    }
+}
+
+/// Reports for which partitions this shard runs a state machine.
+#[derive(Debug, Default)]
+pub(crate) struct MachineReporter {
+    /// Partitions about which the map may be wrong, each with the number of its reports and the time of the next one.
+    open: BTreeMap<PartitionId, (u32, Monotonic)>,
+    /// The partitions for which this process has had a plain replica. Reports of earlier processes are withdrawn, because
+    /// the program may have changed.
+    plain: BTreeSet<PartitionId>,
+    check_at: Option<Monotonic>,
+}
+
+impl MachineReporter {
+    /// Includes a partition in the checks, until the map is right about this node.
+    pub(crate) fn watch(&mut self, now: Monotonic, partition: PartitionId) {
+        self.open.entry(partition).or_default();
+        self.check_at = Some(self.deadline().min(now.after(REPORT_AFTER)));
+    }
+
+    pub(super) fn deadline(&self) -> Monotonic {
+        self.check_at.unwrap_or(NEVER)
+    }
+
+    /// Returns the report that is due. `replicas` is `None` while the WAL is closed.
+    pub(crate) fn check(
+        &mut self,
+        now: Monotonic,
+        node: NodeId,
+        map: &Map,
+        replicas: Option<&impl ReplicaSet>,
+    ) -> Option<Command> {
+        self.check_at.filter(|at| now >= *at)?;
+        self.check_at = Some(now.after(REPEAT_AFTER));
+        let (replicas, mut reports) = (replicas?, Vec::new());
+        self.plain.retain(|partition| map.held(*partition).is_some());
+        self.open.retain(|&partition, (sent, repeat_at)| {
+            let Some(held) = map.held(partition) else { return false };
+            let report = match replicas.find(partition).map(ReplicaView::has_machine) {
+                Some(true) => MachineReport::Runs,
+                Some(false) => {
+                    self.plain.extend(held.machines.fed.then_some(partition));
+                    MachineReport::Plain
+                }
+                None if self.plain.contains(&partition) => return false,
+                None => MachineReport::Unknown,
+            };
+            let is_news = held.takes(node, report);
+            if is_news && now >= *repeat_at && reports.len() < ITEMS_MAX {
+                (*repeat_at, *sent) =
+                    (now.after(REPEAT_AFTER * (1 << *sent)), (*sent + 1).min(DOUBLINGS_MAX));
+                reports.push((partition, report));
+            }
+            is_news
+        });
+        self.check_at = self.open.values().map(|(_, at)| now.after(REPORT_AFTER).max(*at)).min();
+        (!reports.is_empty()).then_some(Command::ReportMachines { node, reports })
     }
 }
 

@@ -50,6 +50,11 @@ impl Stalls {
                     format!("another node that is up and has room for the replicas of node {node}"),
                     if map.leaves(node) { add.to_owned() } else { format!("tidelog node undrain {node}") },
                 ),
+                Stall::NoMachine(node) => (
+                    "no_machine",
+                    format!("another node that runs the state machines of the replicas on node {node}"),
+                    if map.leaves(node) { add.to_owned() } else { format!("tidelog node undrain {node}") },
+                ),
                 Stall::TooFewNodes => (
                     "too_few_nodes",
                     "a node that is up and has room for a missing replica".into(),

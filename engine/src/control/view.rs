@@ -4,7 +4,7 @@ use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::view::NodeView;
-use tidelog_consensus::{Configuration, JoinedNode};
+use tidelog_consensus::{ChangeRefused, Configuration, JoinedNode};
 use tidelog_metadata::{Goal, Map, Members, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
@@ -29,6 +29,16 @@ pub(crate) trait ReplicaView {
     fn bytes_to_copy(&self) -> Option<u64>;
     /// The committed settings and deletion, or `None` while damage hides them.
     fn attained(&self) -> Option<Goal>;
+    /// Whether this node runs a state machine for the partition.
+    fn has_machine(&self) -> bool;
+    /// Checks that this leader knows of enough usable copies of the state among the `next` members.
+    fn check_copies(
+        &self,
+        clock: Clock,
+        next: &Members,
+        map: &Map,
+        is_connected: &dyn Fn(NodeId) -> bool,
+    ) -> Result<(), ChangeRefused>;
 
     /// The committed members of a partition that this replica leads, or `None` while they change.
     fn led_members(&self) -> Option<Members> {

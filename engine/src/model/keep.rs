@@ -56,6 +56,8 @@ pub(crate) enum HeldBy {
     /// This node is not the leader, so it does not know the progress of the other replicas. If it is elected, it must
     /// be able to send them the entries that they lack.
     Followers,
+    /// This replica has no state machine, and no copy of the state is known to have the entries.
+    State,
 }
 
 impl fmt::Display for HeldBy {
@@ -66,6 +68,7 @@ impl fmt::Display for HeldBy {
             HeldBy::LogStart => f.write_str("log_start"),
             HeldBy::Apply => f.write_str("apply"),
             HeldBy::Reader => f.write_str("reader"),
+            HeldBy::State => f.write_str("state"),
             HeldBy::Repair => f.write_str("repair"),
             HeldBy::Follower(node) => write!(f, "follower {node}"),
             HeldBy::Followers => f.write_str("followers"),

@@ -63,6 +63,26 @@ pub enum PeerBody {
     Snapshot(SnapshotMessage),
     /// A command of this node to the consistent core, for its leader. Its bytes travel beside this.
     Command,
+    /// A question about the receiver's copy of the state machine's state, or its answer.
+    Copy {
+        /// The time of the question on the clock of the node that asks.
+        asked: tidelog_types::Monotonic,
+        /// The answer, or `None` in the question.
+        copy: Option<StateCopy>,
+    },
+}
+
+/// A replica's statement about its copy of the state machine's state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StateCopy {
+    /// Its node runs no state machine for the partition.
+    Plain,
+    /// Its state machine has stopped, or hangs.
+    Stopped,
+    /// Its state is being opened, fetched, rebuilt or caught up.
+    Incomplete,
+    /// Its state machine works. Its own disk gives the state up to this committed entry, also after a restart.
+    Usable(Index),
 }
 
 /// A message about the file of a snapshot. The node that needs the file asks for one piece after the other.

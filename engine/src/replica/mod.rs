@@ -11,6 +11,7 @@
 //! | [`Applier`] | the state machine, and the appends that wait for their answers |
 //! | [`ReadQueue`] | reads that wait for a proof, an entry or the state machine |
 //! | [`Repairer`] | requests for damaged entries, and the peers' denials |
+//! | [`Copies`] | the other members' answers about their copies of the state |
 //! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
 //!
 //! [`PartitionReplica`] connects them with the protocol, the WAL and the network. This file takes time and the reports
@@ -40,6 +41,7 @@
 mod applier;
 mod apply_share;
 mod context;
+pub(crate) mod copies;
 pub(crate) mod core_machine;
 mod early;
 mod extent;
@@ -84,6 +86,7 @@ use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::ReadFor;
 use applier::Applier;
+use copies::Copies;
 use core_machine::CoreMachine;
 use early::EarlyRequests;
 use log_writer::{LogWriter, Source};
@@ -140,6 +143,7 @@ pub(crate) struct PartitionReplica {
     early: EarlyRequests,
     repairer: Rare<Repairer>,
     retainer: Retainer,
+    copies: Rare<Copies>,
     /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
     read_again_at: Option<Monotonic>,
     marks: Arc<SharedMarks>,
@@ -176,6 +180,7 @@ impl PartitionReplica {
             early: EarlyRequests::default(),
             repairer: Rare::default(),
             retainer: Retainer::new(keep.of(id), clock.now),
+            copies: Rare::default(),
             read_again_at: None,
             marks,
             shown: None,
@@ -349,6 +354,9 @@ impl PartitionReplica {
         self.settle(cx, Source::None);
         self.look_after_transfer(cx);
         self.transfer_if_stalled(cx);
+        if self.replica.environment().is_plain {
+            copies::tick_plain(self, cx);
+        }
         self.end_reads(cx);
         self.resume_early(cx);
         self.seek_repair(cx);
@@ -699,6 +707,11 @@ impl PartitionReplica {
         self.replica.environment().lacks_state
     }
 
+    /// Records whether the partition feeds a state machine on any node.
+    pub(crate) fn set_fed(&mut self, fed: bool) {
+        self.replica.environment_mut().is_plain = fed && self.applier.machine().is_none();
+    }
+
     /// Tells the protocol whether there is a state machine, and whether it lacks a snapshot.
     fn note_machine(&mut self) {
         if !self.replica.is_marking() {
@@ -710,13 +723,23 @@ impl PartitionReplica {
     // --- snapshots and retention ----------------------------------------------------------------------------
 
     fn view(&self) -> View<'_> {
-        View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer }
+        View {
+            replica: &self.replica,
+            applier: &self.applier,
+            repairer: &self.repairer,
+            copies: &self.copies,
+        }
     }
 
     fn retainer_and_view(&mut self) -> (&mut Retainer, View<'_>) {
         (
             &mut self.retainer,
-            View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer },
+            View {
+                replica: &self.replica,
+                applier: &self.applier,
+                repairer: &self.repairer,
+                copies: &self.copies,
+            },
         )
     }
 
@@ -886,7 +909,12 @@ impl PartitionReplica {
             tracing::info!(partition = %id, start = ?entry.control, "a later log start is proposed");
             self.settle(cx, Source::None);
         }
-        let view = View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer };
+        let view = View {
+            replica: &self.replica,
+            applier: &self.applier,
+            repairer: &self.repairer,
+            copies: &self.copies,
+        };
         let reader = || cx.reads.first_for_clients(id);
         if let Some(first) = self.retainer.next_low_water(view, now, reader) {
             self.replica.raise_low_water(first, &mut cx.scratch.effects);

@@ -9,7 +9,7 @@
 //! - **Shard heartbeats** replace the heartbeats of the individual partition.
 
 use super::log_writer::Source;
-use super::{Context, Heard, PartitionReplica};
+use super::{Context, Heard, PartitionReplica, copies};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{Ends, PeerBody, PeerMessage, SnapshotMessage};
 use crate::request::Request;
@@ -66,6 +66,10 @@ impl PartitionReplica {
             }
             let bytes = message.records.pop().unwrap_or_default();
             cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
+            return true;
+        }
+        if let PeerBody::Copy { asked, copy } = message.message {
+            copies::hear(self, cx, (Member { node: from, added: message.ends.from }, asked, copy));
             return true;
         }
         if message.message == PeerBody::Command {

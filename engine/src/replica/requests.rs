@@ -5,7 +5,7 @@ use super::early::EarlyRequest;
 use super::log_writer::Source;
 use super::stall::Stall;
 use super::transfer::{Transfer, WAITING_MAX, reason};
-use super::{Asked, Context, PartitionReplica, Waiter};
+use super::{Asked, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
@@ -217,7 +217,13 @@ impl PartitionReplica {
     ) -> Result<(), ChangeRefused> {
         // The peers of a quiesced partition are heard only through shard heartbeats.
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
-        let changed = self.replica.change(cx.clock, change, &mut cx.scratch.effects);
+        let (members, connected) =
+            ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
+        let copies = copies::check(self, cx.clock.now, members, cx.catalog, &connected);
+        let changed = self.replica.change_if(cx.clock, change, copies, &mut cx.scratch.effects);
+        if matches!(changed, Err(ChangeRefused::Copies { .. })) {
+            copies::ask(self, cx);
+        }
         match changed {
             Ok(position) if position.index <= self.replica.marks().high_water => {
                 cx.respond(origin, Ok(Reply::Reconfigured { position }));
@@ -245,6 +251,13 @@ impl PartitionReplica {
 
     /// Handles an operator's statement that this replica no longer belongs to the partition.
     fn forget(&mut self, cx: &mut Context<'_>, origin: Origin) {
+        if copies::is_last(self, cx.catalog) {
+            let (node, id) = (self.replica.member().node, self.id);
+            let why = format!(
+                "node {node} keeps its replica of partition {id}, because no member runs its state machine. `tidelog partition forget-state {id}` gives the state up"
+            );
+            return cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
+        }
         if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
             cx.respond(origin, Ok(Reply::Forgotten));
             return self.settle(cx, Source::None);

@@ -17,6 +17,7 @@
 //! until the peer has nearly caught up. This takes long for a large state, so the limit is a higher one.
 
 use super::applier::Applier;
+use super::copies::Copies;
 use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
 use super::machine::Machine;
@@ -71,6 +72,7 @@ pub(super) struct View<'a> {
     pub(super) replica: &'a Replica,
     pub(super) applier: &'a Applier,
     pub(super) repairer: &'a Repairer,
+    pub(super) copies: &'a Rare<Copies>,
 }
 
 impl Retainer {
@@ -101,6 +103,9 @@ impl Retainer {
             return Some(soon);
         }
         let Some(machine) = view.machine() else {
+            if view.replica.environment().is_plain && view.replica.is_leader() {
+                return Some(soon);
+            }
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
         let reached = view.applier.reached();
@@ -206,6 +211,9 @@ impl Retainer {
         hold(view.applier.applied(view.replica).next(), HeldBy::Apply);
         if let Some(at) = reader {
             hold(at, HeldBy::Reader);
+        }
+        if view.replica.environment().is_plain {
+            hold(view.copies.needed(), HeldBy::State);
         }
         if view.replica.is_alone() {
             return first;
@@ -539,6 +547,7 @@ mod tests {
             replica: &replica,
             applier: &Applier::new(None, Index(10)),
             repairer: &Repairer::default(),
+            copies: &Rare::NONE,
         };
         test(Retainer::new(keep, NOW), view);
     }
@@ -577,8 +586,13 @@ mod tests {
             }
             log.snapshot_mark(Position::new(Index(covered), Generation(1)));
         });
-        View { replica: &replica, applier: &Applier::new(None, Index(10)), repairer: &Repairer::default() }
-            .may_go()
+        View {
+            replica: &replica,
+            applier: &Applier::new(None, Index(10)),
+            repairer: &Repairer::default(),
+            copies: &Rare::NONE,
+        }
+        .may_go()
     }
 
     #[test]
@@ -609,7 +623,13 @@ mod tests {
             let range = DamagedRange { first, last, generation: Generation(1) };
             replica.damaged(CLOCK, range, &mut Default::default());
             (2..=3).for_each(|peer| repairer.note_lacked(&replica, NodeId(peer), first));
-            View { replica: &replica, applier: &Applier::new(None, Index(10)), repairer: &repairer }.may_go()
+            View {
+                replica: &replica,
+                applier: &Applier::new(None, Index(10)),
+                repairer: &repairer,
+                copies: &Rare::NONE,
+            }
+            .may_go()
         };
         assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [5, 1, 1].map(Index));
     }

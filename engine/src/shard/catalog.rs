@@ -38,7 +38,7 @@ impl From<Mark> for Position {
 pub(super) enum CatalogStep {
     /// Begins an initial replica.
     Begin(PartitionId),
-    /// Starts a replica whose origin the WAL has lost.
+    /// Stores an origin that the WAL has lost or that has changed, and starts a replica that has waited for it.
     Wake(PartitionId),
     Mark(Mark),
     Drop(PartitionId),
@@ -50,7 +50,7 @@ pub(super) enum Presence {
     /// The partition belongs to another shard of the node.
     OtherShard,
     Absent,
-    /// The WAL has state of the partition, but not its origin.
+    /// The WAL has state of the partition, but not the origin that the catalog has.
     Dormant,
     Present,
 }

@@ -88,10 +88,10 @@ impl Count {
         if !replica.is_leader() {
             return;
         }
-        let mut in_sync = 1;
+        let is_copy = |node| members.is_voter(node) && !map.is_some_and(|map| map.is_plain(id, node));
+        let mut in_sync = usize::from(!replica.environment().is_plain);
         for follower in replica.followers() {
-            in_sync +=
-                usize::from(members.is_voter(follower.node) && is_in_sync(id, replica, &follower, liveness));
+            in_sync += usize::from(is_copy(follower.node) && is_in_sync(id, replica, &follower, liveness));
             let peer = self.peer(follower.node);
             peer.lag_entries += replica.marks().high_water.get().saturating_sub(follower.matched.get());
             peer.lag_bytes += lag_bytes(replica, &follower);

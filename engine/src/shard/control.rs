@@ -6,15 +6,15 @@ use super::open_wal::split;
 use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView, sites};
 use crate::mailbox::origin::Origin;
 use crate::model::view::{NodeView, ShardEvent};
-use crate::replica::PartitionReplica;
 use crate::replica::schedule::Partitions;
+use crate::replica::{PartitionReplica, copies};
 use crate::request::Request;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{Configuration, Health};
+use tidelog_consensus::{ChangeRefused, Configuration, Health};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Core, Goal, Map};
+use tidelog_metadata::{Command, Core, Goal, Map, Members};
 use tidelog_types::{Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
@@ -45,12 +45,20 @@ impl Shard {
         }
         self.node.map.iter().for_each(|map| self.transport.follow_map(map));
         self.controller.hasten(self.clock.now);
-        if let (Some(open), Some(map)) = (self.state.open(), &self.node.map) {
+        if let Some(map) = &self.node.map {
             // In a new era the core may have lost anything.
-            let changed =
-                map.changes_since(before.map.as_deref().filter(|old| old.era() == map.era())).into_iter();
-            let led = changed.filter(|id| open.replicas.partitions.led(*id).is_some());
-            led.for_each(|id| self.controller.note_entry(id));
+            let known = before.map.as_deref().filter(|old| old.era() == map.era());
+            for id in map.changes_since(known).into_iter().filter(|id| self.options.is_here(*id)) {
+                let local = self.state.open().and_then(|open| open.replicas.partitions.get(id));
+                if local.is_some_and(ReplicaView::is_leader) {
+                    self.controller.note_entry(id);
+                }
+                if local.is_some_and(ReplicaView::has_machine)
+                    || map.held(id).is_some_and(|it| it.machines.fed)
+                {
+                    self.controller.machines.watch(self.clock.now, id);
+                }
+            }
         }
         let own = self.options.node;
         let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
@@ -118,6 +126,10 @@ impl Shard {
     fn tend_leaders(&mut self, io: &mut dyn Io, map: &Map) {
         let now = self.clock.now;
         self.pursue_goals(io, map);
+        let replicas = self.state.open().map(|open| &open.replicas.partitions);
+        if let Some(report) = self.controller.machines.check(now, self.options.node, map, replicas) {
+            self.command_core(io, &report);
+        }
         if self.controller.orders_are_due(now) {
             self.carry_out_orders(io, map);
         }
@@ -216,7 +228,12 @@ impl Shard {
         self.perform(io, actions);
     }
 
-    fn perform(&mut self, io: &mut dyn Io, Actions { changes, commands }: Actions) {
+    fn perform(&mut self, io: &mut dyn Io, Actions { changes, commands, to_ask }: Actions) {
+        for id in to_ask {
+            self.with_replicas(io, |replicas, cx| {
+                replicas.partitions.get_mut(id).into_iter().for_each(|leader| copies::ask(leader, cx));
+            });
+        }
         changes.into_iter().for_each(|change| self.propose_members(io, change));
         commands.iter().for_each(|command| self.command_core(io, command));
     }
@@ -304,6 +321,20 @@ impl ReplicaView for PartitionReplica {
         let first = replica.marks().low_water;
         let needs_snapshot = first > Index(1) && replica.log().snapshot() != Position::ZERO;
         (!needs_snapshot).then(|| replica.log().bytes_from(first))
+    }
+
+    fn has_machine(&self) -> bool {
+        self.applied_end().is_some()
+    }
+
+    fn check_copies(
+        &self,
+        clock: Clock,
+        next: &Members,
+        map: &Map,
+        is_connected: &dyn Fn(NodeId) -> bool,
+    ) -> Result<(), ChangeRefused> {
+        copies::check(self, clock.now, (&next.voters, &next.learners), Some(map), is_connected)
     }
 
     fn attained(&self) -> Option<Goal> {

@@ -13,11 +13,16 @@ use tidelog_protocol::frame::Reader;
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{Incarnation, LogName, NodeId, PartitionId};
 
+/// The bit for [`PartitionOrigin::fed`] in the first byte of the encoding.
+const FED: u8 = 0x80;
+
 /// The name and the initial replicas of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct PartitionOrigin {
     pub(super) log: LogName,
     pub(super) number: u32,
+    /// Whether the partition feeds a state machine. This part of an origin follows the catalog.
+    pub(super) fed: bool,
     /// The preferred leader is first. A data directory of the bootstrap has the incarnation 0.
     initial: Box<[(NodeId, Incarnation)]>,
 }
@@ -29,15 +34,20 @@ impl PartitionOrigin {
     /// The origin of the consistent core, or `None` for any other partition.
     pub(super) fn of_core(placement: &InitialPlacement, id: PartitionId) -> Option<PartitionOrigin> {
         let initial = placement.replicas(id)?.iter().map(|node| (*node, Incarnation(0))).collect();
-        Some(PartitionOrigin { log: LogName::default(), number: 0, initial })
+        Some(PartitionOrigin { log: LogName::default(), number: 0, fed: false, initial })
     }
 
     /// The origin of a partition in the catalog.
     pub(super) fn listed(map: &Map, id: PartitionId) -> Option<PartitionOrigin> {
         let held = map.held(id)?;
         let log = map.log(held.log)?.name.as_str().parse().ok()?;
-        PartitionOrigin { log, number: held.number, initial: held.initial.iter().copied().collect() }
-            .checked()
+        PartitionOrigin {
+            log,
+            number: held.number,
+            fed: held.machines.fed,
+            initial: held.initial.iter().copied().collect(),
+        }
+        .checked()
     }
 
     fn checked(self) -> Option<PartitionOrigin> {
@@ -89,8 +99,11 @@ impl PartitionOrigin {
     /// Appends the encoding (`docs/formats/identity.md`), which never begins with 0.
     fn encode(&self, out: &mut Vec<u8>) {
         const _: () = assert!(LogName::BYTES_MAX <= u8::MAX as usize);
-        const _: () = assert!(VOTERS_MAX <= u8::MAX as usize);
-        out.extend([self.initial.len() as u8, self.log.as_str().len() as u8]);
+        const _: () = assert!(VOTERS_MAX < FED as usize);
+        out.extend([
+            self.initial.len() as u8 | if self.fed { FED } else { 0 },
+            self.log.as_str().len() as u8,
+        ]);
         out.extend(self.number.to_le_bytes());
         for (node, directory) in &self.initial {
             out.extend(node.get().to_le_bytes());
@@ -102,13 +115,14 @@ impl PartitionOrigin {
     /// Decodes an origin from untrusted bytes, and returns the bytes after it.
     pub(super) fn decode(bytes: &[u8]) -> Option<(PartitionOrigin, &[u8])> {
         let (&[count, name_bytes], rest) = bytes.split_first_chunk()?;
+        let (count, fed) = (count & !FED, count & FED != 0);
         let (own, rest) = rest.split_at_checked(4 + 16 * usize::from(count) + usize::from(name_bytes))?;
         let mut r = Reader::new(own);
         let number = r.u32().ok()?;
         let initial = (0..count).map(|_| Some((NodeId(r.u64().ok()?), Incarnation(r.u64().ok()?))));
         let initial = initial.collect::<Option<_>>()?;
         let log = r.text(name_bytes.into(), "name of a log").ok()?.parse().ok()?;
-        Some((PartitionOrigin { log, number, initial }.checked()?, rest))
+        Some((PartitionOrigin { log, number, fed, initial }.checked()?, rest))
     }
 
     /// Begins a partition's state in a checkpoint: with its origin, or with 0 if the WAL holds none.
@@ -135,7 +149,7 @@ mod tests {
     #[test]
     fn an_origin_names_directories_and_survives_a_checkpoint() {
         let initial = [(NodeId(4), Incarnation(44)), (NodeId(2), Incarnation(0))].into();
-        let origin = PartitionOrigin { log: "orders".parse().unwrap(), number: 7, initial };
+        let origin = PartitionOrigin { log: "orders".parse().unwrap(), number: 7, fed: true, initial };
         assert!(origin.begins_on((NodeId(4), Incarnation(44))) && origin.prefers(NodeId(4)));
         assert!(!origin.begins_on((NodeId(2), Incarnation(22))), "a directory that replaced the named one");
         assert_eq!(origin.configuration().voters(), [NodeId(2), NodeId(4)]);

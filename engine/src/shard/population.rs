@@ -39,8 +39,13 @@ impl Shard {
             let Some(open) = self.state.open_mut() else { return Ok(()) };
 
             if let Some(map) = &self.node.map {
+                let is_outdated = |id| {
+                    let stored = open.replicas.origins.get(&id).map(|origin| origin.fed);
+                    stored.zip(map.held(id)).is_some_and(|(fed, held)| fed != held.machines.fed)
+                };
                 open.catalog.follow(map, |id| match self.options.is_here(id) {
                     false => Presence::OtherShard,
+                    true if is_outdated(id) => Presence::Dormant,
                     true if id == PartitionId::CORE => Presence::Present,
                     true => open.replicas.presence(id),
                 });
@@ -107,7 +112,7 @@ impl Shard {
         Some(())
     }
 
-    /// Starts a dormant replica with the origin from the catalog. Returns `false` if the WAL has no room.
+    /// Stores the origin from the catalog, and starts a dormant replica. Returns `false` if the WAL has no room.
     fn wake(&mut self, io: &mut dyn Io, id: PartitionId) -> Result<bool, Error> {
         let Some(open) = self.state.open_mut() else { return Ok(false) };
         let Some(origin) = open.catalog.map().and_then(|map| PartitionOrigin::listed(map, id)) else {
@@ -117,6 +122,10 @@ impl Shard {
             return Ok(false);
         }
         open.replicas.origins.insert(id, origin.clone());
+        if let Some(replica) = open.replicas.partitions.get_mut(id) {
+            replica.set_fed(origin.fed);
+            open.replicas.touched.insert(id);
+        }
         let own = (self.options.node, open.replicas.directory());
         let restored = open.replicas.dormant.remove(&id);
         let restored =

@@ -38,7 +38,7 @@ impl Starter<'_> {
         let config = replica_config(self.options, id, origin.configuration(), io.random());
         let replica = Replica::new(config, restored, self.clock);
         let machine = self.machines.make(self.options, self.cluster, &origin.name(id));
-        self.assemble(id, replica, machine)
+        self.assemble((id, origin), replica, machine)
     }
 
     /// Makes a replica from the state that the WAL had. `others` receives the completions that arrive meanwhile.
@@ -63,17 +63,23 @@ impl Starter<'_> {
         let mut fg = Foreground::new(io);
         open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica)?;
         others.extend(fg.finish());
-        let mut partition = self.assemble(id, replica, machine);
+        let mut partition = self.assemble((id, origin), replica, machine);
         partition
             .damage_at_opening(self.clock, &self.report.map_or(String::new(), |report| place(report, id)));
         Ok(partition)
     }
 
-    fn assemble(&self, id: PartitionId, mut replica: Replica, machine: Option<Machine>) -> PartitionReplica {
+    fn assemble(
+        &self,
+        (id, origin): (PartitionId, &PartitionOrigin),
+        mut replica: Replica,
+        machine: Option<Machine>,
+    ) -> PartitionReplica {
         replica.environment_mut().expects_settings = id != PartitionId::CORE;
         let marks = self.table.hold(id);
         marks.note_cluster(self.cluster);
         let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
+        partition.set_fed(origin.fed);
         if self.excluded {
             partition.observe(self.clock.now, Observation::Excluded);
         }

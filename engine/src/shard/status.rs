@@ -82,6 +82,7 @@ impl Shard {
                         needs_snapshot: needs.map(|peer| peer.node).collect(),
                         durable: marks.durable,
                         applied: p.applied(),
+                        lacks_state: crate::replica::copies::is_lacking(p),
                         lag: None,
                         last: replica.marks().last,
                         last_generation: replica.log().last().generation,

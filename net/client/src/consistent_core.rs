@@ -140,6 +140,12 @@ impl ConsistentCore {
         self.command(Command::Move { partition, from, to })
     }
 
+    /// Declares that a partition no longer feeds a state machine, so that moves, trims and backups stop protecting its state.
+    /// A replica that still runs a state machine reports it again.
+    pub fn forget_state(&self, partition: PartitionId) -> Pending<u64> {
+        self.command(Command::ForgetState(partition))
+    }
+
     /// Cancels the move of a partition.
     pub fn cancel_move(&self, partition: PartitionId) -> Pending<u64> {
         self.command(Command::Cancel(partition))

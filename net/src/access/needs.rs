@@ -139,6 +139,7 @@ fn of_command(command: Command) -> Need {
         Command::Remove { .. } => admin("remove a node"),
         Command::Move { .. } | Command::Cancel(_) | Command::Freeze(_) => admin("direct moves"),
         Command::NameOrphans { .. } => admin("name orphans"),
+        Command::ForgetState(_) => admin("give up a state"),
         Command::Skip(_) => admin("skip an entry"),
         Command::Account { .. } => admin("change rights or quotas"),
         Command::Report(_)
@@ -154,6 +155,7 @@ fn of_command(command: Command) -> Need {
         | Command::Bootstrap { .. }
         | Command::Admit { .. }
         | Command::Confirm(_)
+        | Command::ReportMachines { .. }
         | Command::Attained(_) => nobody("send a command of the nodes"),
     }
 }

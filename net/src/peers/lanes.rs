@@ -127,7 +127,9 @@ impl Lanes {
             return room;
         }
         let kind = match message.message {
-            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => FrameKind::Fetched,
+            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command | PeerBody::Copy { .. } => {
+                FrameKind::Fetched
+            }
             PeerBody::Raft(_) => FrameKind::Append,
         };
         let bulk = Bulk { kind, slots, records: message.records, record_bytes: records };

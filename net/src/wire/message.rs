@@ -6,10 +6,10 @@
 //! payload are its records. The last one has the rest.
 
 use bytes::Bytes;
-use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage};
+use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage, StateCopy};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_protocol::frame::{Reader, WireError};
-use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
+use tidelog_types::{Generation, Incarnation, Index, Monotonic, PartitionId, Position, WallMs};
 
 /// Length of a message.
 pub const SLOT_BYTES: usize = 64;
@@ -42,6 +42,7 @@ const NO_SNAPSHOT: u8 = 23;
 const READ_INDEX: u8 = 24;
 const READ_INDEX_REPLY: u8 = 25;
 const COMMAND: u8 = 26;
+const COPY: u8 = 27;
 
 /// A message's code, its flag, its generation and its words.
 type Fields = (u8, bool, Generation, [u64; 5]);
@@ -122,6 +123,16 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
             PeerBody::Repair(repair) => repair_fields(repair),
             PeerBody::Snapshot(message) => snapshot_fields(message),
             PeerBody::Command => (COMMAND, false, Generation::ZERO, [0; 5]),
+            PeerBody::Copy { asked, copy } => {
+                let (code, reach) = match copy {
+                    None => (0, 0),
+                    Some(StateCopy::Plain) => (1, 0),
+                    Some(StateCopy::Stopped) => (2, 0),
+                    Some(StateCopy::Incomplete) => (3, 0),
+                    Some(StateCopy::Usable(reach)) => (4, reach.0),
+                };
+                (COPY, false, Generation::ZERO, [asked.0, code, reach, 0, 0])
+            }
         },
     )
 }
@@ -251,6 +262,17 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         }
         NO_SNAPSHOT => (PeerBody::Snapshot(SnapshotMessage::Lacking), generation.0 | a | b | c | d | e),
         COMMAND => (PeerBody::Command, generation.0 | a | b | c | d | e),
+        COPY => {
+            let copy = match (b, c) {
+                (0, 0) => None,
+                (1, 0) => Some(StateCopy::Plain),
+                (2, 0) => Some(StateCopy::Stopped),
+                (3, 0) => Some(StateCopy::Incomplete),
+                (4, _) => Some(StateCopy::Usable(Index(c))),
+                _ => return Err(WireError::Field("copy of a state")),
+            };
+            (PeerBody::Copy { asked: Monotonic(a), copy }, generation.0 | d | e)
+        }
         MISSING => {
             let promised = Generation(b);
             let missing = Repair::Missing { generation, first: Index(a), damaged: granted, promised };

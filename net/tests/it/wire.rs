@@ -87,7 +87,7 @@ prop_compose! {
 
 fn message() -> impl Strategy<Value = PeerBody> {
     let generation = any::<u64>().prop_map(Generation);
-    (0..23, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
+    (0..25, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
         |(kind, generation, last, [a, b, c, round], granted)| {
             PeerBody::Raft(match kind {
                 0 => Message::Free(Free::PreVote { generation, last }),
@@ -140,6 +140,11 @@ fn message() -> impl Strategy<Value = PeerBody> {
                 }
                 19 => return PeerBody::Snapshot(SnapshotMessage::Lacking),
                 20 => return PeerBody::Command,
+                23 => {
+                    use tidelog::internal::transport::StateCopy::{Incomplete, Plain, Stopped, Usable};
+                    let copy = [Plain, Stopped, Incomplete, Usable(Index(c))].get(b as usize % 5).copied();
+                    return PeerBody::Copy { asked: tidelog_types::Monotonic(a), copy };
+                }
                 _ => Message::Asserting(Asserting::HeartbeatReply {
                     generation,
                     round,
@@ -246,7 +251,7 @@ proptest! {
                 PeerBody::Repair(repair) => matches!(repair, Repair::Fetched { .. } | Repair::Base),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Piece { .. }),
                 PeerBody::Command => true,
-                PeerBody::Raft(_) => false,
+                PeerBody::Raft(_) | PeerBody::Copy { .. } => false,
             };
             prop_assert_eq!(alone.is_ok(), bulk);
         }

@@ -148,7 +148,10 @@ impl Backup<'_> {
         let held = each(REQUESTS_MAX, holding).await?;
         self.progress.stage("copying", held.iter().flatten().map(|held| held.bytes).sum());
         let saving = held.iter().map(async |held| match held {
-            Some(held) => unless_deleted(self.save(held).await),
+            Some(held) => {
+                let fed = core.map().held(held.remote.id).is_some_and(|it| it.machines.fed);
+                unless_deleted(self.save(held, fed).await)
+            }
             None => Ok(None),
         });
         let (mut saved, mut logs) = (each(COPIES_MAX, saving).await?.into_iter(), Vec::new());
@@ -226,12 +229,19 @@ impl Backup<'_> {
         Ok(Held { bytes: cursors.iter().find(|it| it.offset == missing).map_or(0, |it| it.bytes), ..held })
     }
 
-    async fn save(&self, held: &Held) -> Result<SavedPartition> {
+    /// `fed` says that the partition feeds a state machine. Its leader may not know that yet.
+    async fn save(&self, held: &Held, fed: bool) -> Result<SavedPartition> {
         let remote = &held.remote;
         let state = match &held.state {
             Some(state) => Some(state.clone()),
             None => repeat(is_lost, || self.save_state(held)).await?,
         };
+        if fed && state.is_none() && held.bounds.end > Offset::ZERO {
+            return Err(Error::Refused(format!(
+                "{} feeds a state machine, and its leader runs none: run the backup again",
+                remote.subject
+            )));
+        }
         let mut now = remote.describe().await?;
         held.check_era(now.bounds.era)?;
         let bounds = Bounds { start: held.bounds.start, ..now.bounds };

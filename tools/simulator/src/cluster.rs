@@ -285,7 +285,7 @@ impl Cluster {
         if let Some((operation, moment)) = crash {
             self.world.crash_at(id, operation, moment);
         }
-        let (machines, journal) = (self.profile.machines, node.journal.clone());
+        let (machines, journal) = (self.profile.has_machines(id), node.journal.clone());
         let factory = || -> tidelog::MachineFactory {
             let journal = journal.clone();
             Box::new(move |partition| machines.then(|| journal.machine(partition.id)))
@@ -350,7 +350,7 @@ impl Cluster {
                         id,
                         boots,
                         partitions,
-                        self.profile.states.loser == Some(id),
+                        self.profile.states.loser == Some(id) || self.profile.states.is_plain(id),
                         handing.handles_with(handings).seeded(id << 32 | boots),
                         random,
                     )
@@ -562,7 +562,7 @@ impl Cluster {
     fn may_go(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
-        let start = if self.profile.machines { Index(1) } else { replica.log_start() };
+        let start = if self.profile.has_machines(id) { Index(1) } else { replica.log_start() };
         let snapshot = replica.log().snapshot().index.next();
         // A log with settings keeps its records up to its start.
         let kept = if replica.state().settings_version().is_some() { replica.log_start() } else { snapshot };

@@ -25,6 +25,14 @@ pub(crate) struct States {
     pub(crate) retries: bool,
     /// The node whose states on disk are lost at a start or found damaged now and then.
     pub(crate) loser: Option<u64>,
+    /// The nodes from this id on run no state machines.
+    pub(crate) plain_from: Option<u64>,
+}
+
+impl States {
+    pub(crate) fn is_plain(&self, node: u64) -> bool {
+        self.plain_from.is_some_and(|first| node >= first)
+    }
 }
 
 /// The kind of a [`Step`].
@@ -82,6 +90,8 @@ struct Noted {
     disk: BTreeMap<PartitionId, (State, State)>,
     /// The partitions whose snapshots fail.
     refused: Vec<PartitionId>,
+    /// Whether state machines stop instead of opening.
+    stops: bool,
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -104,7 +114,17 @@ impl Journal {
     pub(crate) fn new(states: States, node: u64, seed: u64) -> Journal {
         let (seed, (steps, disk, refused, counts)) = (seed ^ node << 48, Default::default());
         let (loses, random) = (states.loser == Some(node), Random::new(seed));
-        Journal(Arc::new(Mutex::new(Noted { states, loses, seed, random, steps, disk, refused, counts })))
+        Journal(Arc::new(Mutex::new(Noted {
+            states,
+            loses,
+            seed,
+            random,
+            steps,
+            disk,
+            refused,
+            stops: false,
+            counts,
+        })))
     }
 
     /// Takes the steps since the last call.
@@ -127,6 +147,12 @@ impl Journal {
     #[cfg(test)]
     pub(crate) fn refuse_snapshots(&self, partition: PartitionId) {
         self.lock().refused.push(partition);
+    }
+
+    /// Makes every later state machine stop instead of opening, or ends that.
+    #[cfg(test)]
+    pub(crate) fn set_stops(&self, stops: bool) {
+        self.lock().stops = stops;
     }
 
     /// Prepares for a new process. A state on disk may have lost what was not flushed.
@@ -197,6 +223,9 @@ impl Reporter {
 
 impl StateMachine for Reporter {
     fn open(&mut self) -> Result<Stored> {
+        if self.journal.lock().stops {
+            return Err(MachineError::StopPartition("its volume is missing".into()));
+        }
         self.hesitate(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();

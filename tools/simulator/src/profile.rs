@@ -260,7 +260,7 @@ impl Profile {
         }
     }
 
-    /// Draws the kinds of state machines. In some clusters one node loses its states.
+    /// Draws the kinds of state machines. In some clusters one node loses its states, or the last nodes have none.
     pub(crate) fn draw_states(&mut self, random: &mut Random) {
         // The node needs a peer that has the state, and room for its snapshot.
         let has_peers =
@@ -271,7 +271,11 @@ impl Profile {
             delay_max: Duration::from_micros([0, 200, 2_000, 20_000][random.below(4) as usize]),
             retries: random.coin(),
             loser: random.pick(&self.nodes).copied().filter(|_| has_peers && random.coin()),
+            plain_from: None,
         };
+        if self.machines && has_peers && self.states.loser.is_none() && random.below(3) != 0 {
+            self.states.plain_from = self.nodes.last().copied();
+        }
     }
 
     /// In some clusters the consistent core of one node fails now and then.
@@ -294,6 +298,11 @@ impl Profile {
     /// Whether the log `default` removes old records.
     pub(crate) const fn has_retention(&self) -> bool {
         self.retention.age.is_some() || self.retention.bytes.is_some()
+    }
+
+    /// Whether the replicas on a node have state machines.
+    pub(crate) fn has_machines(&self, node: u64) -> bool {
+        self.machines && !self.states.is_plain(node)
     }
 
     /// Shards of a node.

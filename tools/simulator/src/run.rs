@@ -102,6 +102,8 @@ struct Run {
     closing: bool,
     /// The processes, as (node, boot), whose disk was seen to record the bootstrap.
     bootstrapped: BTreeSet<(u64, u64)>,
+    /// The partition, configuration, voters and learners of a request that the operator sends once more.
+    repeated_change: Option<(u64, u64, Vec<u64>, Vec<u64>)>,
     /// Machines whose disk is not their node's own.
     impostors: BTreeMap<u64, identity::Impostor>,
     /// The hostile member, while it is active.
@@ -196,6 +198,7 @@ impl Run {
             habits: None,
             outlived: hostile::Outlived::default(),
             undecided: false,
+            repeated_change: None,
             stalls_outlived: 0,
             segments: segments::Segments::default(),
         }

@@ -48,13 +48,18 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn over_this_test() -> Watch {
+        Watch::with_extra(Duration::ZERO)
+    }
+
+    /// Watches a test that is meant to run for this long.
+    pub(crate) fn with_extra(time: Duration) -> Watch {
+        let limit = WHOLE_TEST + time;
         let (test_lives, ended) = std::sync::mpsc::channel();
         let name = std::thread::current().name().unwrap_or("a test").to_owned();
         std::thread::spawn(move || {
-            if ended.recv_timeout(WHOLE_TEST) == Err(RecvTimeoutError::Timeout) {
+            if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
                 // Write directly, because the harness holds back the output of print macros until the test ends.
-                let words =
-                    format!("error: {name} has not ended after {WHOLE_TEST:?}: this test program ends\n");
+                let words = format!("error: {name} has not ended after {limit:?}: this test program ends\n");
                 let _ = std::io::stderr().write_all(words.as_bytes());
                 kill_children();
                 std::process::abort();

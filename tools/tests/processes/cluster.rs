@@ -80,6 +80,11 @@ impl Cluster {
         Cluster { addresses, places, running, _dir: None, _watch: Watch::over_this_test() }
     }
 
+    /// Raises the time limit of the whole test.
+    pub(crate) fn allow(&mut self, time: std::time::Duration) {
+        self._watch = Watch::with_extra(time);
+    }
+
     /// Writes the configuration of one more node, which is not an initial member.
     pub(crate) fn prepare_joined_node(&mut self) -> u64 {
         let id = self.places.len() as u64 + 1;

@@ -36,6 +36,7 @@ mod shards;
 mod silence;
 mod slow;
 mod stalled;
+mod states;
 mod transfer;
 mod tune;
 

@@ -122,6 +122,14 @@ pub enum ChangeRefused {
     /// The leader's log is damaged: a replica that leaves may have the only good copy. Ask again.
     #[error("the log of the leader is damaged, and is being repaired: ask again")]
     Damaged,
+    /// Too few of the new voters have a usable copy of the state machine's state. The shard judges this.
+    #[error("too few usable copies of the state would remain: {why}")]
+    Copies {
+        /// The replica that has none, and the reason.
+        why: String,
+        /// Whether it may get one.
+        may_pass: bool,
+    },
 }
 
 impl ChangeRefused {
@@ -134,6 +142,7 @@ impl ChangeRefused {
             | ChangeRefused::NoMajority
             | ChangeRefused::Damaged => true,
             ChangeRefused::Behind { learns, .. } => *learns,
+            ChangeRefused::Copies { may_pass, .. } => *may_pass,
             ChangeRefused::NotLeader { .. } | ChangeRefused::Other { .. } | ChangeRefused::Invalid(_) => {
                 false
             }

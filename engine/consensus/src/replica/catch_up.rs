@@ -58,6 +58,8 @@ impl Replica {
         if self.environment.has_state_machine && covered >= self.log.base().index {
             // The peer can then use the snapshot that exists.
             start = start.min(covered);
+        } else if self.environment.is_plain {
+            start = start.min(self.log.base().index);
         }
         let start = start.max(removed);
         // The requester knows that its removed entries were committed. This replica may not know that yet.

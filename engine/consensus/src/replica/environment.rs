@@ -18,4 +18,7 @@ pub struct Environment {
     /// Whether that state machine is behind the log's base, and waits for a peer's snapshot. The replica does not stand
     /// for election meanwhile.
     pub lacks_state: bool,
+    /// Whether the partition feeds a state machine, but not on this node. That state may need every entry which this log
+    /// keeps, so no base leaves one out.
+    pub is_plain: bool,
 }

@@ -88,6 +88,20 @@ impl Replica {
         change: &Change,
         effects: &mut Effects,
     ) -> Result<Position, ChangeRefused> {
+        self.change_if(clock, change, Ok(()), effects)
+    }
+
+    /// Like [`Self::change`], with the caller's own verdict.
+    ///
+    /// # Errors
+    /// That verdict, if the protocol has no reason to refuse.
+    pub fn change_if(
+        &mut self,
+        clock: Clock,
+        change: &Change,
+        verdict: Result<(), ChangeRefused>,
+        effects: &mut Effects,
+    ) -> Result<Position, ChangeRefused> {
         let Change { expect, ref voters, ref learners, ref joined_nodes, renews } = *change;
         let State::Leader(leader) = &self.state else {
             return Err(ChangeRefused::NotLeader { hint: self.contact.leader() });
@@ -134,7 +148,7 @@ impl Replica {
         if !Configuration::new(voters.clone()).is_won(ready) {
             return Err(ChangeRefused::NoMajority);
         }
-        Ok(self.configure(clock, next, effects))
+        verdict.map(|()| self.configure(clock, next, effects))
     }
 
     /// Whether a member has nearly all of this leader's log, and was heard recently.

@@ -48,6 +48,7 @@ fn answer(changed: &Result<Position, ChangeRefused>) -> String {
         Err(ChangeRefused::Behind { node, .. }) => format!("refused behind {node}"),
         Err(ChangeRefused::NoMajority) => "refused no-majority".into(),
         Err(ChangeRefused::Damaged) => "refused damaged".into(),
+        Err(ChangeRefused::Copies { .. }) => "refused copies".into(),
     }
 }
 

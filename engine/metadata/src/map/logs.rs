@@ -111,7 +111,8 @@ impl Map {
     /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
     fn shape(&mut self, mut log: LogInfo, spec: LogSpec, sites: &Sites) -> Result<LogInfo, LogRefusal> {
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
-        let hosts: Vec<_> = self.hosts(sites).collect();
+        let is_plain = |node| log.partitions.iter().any(|partition| self.is_plain(partition, node));
+        let hosts: Vec<_> = self.hosts(sites).map(|(node, unfit)| (node, (unfit, is_plain(node)))).collect();
         let added = self.check_shape(&log, spec, hosts.len())?;
         let exhausted = || LogRefusal::TooManyPartitions { wanted: added.into(), free: 0 };
         let first = (added > 0).then(|| self.ids.take(added).ok_or_else(exhausted)).transpose()?;

@@ -577,3 +577,24 @@ fn a_move_to_a_full_disk_gives_way_to_a_drain() {
     let mut of_drained = cluster.map.orders().filter(|(_, order)| order.from.has(drained));
     assert!(of_drained.all(|(_, order)| !order.to.has(NodeId(5))));
 }
+
+#[test]
+fn a_plain_voter_makes_way_for_a_copy_and_no_copy_makes_way_for_it() {
+    use crate::MachineReport::{Plain, Runs};
+    let mut cluster = Cluster::new(3, 4, 3);
+    for (node, report) in [(1, Runs), (3, Plain)] {
+        let reports = (0..4).map(|id| (PartitionId(id), report)).collect();
+        cluster.map.apply(Command::ReportMachines { node: NodeId(node), reports });
+    }
+    assert_eq!(cluster.settle(), 0);
+    cluster.join(4);
+    assert_eq!((cluster.settle(), cluster.loads()[&NodeId(3)]), (4, 0));
+    cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
+    assert_eq!(cluster.settle(), 0);
+    assert!(stalls(&cluster.map, &cluster.sites).contains_key(&Stall::NoMachine(NodeId(1))));
+    for node in [1, 2, 4].map(NodeId) {
+        cluster.map.apply(Command::Remove { node, force: true });
+    }
+    cluster.settle();
+    assert!(cluster.map.all().all(|(_, held)| held.machines.among(&held.members.voters) == 1));
+}

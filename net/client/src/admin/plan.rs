@@ -113,6 +113,9 @@ pub struct PartitionPlan {
     /// The highest index known to be committed. Entries up to it are kept, as far as the chosen log reaches. Later
     /// entries may have been committed without any survivor knowing it.
     pub committed_to: u64,
+    /// Whether the partition feeds a state machine, and neither a survivor nor the chosen log can give its state.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub loses_state: bool,
     /// The first damaged entry of the newest log that has one, if the partition has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged: Option<DamagedEntry>,
@@ -146,6 +149,16 @@ pub(super) fn end(replica: &PartitionStatus) -> Position {
 pub(super) fn keeps(replica: &PartitionStatus) -> Option<Position> {
     let Some(damage) = &replica.damage else { return Some(end(replica)) };
     Some(Position::new(damage.index.prev(), damage.generation_before?))
+}
+
+/// Whether the state of a state machine survives if this replica is chosen. The replica has the state, or its log goes on from
+/// the first entry or from a replica that has.
+fn keeps_state(chosen: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
+    let joins = |p: &PartitionStatus| {
+        let kept = keeps(p).unwrap_or(end(p));
+        !p.lacks_state && Some(kept) <= keeps(chosen) && kept.index.next() >= chosen.low_water
+    };
+    !chosen.lacks_state || chosen.low_water.get() <= 1 || replicas.iter().any(|(_, p)| joins(p))
 }
 
 /// Whether the configuration of a replica names a node.
@@ -231,10 +244,19 @@ impl PartitionPlan {
             .iter()
             .find(|&&(node, p)| may_lead(node, p) && (left_behind.contains(&node) || is_apart(node, p)));
         let there = |node: u64| replicas.iter().any(|(there, _)| *there == node);
+        // A state stands for all removed records, so it weighs more than the end of the log.
         // Among equal logs prefer an undamaged voter, because the other survivors ask it first.
         let able = replicas.iter().filter(|(_, p)| keeps(p).is_some());
         let best = able
-            .max_by_key(|(node, p)| (keeps(p), p.damage.is_none(), members.voters.contains(&NodeId(*node))))
+            .max_by_key(|(node, p)| {
+                (
+                    keeps_state(p, &replicas),
+                    keeps(p),
+                    !p.lacks_state,
+                    p.damage.is_none(),
+                    members.voters.contains(&NodeId(*node)),
+                )
+            })
             .copied();
         let has_majority = is_majority(&members, there);
         let outcome = match best {
@@ -277,6 +299,7 @@ impl PartitionPlan {
             kept_to: kept.index.get(),
             kept_to_generation: kept.generation.get(),
             committed_to,
+            loses_state: leader.is_none() && best.is_some_and(|(_, p)| !keeps_state(p, &replicas)),
             damaged,
             also_led_by: also.map(|(node, _)| *node),
             stranded: those(&|p| matches!(outcome, Prospect::Works | Prospect::Waits) && waits_in_vain(p)),

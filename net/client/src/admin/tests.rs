@@ -302,3 +302,17 @@ fn a_deleted_partition_is_not_recovered_and_an_orphan_is_listed() {
     );
     assert_eq!(plan.accept_losing([2, 3]).unwrap().partitions(), [0, 8]);
 }
+
+#[test]
+fn a_recovery_chooses_a_log_with_which_the_state_survives() {
+    let plain = |last, low_water| {
+        let mut plain = survivor(2, &[1, 2, 3, 4, 5], last);
+        (plain.partitions[0].lacks_state, plain.partitions[0].low_water) = (true, Index(low_water));
+        plain
+    };
+    for (last, low_water, chosen) in [(100, 50, 1), (200, 101, 2), (200, 102, 1)] {
+        let found = found_among(&[survivor(1, &[1, 2, 3, 4, 5], 100), plain(last, low_water)]);
+        assert_eq!((found.node, found.loses_state), (Some(chosen), false));
+    }
+    assert_eq!([1, 2].map(|low_water| found_among(&[plain(100, low_water)]).loses_state), [false, true]);
+}

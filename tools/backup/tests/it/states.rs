@@ -200,3 +200,25 @@ fn a_restored_state_does_not_count_towards_the_retention() {
     new.run_for(5 * SECOND);
     assert_eq!(new.run(restored.describe()).unwrap().bounds.start, Offset(3));
 }
+
+/// Regression: the backup was called whole, and had no state.
+#[test]
+fn a_backup_through_a_plain_leader_has_the_state_or_fails() {
+    let (mut hashing, holder) = (hashes(Kind::InMemory, 4), NodeId(1));
+    let machines = move |node| if node == holder { hashing(node) } else { no_machines(node) };
+    let (mut old, place) = (cluster(3, 0, machines), Place::new());
+    let log = create(&mut old, "sums", LogOptions::until_trimmed());
+    append(&mut old, &log, 4, 10);
+    old.run(log.trim(Offset(7))).unwrap();
+    old.run_for(SECOND);
+    old.kill(holder);
+    let refused = old.run(place.backing_up(&old)).unwrap_err().to_string();
+    assert!(refused.contains("runs no state machine"), "{refused}");
+
+    old.start(holder);
+    place.back_up(&mut old);
+    let mut new = cluster(1, 30, hashes(Kind::InMemory, 4));
+    place.restore(&mut new, only("sums", "sums")).unwrap();
+    let restored = open(&mut new, "sums");
+    assert_eq!(hash(&mut new, &restored, holder), hash(&mut old, &log, holder));
+}

@@ -292,7 +292,9 @@ impl Elections {
         let message = match &message.message {
             PeerBody::Raft(message) => message,
             PeerBody::Repair(Repair::Missing { promised: by, .. }) => return promised(*by, "a denial"),
-            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => return Ok(()),
+            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command | PeerBody::Copy { .. } => {
+                return Ok(());
+            }
         };
         if let Message::Asserting(said) = message {
             // A message that waited for the disk must be checked again before it is sent. It is obsolete once the

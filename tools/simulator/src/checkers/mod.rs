@@ -11,6 +11,7 @@ mod behind;
 mod catalog;
 mod commit;
 mod content;
+mod copies;
 mod decided;
 mod disk;
 mod durable_log;
@@ -110,6 +111,7 @@ pub(crate) struct Checkers {
     pub(crate) attached: Attached,
     pub(crate) watches: Watches,
     decided: Decided,
+    copies: copies::Copies,
     /// The checker of each honest node in isolation. Set once a member lies.
     alone: Option<Alone>,
     /// Last entry applied, by node and partition, in one process.
@@ -162,6 +164,7 @@ impl Checkers {
             attached: Attached::default(),
             watches: Watches::default(),
             decided: Decided::default(),
+            copies: copies::Copies::default(),
             alone: None,
             applied: BTreeMap::new(),
             lives: BTreeMap::new(),
@@ -400,6 +403,9 @@ impl Checkers {
         self.failures(node)?;
         self.applied(node, node.life_of(0))?;
         self.bounds(node)?;
+        if self.alone.is_none() && !self.applied.is_empty() {
+            hosted.iter().try_for_each(|partition| self.count_copies(node, *partition))?;
+        }
         let mut ended = self.hosted.remove(&id).unwrap_or_default();
         if ended == hosted {
             ended.clear();

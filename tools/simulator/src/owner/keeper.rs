@@ -53,7 +53,8 @@ async fn create(desk: &Desk, name: &'static str) {
     }
     if desk.one_in(3) {
         // A node that loses its state needs peers that have it.
-        let least = if desk.profile.states.loser.is_some() { 3 } else { 1 };
+        let least =
+            if desk.profile.states.loser.or(desk.profile.states.plain_from).is_some() { 3 } else { 1 };
         options = options.replicas(desk.between((least, desk.profile.nodes.len() as u64)) as u32);
     }
     options = match desk.below(6) {

@@ -118,6 +118,8 @@ impl Run {
             }
             held.members.voters.iter().for_each(|node| *loads.entry(*node).or_default() += 1);
         }
+        // A plain node gets only the replicas that no other node can take.
+        loads.retain(|node, _| !self.profile.states.is_plain(node.0));
         let spread = loads.values().max().unwrap_or(&0) - loads.values().min().unwrap_or(&0);
         if spread > 1 { Err(format!("the loads are not level: {loads:?}")) } else { Ok(()) }
     }

@@ -18,7 +18,17 @@ impl Run {
         if self.calm {
             return;
         }
-        self.world.alarm(self.world.now() + self.random.between(PAUSE_NS), MEMBERS);
+        let mut pause = self.random.between(PAUSE_NS);
+        if let Some((partition, expect, voters, learners)) = self.repeated_change.take() {
+            self.workload.change_members(partition, expect, &voters, &learners);
+        } else {
+            self.draw_change();
+            pause = if self.repeated_change.is_some() { PAUSE_NS.0 } else { pause };
+        }
+        self.world.alarm(self.world.now() + pause, MEMBERS);
+    }
+
+    fn draw_change(&mut self) {
         let partition = self.random.below(self.profile.partitions);
         let Some(node) = self.random.pick(&self.profile.nodes).copied() else { return };
         let Some(leader) = self.checkers.leader(partition) else { return };
@@ -51,6 +61,8 @@ impl Run {
         learners.sort_unstable();
         let expect = if self.random.below(16) == 0 { expect.saturating_sub(1) } else { expect };
         self.workload.change_members(partition, expect, &voters, &learners);
+        // The first request may only make the leader ask for the copies of the state.
+        self.repeated_change = self.profile.machines.then_some((partition, expect, voters, learners));
     }
 
     /// Checks that membership changes in progress complete in the calm (invariant 15).

@@ -10,6 +10,7 @@ mod client;
 
 mod addresses;
 mod behind;
+mod copies;
 mod core_failures;
 mod keys;
 mod leases;

@@ -98,7 +98,10 @@ impl Stage {
                             self.said.push(Said { turn: self.turns, from: id, to: to.0, repair });
                         }
                         PeerBody::Snapshot(SnapshotMessage::Fetch { at, .. }) => self.fetches.push((id, at)),
-                        PeerBody::Snapshot(_) | PeerBody::Raft(_) | PeerBody::Command => {}
+                        PeerBody::Snapshot(_)
+                        | PeerBody::Raft(_)
+                        | PeerBody::Command
+                        | PeerBody::Copy { .. } => {}
                     }
                 }
                 self.run.check(id).unwrap();

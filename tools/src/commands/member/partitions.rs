@@ -61,6 +61,12 @@ const FORGET_EXAMPLES: &str = "Example:
 A node that was away while it was removed gives up its replica when two nodes tell it so. If only one member is left to do
 that, `tidelog status` says so, and this command confirms it. The node refuses if no other node says that the replica was
 removed.";
+const FORGET_STATE_EXAMPLES: &str = "Example:
+  tidelog partition forget-state 0 --cluster 127.0.0.1:7101
+
+Once a partition has fed a state machine, moves, trims and backups protect its state, also while no node runs that state
+machine. This command ends the protection, so the state may then be lost for good. It has no lasting effect while a replica
+runs the state machine.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
   ID=$(tidelog member list --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
@@ -84,7 +90,7 @@ pub(crate) enum Command {
     Move(MoveArgs),
     /// Cancel the move of a partition
     #[command(after_help = CANCEL_EXAMPLES)]
-    Cancel(CancelArgs),
+    Cancel(PartitionArgs),
     /// Turn the automatic balancing of partitions on or off
     #[command(after_help = BALANCE_EXAMPLES)]
     Balance(BalanceArgs),
@@ -94,6 +100,9 @@ pub(crate) enum Command {
     /// Delete a node's replica that was removed from its partition
     #[command(after_help = FORGET_EXAMPLES)]
     Forget(ForgetArgs),
+    /// Declare that a partition no longer feeds a state machine
+    #[command(after_help = FORGET_STATE_EXAMPLES)]
+    ForgetState(PartitionArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -153,7 +162,7 @@ pub(crate) struct MoveArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct CancelArgs {
+pub(crate) struct PartitionArgs {
     #[command(flatten)]
     log: LogArgs,
     /// The partition
@@ -244,6 +253,12 @@ struct Line {
     learners: Nodes,
     /// The id of the configuration.
     configuration: u64,
+    /// Whether the partition feeds a state machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    state_machine: bool,
+    /// The nodes that are known not to run that state machine.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    plain: Nodes,
     #[serde(skip_serializing_if = "Option::is_none")]
     moves: Option<Move>,
 }
@@ -279,6 +294,8 @@ impl Line {
             voters: set(&view.members.voters),
             learners: set(&view.members.learners),
             configuration: view.members.at.index.get(),
+            state_machine: view.machines.fed,
+            plain: set(&view.machines.plain),
             moves,
         }
     }
@@ -292,7 +309,14 @@ impl Line {
             };
             format!("; moves to {}, because {}{waits}", names(&moves.voters), moves.reason)
         });
-        format!("{}: {}{moves}", named(self.partition, &self.log, self.number), members.text())
+        let state = match (self.state_machine, self.plain.is_empty()) {
+            (false, _) => String::new(),
+            (true, true) => "; feeds a state machine".into(),
+            (true, false) => {
+                format!("; feeds a state machine, which does not run on node {}", names(&self.plain))
+            }
+        };
+        format!("{}: {}{state}{moves}", named(self.partition, &self.log, self.number), members.text())
     }
 }
 
@@ -305,6 +329,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Balance(args) => balance(&args),
         Command::Reconfigure(args) => reconfigure(&args),
         Command::Forget(args) => forget(&args),
+        Command::ForgetState(args) => forget_state(&args),
     }
 }
 
@@ -410,13 +435,22 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 /// Waits for the end of a move. The progress is the number of entries that the new replica lacks.
 fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
     let (from, to, until) = (args.from, args.to, clock::now().after(args.timeout));
-    let high_water = |node: NodeId| {
+    let status = |node: NodeId| {
         let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
         let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER)).wait() else {
             return None;
         };
+        Some(status)
+    };
+    let obstacle = |node: &NodeId| {
+        let mut waits = status(*node)?.waits.into_iter();
+        let wait =
+            waits.find(|wait| wait.kind == "move" && wait.partition == Some(PartitionId(partition)))?;
+        Some(format!("partition {partition} waits for {}", wait.waits_for))
+    };
+    let high_water = |node: NodeId| {
         Some(
-            status
+            status(node)?
                 .partitions
                 .iter()
                 .find(|p| p.partition.get() == partition)
@@ -432,7 +466,9 @@ fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<
         }
         let end = view.members.voters.iter().filter_map(|node| high_water(*node)).max();
         let left = high_water(NodeId(to)).zip(end).map(|(has, end)| end.saturating_sub(has));
+        let obstacle = view.members.voters.iter().filter(|_| view.machines.fed).find_map(obstacle);
         let why = match left {
+            _ if let Some(obstacle) = obstacle => obstacle,
             None => format!("node {to}, or every voter of partition {partition}, does not answer"),
             Some(0) => format!("node {to} is becoming a voter of partition {partition}"),
             Some(left) => format!("node {to} lacks {left} of the entries of partition {partition}"),
@@ -443,11 +479,13 @@ fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<
         }
         std::thread::park_timeout(LOOK);
     }
-    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back"))
+    let is_plain = view_of(cluster, partition)?.is_some_and(|view| view.machines.is_plain(NodeId(to)));
+    let why = if is_plain { ", because that node runs no state machine for it" } else { "" };
+    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back{why}"))
         .advise(format!("`tidelog partition explain {partition}` says where the partition is, and why")))
 }
 
-fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
+fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
     if args.plan.dry_run {
@@ -473,6 +511,17 @@ fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
         _ => format!("the move of partition {partition} is taken back"),
     };
     said(&args.output, map_version, &text)
+}
+
+fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
+    let cluster = Cluster::connect(&args.cluster)?;
+    let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, CoreCommand::ForgetState(partition), None);
+    }
+    let map_version =
+        cluster.client.consistent_core().forget_state(partition).wait().map_err(Failure::failed)?;
+    said(&args.output, map_version, &format!("partition {partition} counts as a log without a state machine"))
 }
 
 fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {

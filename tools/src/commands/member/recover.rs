@@ -288,6 +288,7 @@ fn is_usual(p: &PartitionPlan) -> bool {
     p.outcome == Prospect::Recoverable
         && p.kept_to >= p.committed_to
         && p.damaged.is_none()
+        && !p.loses_state
         && p.also_led_by.is_none()
         && p.stranded.is_empty()
         && p.contradicted.is_empty()
@@ -355,6 +356,9 @@ fn say(
 
 fn text(p: &PartitionPlan) -> String {
     let mut text = outcome_text(p);
+    if p.loses_state {
+        text += "\n  no replica that answers has the state of its state machine, and the log cannot rebuild it. Bring a node with the state back, or restore a backup";
+    }
     if let Some(also) = p.also_led_by.filter(|_| p.outcome != Prospect::Works) {
         text += &format!(
             "\n  node {also} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",

@@ -10,13 +10,13 @@ fn ids(nodes: &[NodeId]) -> Vec<u64> {
 }
 
 /// The voters of a partition, once it has a leader.
-fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
+pub(super) fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
     let leader = s.leader(partition);
     s.run.borrow().cluster.voters(leader, partition.0)
 }
 
 /// The id of a partition's configuration, once it has a leader.
-fn configuration(s: &Scenario, partition: PartitionId) -> Index {
+pub(super) fn configuration(s: &Scenario, partition: PartitionId) -> Index {
     let leader = s.leader(partition);
     s.run.borrow().cluster.replica(leader, partition).expect("it leads").log().configured_at().index
 }
@@ -78,7 +78,7 @@ fn wait_replaced(s: &Scenario, node: u64) {
 }
 
 /// Waits until some node lists a wait of this kind.
-fn wait_of(s: &Scenario, kind: &str) -> WaitStatus {
+pub(super) fn wait_of(s: &Scenario, kind: &str) -> WaitStatus {
     for _ in 0..60 {
         let up = s.nodes().into_iter().filter(|node| s.world.is_up(*node));
         if let Some(wait) = up.flat_map(|node| s.status(node).waits).find(|wait| wait.kind == kind) {
