@@ -308,6 +308,7 @@ mod tests {
         assert_eq!(controller.report_members(at(119), cluster.map(), &replicas), None);
         cluster.apply(controller.report_members(at(120), cluster.map(), &replicas));
         assert_eq!(controller.report_members(at(620), cluster.map(), &replicas), None);
+        assert_eq!(controller.machines.check(at(620), NodeId(1), cluster.map(), Some(&replicas)), None);
         assert_eq!(controller.deadline(), None);
     }
 

@@ -301,14 +301,27 @@ impl std::fmt::Display for Found {
 impl PartitionArgs {
     pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<Found, Failure> {
         let number = self.partition.unwrap_or(0);
+        let by_id = || Found {
+            log: self.log.clone(),
+            number,
+            partition: cluster.partition_by_id(PartitionId(number)),
+        };
         // No log has so many partitions, so this is an id: that of the core, or of a partition that has no log any more.
         if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
-            let partition = cluster.partition_by_id(PartitionId(number));
-            return Ok(Found { log: self.log.clone(), number, partition });
+            return Ok(by_id());
         }
-        let log = open(cluster, &self.log, timeout)
-            .map_err(|error| Failure::failed(format!("cannot open the log {}: {error}", self.log)))?;
-        found_in(&log, &self.log, self.key.as_ref().map_or(number, |key| log.number_for(key).into()))
+        // The partitions of the first log have their numbers as ids. So they are found even if no node names them.
+        let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
+        match open(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
+            Ok(log) => {
+                let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
+                found_in(&log, &self.log, number)
+            }
+            Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
+                Ok(by_id())
+            }
+            Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
+        }
     }
 }
 

@@ -96,10 +96,10 @@ fn includes(found: &Value, expected: &Value) -> bool {
     }
 }
 
-/// The content of all files below a path.
+/// The content of all files below a path, but for the lock with the id of its last holder.
 fn files(path: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
     match path.is_dir() {
-        true => entries(path).flat_map(|path| files(&path)).collect(),
+        true => entries(path).filter(|path| !path.ends_with("LOCK")).flat_map(|path| files(&path)).collect(),
         false => [(path.into(), fs::read(path).unwrap())].into(),
     }
 }

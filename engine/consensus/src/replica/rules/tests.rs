@@ -315,7 +315,7 @@ fn entries_without_records_remove_no_record_fill_no_quota_and_are_bounded() {
         log.ask(plain(9)).unwrap();
         let floods: [fn(u64) -> Proposal; 3] = [
             |n| cursor("a", Some(7 + n % 2), 0),
-            |n| Proposal::OpenSession { key: SessionKey(n.into()) },
+            |n| Proposal::OpenSession { key: SessionKey(n.into()), terms: Default::default() },
             |n| take_over(u128::from(n + 1) << 32, None),
         ];
         for flood in floods {
