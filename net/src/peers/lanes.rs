@@ -45,7 +45,8 @@ impl Slots {
 #[derive(Debug)]
 enum Urgent {
     Message(Slots),
-    ShardHeartbeat(Box<ShardHeartbeat>),
+    /// The place of the oldest queued shard heartbeat.
+    ShardHeartbeat,
 }
 
 /// A message with records.
@@ -69,8 +70,8 @@ impl Bulk {
 pub(crate) struct Lanes {
     control: Vec<u8>,
     urgent: VecDeque<Urgent>,
-    /// The number of shard heartbeats in `urgent`.
-    shard_heartbeats: usize,
+    /// The shard heartbeats that have a place in `urgent`.
+    shard_heartbeats: VecDeque<ShardHeartbeat>,
     bulk: VecDeque<Bulk>,
     gather: Gather,
     /// The messages of the frame that is being encoded.
@@ -92,7 +93,7 @@ impl Lanes {
         Lanes {
             control: Vec::new(),
             urgent: VecDeque::new(),
-            shard_heartbeats: 0,
+            shard_heartbeats: VecDeque::new(),
             bulk: VecDeque::new(),
             gather: Gather::new(),
             meta: Vec::new(),
@@ -120,7 +121,7 @@ impl Lanes {
         let records: usize = message.records.iter().map(Bytes::len).sum();
         assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
         if records == 0 {
-            let room = self.urgent.len() - self.shard_heartbeats < self.messages_max;
+            let room = self.urgent.len() - self.shard_heartbeats.len() < self.messages_max;
             if room {
                 self.urgent.push_back(Urgent::Message(slots));
             }
@@ -145,13 +146,13 @@ impl Lanes {
 
     /// Queues a shard heartbeat behind all messages so far.
     pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
-        self.shard_heartbeats += 1;
-        self.urgent.push_back(Urgent::ShardHeartbeat(Box::new(shard_heartbeat)));
+        self.shard_heartbeats.push_back(shard_heartbeat);
+        self.urgent.push_back(Urgent::ShardHeartbeat);
     }
 
     /// Returns the number of queued shard heartbeats. The caller must bound it.
     pub(crate) fn shard_heartbeats(&self) -> usize {
-        self.shard_heartbeats
+        self.shard_heartbeats.len()
     }
 
     /// Bytes of bulk data that are queued or being sent.
@@ -187,12 +188,13 @@ impl Lanes {
             }
             if count > 0 {
                 gather.frame(FrameKind::Messages, fields, meta);
-            } else if let Some(Urgent::ShardHeartbeat(shard_heartbeat)) = self.urgent.pop_front() {
-                self.shard_heartbeats -= 1;
+            } else if let Some(shard_heartbeat) = self.shard_heartbeats.pop_front() {
+                self.urgent.pop_front();
+                encode_shard_heartbeat(&shard_heartbeat, meta);
                 gather.frame(
                     FrameKind::ShardHeartbeat,
                     shard_heartbeat_fields(durable, &shard_heartbeat),
-                    &encode_shard_heartbeat(&shard_heartbeat),
+                    meta,
                 );
             } else {
                 break;

@@ -23,13 +23,13 @@ pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> 
 ///
 /// # Panics
 /// If the heartbeat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.
-pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat) -> Vec<u8> {
+pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
     assert!(
         heartbeat.ended.len() <= ENDED_MAX && heartbeat.marks.len() <= MARKS_MAX,
         "whoever makes a shard heartbeat bounds it"
     );
     let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.marks.len();
-    let mut meta = Vec::with_capacity(bytes);
+    meta.reserve(bytes);
     let mut put = |word: u64| meta.extend_from_slice(&word.to_le_bytes());
     put(heartbeat.wall.0);
     put(heartbeat.disk.oldest_ms);
@@ -45,7 +45,6 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat) -> Vec<u8> {
         put(generation.0);
         put(mark.0);
     }
-    meta
 }
 
 /// Reads the frame.

@@ -313,7 +313,8 @@ proptest! {
         let disk = Disk { oldest_ms: wall, health: Health::Behind };
         let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, lease_promise: Duration::from_micros(micros) };
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
-        let mut meta = wire::encode_shard_heartbeat(&heartbeat);
+        let mut meta = Vec::new();
+        wire::encode_shard_heartbeat(&heartbeat, &mut meta);
         if more {
             meta.extend(bytes); // part of a mark
             prop_assert!(wire::decode_shard_heartbeat(&header, &meta).is_err());
