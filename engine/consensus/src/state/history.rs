@@ -169,6 +169,15 @@ impl History {
 
     /// Appends the encoding, with as many changes settled as the first unknown entry allows.
     pub(crate) fn encode(&self, high_water: Index, unknown: Option<Index>, out: &mut Vec<u8>) {
+        // Most partitions have no open change, and need no copy.
+        if unknown.is_none()
+            && self.recent.as_ref().is_none_or(|recent| recent.committed == recent.changes.len())
+        {
+            let last = self.recent.as_ref().and_then(|recent| recent.changes.back());
+            put(out, last.map_or(self.settled_to, |change| change.index).0);
+            self.committed().encode(out);
+            return put(out, 0);
+        }
         let mut saved = self.clone();
         saved.commit(high_water, || unknown);
         saved.settle(0, unknown);

@@ -697,7 +697,7 @@ impl Log {
         self.size.encode(out);
         self.damage.encode(out);
         self.sessions.unknown().encode(out);
-        self.sessions.clone().compacted(self.high_water, base).encode(out);
+        self.sessions.encode_compacted(self.high_water, base, out);
         self.ends.encode(self.high_water, out);
         self.history.encode(self.high_water, self.sessions.first_unknown(), out);
     }

@@ -54,6 +54,18 @@ impl Sessions {
         self
     }
 
+    /// Appends the encoding of the [compacted](Self::compacted) table. An unused table is not copied for that, because
+    /// each checkpoint has the tables of all partitions.
+    pub(crate) fn encode_compacted(&self, high_water: Index, removed: Index, out: &mut Vec<u8>) {
+        let committed_times = self.time.iter().take_while(|(at, _)| *at <= high_water).count();
+        let is_unused = self.sessions.is_empty() && self.fences.is_empty() && !self.keys.has_retired();
+        if is_unused && committed_times <= 4 * TOLD_APART_UNUSED as usize {
+            self.encode(out);
+        } else {
+            self.clone().compacted(high_water, removed).encode(out);
+        }
+    }
+
     /// Drops the sessions that are over by the entries up to `high_water`, and retires their keys.
     pub(super) fn sweep(&mut self, high_water: Index) {
         let now = self.time_at(high_water).unwrap_or_default();
