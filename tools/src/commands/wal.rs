@@ -141,7 +141,14 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let mut logs = Vec::new();
     for dir in dirs {
         let names = list(io, dir)?;
-        if names.iter().any(|name| name.ends_with(".wal")) {
+        let is_shard = names.iter().any(|name| name.ends_with(".wal"));
+        let data_dir = dir.parent().filter(|_| is_shard).unwrap_or(dir);
+        if std::fs::read(data_dir.join("identity")).is_ok_and(|file| Found::is_earlier_format(&file))
+            && let Some(Err(why)) = identity(io, data_dir)?
+        {
+            return Err(Failure::failed(why));
+        }
+        if is_shard {
             logs.push(dir.clone());
             continue;
         }

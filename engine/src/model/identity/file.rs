@@ -107,6 +107,11 @@ impl Found {
         Found::judge(file.len() as u64, Identity::decode(first), Identity::decode(second))
     }
 
+    /// Whether an earlier version of Tidelog has written the file, in a format that this one does not read.
+    pub fn is_earlier_format(file: &[u8]) -> bool {
+        matches!(Found::decode(file), Err(FileError::NotKnown { why: IdentityError::Version(..VERSION), .. }))
+    }
+
     fn judge(
         bytes: u64,
         first: Result<Identity, IdentityError>,
