@@ -327,7 +327,12 @@ impl Partition {
         at: impl Into<At>,
         expiry: Option<Duration>,
     ) -> Pending<()> {
-        self.change_cursor(name, |name| Operation::SetCursor { name, at: at.into(), expiry, by: by.into() })
+        self.change_cursor(name, |name| Operation::SetCursor {
+            name: name.pack(),
+            at: at.into(),
+            expiry: expiry.into(),
+            by: by.into(),
+        })
     }
 
     /// Deletes a cursor, if it exists.

@@ -33,7 +33,7 @@ mod status;
 pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
-pub use operation::{Bounds, Cursor, Description, Operation, TakenOver};
+pub use operation::{Bounds, Cursor, Description, Expiry, Operation, TakenOver};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};

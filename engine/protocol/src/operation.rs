@@ -2,7 +2,9 @@
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{At, Authority, CursorName, Era, LogSettings, NodeId, Offset, SessionId, SessionKey};
+use tidelog_types::{
+    At, Authority, CursorName, Era, LogSettings, NodeId, Offset, PackedName, SessionId, SessionKey,
+};
 
 /// An operation that the leader of a partition carries out. It is answered when its effect is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -32,11 +34,11 @@ pub enum Operation {
     /// Creates or moves a cursor. The answer is [`Bounds`].
     SetCursor {
         /// The cursor.
-        name: CursorName,
+        name: PackedName,
         /// Its place, from the start of the log to the committed end. No record from there on is removed.
         at: At,
         /// The replicated time after which the cursor is deleted, unless it is set again.
-        expiry: Option<Duration>,
+        expiry: Expiry,
         /// The caller's fence, or force. A frame has it as an optional tail.
         #[serde(skip)]
         by: Authority,
@@ -61,6 +63,23 @@ pub enum Operation {
         /// The session. A late copy of the request thus cannot end a later session of the key.
         session: SessionId,
     },
+}
+
+/// The time until a cursor expires, in milliseconds. With 0 it never expires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(from = "Option<Duration>", into = "Option<Duration>")]
+pub struct Expiry(pub u64);
+
+impl From<Option<Duration>> for Expiry {
+    fn from(time: Option<Duration>) -> Expiry {
+        Expiry(time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)))
+    }
+}
+
+impl From<Expiry> for Option<Duration> {
+    fn from(Expiry(ms): Expiry) -> Option<Duration> {
+        (ms > 0).then(|| Duration::from_millis(ms))
+    }
 }
 
 /// The committed extent of a partition.

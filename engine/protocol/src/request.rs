@@ -329,6 +329,9 @@ pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) 
     (from, to)
 }
 
+// Each append moves its request several times. The compiler calls `memcpy` for a larger one.
+const _: () = assert!(size_of::<Request>() <= 128);
+
 impl Request {
     /// Returns a request to append a batch with these options.
     pub fn append(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {

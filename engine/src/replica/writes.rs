@@ -218,9 +218,8 @@ impl PartitionReplica {
                 (Proposal::CloseSession { key, session: self.replica.session_in_log(session) }, None)
             }
             Operation::SetCursor { name, at, expiry, by } => {
-                // 0 would mean that the cursor never expires.
-                let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.map_or(0, ms), by }, Some(at))
+                let name = name.unpack();
+                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.0, by }, Some(at))
             }
             Operation::DeleteCursor { name, by } => {
                 (Proposal::Cursor { name, at: None, expiry_ms: 0, by }, None)

@@ -147,8 +147,21 @@ const DIGITS: &[u8] = b"\0-.0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmno
 const BASE: u64 = DIGITS.len() as u64;
 
 /// A valid [`CursorName`] in four numbers of ten characters each. The extension of an entry thus has room for a token.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(from = "CursorName", into = "CursorName")]
 pub struct PackedName([u64; 4]);
+
+impl From<CursorName> for PackedName {
+    fn from(name: CursorName) -> PackedName {
+        name.pack()
+    }
+}
+
+impl From<PackedName> for CursorName {
+    fn from(name: PackedName) -> CursorName {
+        name.unpack()
+    }
+}
 
 impl PackedName {
     /// The name.

@@ -30,9 +30,9 @@ impl Holds {
     async fn set(&self, remote: &Remote, from: Offset) -> Result<()> {
         remote
             .operate(Operation::SetCursor {
-                name: self.name,
+                name: self.name.pack(),
                 at: from.into(),
-                expiry: Some(EXPIRY),
+                expiry: Some(EXPIRY).into(),
                 by: Authority::None,
             })
             .await

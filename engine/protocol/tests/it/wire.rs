@@ -177,8 +177,9 @@ fn operation() -> impl Strategy<Value = Operation> {
         }),
         any::<(u128, u64)>()
             .prop_map(|(key, id)| Operation::CloseSession { key: SessionKey(key), session: SessionId(id) }),
-        (cursor_name(), at(), any::<Option<Duration>>(), by())
-            .prop_map(|(name, at, expiry, by)| Operation::SetCursor { name, at, expiry, by }),
+        (cursor_name(), at(), any::<Option<Duration>>(), by()).prop_map(|(name, at, expiry, by)| {
+            Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by }
+        }),
         (cursor_name(), by()).prop_map(|(name, by)| Operation::DeleteCursor { name, by }),
         Just(Operation::Describe),
         any::<u64>().prop_map(|era| Operation::BeginEra(Era(era))),

@@ -49,7 +49,15 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
             vec![
                 R::new(Request::append(P, fenced, "x".into())),
                 operate(P, Operation::Trim { before: at, by: tidelog::Authority::Force }),
-                operate(P, Operation::SetCursor { name: cursor, at, expiry: None, by: Default::default() }),
+                operate(
+                    P,
+                    Operation::SetCursor {
+                        name: tidelog_types::CursorName::pack(&cursor),
+                        at,
+                        expiry: None.into(),
+                        by: Default::default(),
+                    },
+                ),
                 operate(P, Operation::DeleteCursor { name: cursor, by: Default::default() }),
                 operate(P, Operation::TakeOver { key: SessionKey(2), token: None, window: 0 }),
                 operate(P, Operation::Seal { by: tidelog::Authority::Force }),

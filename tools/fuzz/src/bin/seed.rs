@@ -56,7 +56,8 @@ fn main() {
     let fence = Fence { resource: ResourceId::own(7), token: 3 };
     let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
     let (partition, at) = (PartitionId(0), Offset(1).into());
-    let (name, expiry) = ("backup".parse().expect("a name"), Some(Duration::from_secs(60)));
+    let (name, expiry) =
+        ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
     let operate = |operation| Request::Operate { partition, operation };
     let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
     let mut requests = Vec::new();
@@ -66,7 +67,10 @@ fn main() {
         ("frame/read", Request::Read { partition, from, to, bytes_max: 4096, level, wait_policy }),
         ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
         ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
-        ("frame/cursor", operate(Operation::SetCursor { name, at, expiry, by: fence.into() })),
+        (
+            "frame/cursor",
+            operate(Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by: fence.into() }),
+        ),
     ] {
         let append = encode_request(1, &request);
         write(name.into(), &append);
