@@ -289,7 +289,7 @@ impl Partition {
         self.trim_with(Authority::None, before)
     }
 
-    /// Trims as [`Self::trim`] does: with a fence that is not outdated, or with [`Authority::Force`].
+    /// Trims as [`Self::trim`] does: with the fence of the newest take-over or append, or with [`Authority::Force`].
     pub fn trim_with(&self, by: impl Into<Authority>, before: impl Into<At>) -> Pending<Bounds> {
         self.operate(Operation::Trim { before: before.into(), by: by.into() }, bounds)
     }
@@ -301,7 +301,7 @@ impl Partition {
         self.seal_with(Authority::None)
     }
 
-    /// Seals as [`Self::seal`] does: with a fence that is not outdated, or with [`Authority::Force`].
+    /// Seals as [`Self::seal`] does: with the fence of the newest take-over or append, or with [`Authority::Force`].
     pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<Bounds> {
         self.operate(Operation::Seal { by: by.into() }, bounds)
     }

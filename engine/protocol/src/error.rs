@@ -107,7 +107,9 @@ pub enum RequestError {
     },
     /// The request lacks a valid fence: the log requires one, a writer has taken the partition over, or the cursor was set
     /// with a token. After a restore, a writer needs a new take-over. Nothing was changed.
-    #[error("the request needs the current fence: take the partition over, or name the fence")]
+    #[error(
+        "the request needs the current fence: take the partition over, or name the fence of its newest append"
+    )]
     FenceRequired,
     /// A cursor holds records that the trim would remove. Nothing was removed.
     #[error(

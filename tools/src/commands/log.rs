@@ -261,7 +261,7 @@ impl AuthorityArgs {
 pub(super) fn refused(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
         Failure::failed(format!("{action}: it is protected by a fence"))
-            .advise("give the current token with --fence, or overrule its holder with --force")
+            .advise("give the current token with --fence, or overrule its holder with --force. A new token becomes current by an append or a take-over")
     } else {
         Failure::failed(format!("{action}: {error}"))
     }

@@ -76,12 +76,20 @@ impl Rules<'_> {
         }
     }
 
-    /// Judges the authority of a trim or a seal: it is forced, or its fence could append. The entry raises no token.
+    /// Judges the authority of a trim or a seal. Its entry raises no token, so the log must have the token already.
+    /// Otherwise the predecessor would stay current, and the token of any other resource would do.
     fn acts_as_writer(self, by: Authority) -> Result<(), Refused> {
         let state = self.0.newest_state();
         let is_fenced = state.writer().is_some() || state.settings().require_fence;
         match by {
-            Authority::Fence(fence) => self.is_current(fence),
+            Authority::Fence(fence) => {
+                self.is_current(fence)?;
+                let is_in_log =
+                    state.writer().is_some() || fence.token == self.0.newest_token(fence.resource);
+                // The writer of a log need not have appended to each partition.
+                let guards_records = is_fenced && state.start() < self.end();
+                if guards_records && !is_in_log { Err(Refused::FenceRequired) } else { Ok(()) }
+            }
             Authority::None if is_fenced => Err(Refused::FenceRequired),
             Authority::None | Authority::Force => Ok(()),
         }

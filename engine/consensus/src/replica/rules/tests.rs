@@ -267,6 +267,22 @@ fn a_fenced_log_is_trimmed_and_sealed_only_with_the_current_token_or_by_force() 
     }
 }
 
+/// Regression: a token of any resource could trim, and a successor's trim left its predecessor in power.
+#[test]
+fn a_token_that_the_log_does_not_have_neither_trims_nor_seals() {
+    let both =
+        |by| [Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by }, Proposal::Seal { by }];
+    let fenced = || Partition::new(LogSettings { require_fence: true, ..LogSettings::default() });
+    let mut log = fenced();
+    log.ask(append(2, None, Some(own(1, 7)), None)).unwrap();
+    for fence in [own(2, 1), own(2, 7), own(1, 8)] {
+        assert_eq!(both(fence.into()).map(|it| log.refusal(it)), [Refused::FenceRequired; 2]);
+    }
+    log.ask(append(1, None, Some(own(1, 8)), None)).unwrap();
+    assert_eq!(both(own(1, 8).into()).map(|it| log.ask(it).is_ok()), [true; 2]);
+    fenced().ask(Proposal::Seal { by: own(1, 8).into() }).expect("an empty partition has no token");
+}
+
 #[test]
 fn a_cursor_that_was_set_with_a_token_needs_that_token_or_a_higher_one() {
     let mut log = Partition::new(LogSettings::default());
