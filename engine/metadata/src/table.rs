@@ -51,9 +51,11 @@ impl Eras {
         self.partition > before.partition || self.core > before.core
     }
 
-    /// Whether both may have. An acknowledged alteration can then be in neither of them.
-    pub fn both_after(self, before: Eras) -> bool {
-        self.partition > before.partition && self.core > before.core
+    /// Whether both may have lost an acknowledged alteration. A step of one era loses none: it follows a move of a
+    /// directory, or the removal of one suspect batch, and the core writes two batches before it acknowledges.
+    pub fn both_recovered(self, before: Eras) -> bool {
+        let is_recovered = |now: Era, before: Era| now.get().saturating_sub(before.get()) > 1;
+        is_recovered(self.partition, before.partition) && is_recovered(self.core, before.core)
     }
 }
 

@@ -405,16 +405,17 @@ impl PartitionReplica {
         let Some((core, held, goal)) = listed else { return state.era().get() > 0 };
         // A copy of the catalog that has heard of this era is not older than the recovery. A full disk takes no report.
         let is_unconfirmed = match cx.wal.is_full() {
-            true => Eras { partition: state.era(), core }.both_after(held.compared),
+            true => Eras { partition: state.era(), core }.both_recovered(held.compared),
             false => state.era() > held.compared.partition,
         };
         is_unconfirmed || goal.version > state.settings_version().unwrap_or(0)
     }
 
-    /// The committed settings and deletion, or `None` while damage hides them.
+    /// The committed settings and deletion, or `None` while damage hides them or the present era has no committed entry.
     pub(crate) fn attained(&self) -> Option<Goal> {
         let state = self.replica.state();
-        self.replica.log().unknown_from(Index(1)).is_none().then(|| Goal {
+        let is_known = self.replica.log().unknown_from(Index(1)).is_none();
+        (is_known && state.era() >= self.replica.generation().era()).then(|| Goal {
             version: state.settings_version().unwrap_or(0),
             settings: state.settings(),
             deleted: state.is_deleted(),

@@ -35,7 +35,7 @@ records. This command declares that the directory was moved: the original is gon
 node had stopped. The node must be stopped now, too.\n\n\
 Do not adopt an older copy: it lacks records that the node has confirmed since, and acknowledged records may be lost. \
 The partitions of the node begin a new era at its next start: all leases end, and watches must read their keys again. \
-Take a new backup afterwards.\n\n\
+Take a new backup afterwards. After --lift-bar, retention waits for `tidelog log alter NAME --resume-retention`.\n\n\
 Exit code 1 if the directory does not belong to a node, or is in use.";
 
 const DRAIN_EXAMPLES: &str = "Examples:

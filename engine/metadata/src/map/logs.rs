@@ -136,7 +136,8 @@ impl Map {
                 self.table.insert(partition, held);
             }
         }
-        log.version = self.version.max(log.version.saturating_add(1));
+        // The next version is kept for a suspension after a recovery.
+        log.version = self.version.max(log.version.saturating_add(2));
         (log.settings, log.replicas, log.pending) = (spec.settings, replicas, spec.partitions);
         self.catalog.put(log.clone());
         Ok(log)

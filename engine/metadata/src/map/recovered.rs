@@ -25,9 +25,11 @@ impl Map {
                 && log.settings.has_retention()
                 && log.settings.suspended == Suspended::Nothing
         };
-        if let Some(mut log) = self.log(log).filter(|_| now.both_after(compared)).filter(removes).cloned() {
+        if let Some(mut log) = self.log(log).filter(|_| now.both_recovered(compared)).filter(removes).cloned()
+        {
             self.version += 1;
-            (log.version, log.settings.suspended) = (self.version, Suspended::Retention);
+            // No alteration has this version. One that has survived in another partition is higher, and wins.
+            (log.version, log.settings.suspended) = (log.version.saturating_add(1), Suspended::Retention);
             self.renew_goal(&mut log);
         }
         true

@@ -2,7 +2,7 @@ use super::*;
 use crate::register::tests::{admission, set_zone};
 use crate::{ANSWER_BYTES_MAX, Answer, Command, Core, Fate, Members, Query, Reason, plan};
 use std::num::NonZeroU64;
-use tidelog_types::{Generation, Index, LogSettings, Position};
+use tidelog_types::{Era, Generation, Index, LogSettings, Position, Suspended};
 
 /// A core whose log `default` has two partitions on the nodes 1 to 3.
 #[derive(Clone)]
@@ -236,6 +236,22 @@ fn a_recovered_core_takes_the_settings_and_the_deletion_that_it_has_lost_from_th
         (found.info.state, found.info.pending, found.pending_numbers),
         (LogState::Deleting, 1, vec![1])
     );
+}
+
+/// Regression: the suspension had the highest version, so it replaced the settings that had survived.
+#[test]
+fn a_suspension_yields_to_settings_that_have_survived_in_another_partition() {
+    let mut cluster = Cluster::new(3);
+    let spec = LogSpec { partitions: 2, settings: aged(5), ..LogSpec::default() };
+    let log = cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap();
+    let (mut lost, [first, second]) = (cluster.clone(), [0, 1].map(|n| log.partitions.get(n).unwrap()));
+    let newer = lost.order(Command::alter_log(log.id, None, LogSpec { settings: aged(9), ..spec })).unwrap();
+    (0..3).for_each(|_| cluster.recover());
+    for (partition, goal) in [(first, log.goal()), (second, newer.goal())] {
+        cluster.apply(Command::Attained(vec![(partition, Goal { era: Era(3), ..goal })]));
+        let suspended = LogSettings { suspended: Suspended::Retention, ..goal.settings };
+        assert_eq!(cluster.describe("a").unwrap().info.settings, suspended);
+    }
 }
 
 /// Recorded when the format was made. Every version must choose these replicas.

@@ -8,6 +8,7 @@ use tidelog_net::client::admin::{
 use tidelog_net::client::{
     Generation, Index, LogChange, LogOptions, PartitionStatus, Sequence, SessionKey, SessionRef,
 };
+use tidelog_types::Suspended;
 
 fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
     move |profile| profile.nodes = (1..=count).collect()
@@ -597,6 +598,31 @@ fn a_retention_whose_end_is_lost_everywhere_waits_for_the_operator() {
         assert_eq!(start(), 0);
         s.wait(cluster().alter_log("kept", LogChange::new().resume_retention())).unwrap();
         assert_eq!(start(), 10);
+    });
+}
+
+/// Regression: a new leader did not report its era, so retention stopped without a sign. It was suspended later.
+#[test]
+fn retention_goes_on_after_a_move_and_is_suspended_at_once_after_the_adoption_of_an_older_copy() {
+    scenario(|s| {
+        let options = LogOptions::until_trimmed().retention_age(secs(8));
+        let id = s.wait(s.client().handle.cluster().create_log("aged", options)).unwrap().partition(0).id();
+        for (is_older, suspended) in [(false, Suspended::Nothing), (true, Suspended::Retention)] {
+            s.wait(s.client().append(id)).unwrap();
+            s.converge();
+            (1..=3).for_each(|node| s.stop(node));
+            for node in 1..=3 {
+                s.world.put_copy(node, &s.world.disk_image(node));
+                let dir = std::path::Path::new("/data/node");
+                tidelog::internal::adoption::adopt(&mut s.world.node(node), dir, true, is_older).unwrap();
+                s.world.kill(node);
+            }
+            give_up_records(s);
+            s.start_all();
+            s.pass(secs(15));
+            let found = s.wait(s.client().handle.cluster().partition_by_id(id).describe()).unwrap();
+            assert_eq!((found.bounds.start.0, found.settings.suspended), (1, suspended));
+        }
     });
 }
 
