@@ -19,7 +19,7 @@ pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> 
     [durable[0], durable[1], heartbeat.opening, heartbeat.number, heartbeat.answers]
 }
 
-/// The metadata of the frame.
+/// Writes the metadata of the frame to `meta`.
 ///
 /// # Panics
 /// If the heartbeat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.

@@ -56,7 +56,7 @@ pub(crate) struct SetArgs {
     /// The first record that the cursor holds
     #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
     offset: At,
-    /// Delete the cursor after this time, unless it is set again
+    /// Delete the cursor after this time, unless it is set again. A renewal at the same offset lasts up to an eighth longer
     #[arg(long, value_name = "D", value_parser = flag::positive_duration)]
     expires: Option<Duration>,
 }

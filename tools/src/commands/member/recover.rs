@@ -346,7 +346,7 @@ fn say(
             out.line(format!("{}: {}", named(id, log, number), text(partition)))?;
             if orphan {
                 out.line(format!(
-                    "  it is an orphan: the consistent core has lost its creation, so no log has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
+                    "  it is an orphan: the consistent core has lost its creation, so no log and no backup has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
                 ))?;
             }
         }
