@@ -4,10 +4,8 @@
 
 pub use crate::answer::{Answer, Answers, Responder, channel, queue};
 pub use crate::clock::Clock;
-pub use crate::line::Line;
 pub use crate::open_logs::OpenLogs;
 pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
-pub use crate::permit::Grant;
 pub use crate::writer::WriterCore;
 
 use crate::{Pending, Target};
@@ -40,16 +38,7 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
     #[must_use = "the request may wait until the back-end is woken"]
     fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker>;
 
-    /// Asks for room for one append.
-    fn reserve(&self, partition: PartitionId, bytes: usize, grant: Grant);
-
-    /// Sends an append in place of `bytes` of granted room.
-    fn send_reserved(&self, bytes: usize, request: Request, via: &Via, responder: Responder);
-
-    /// Releases granted room that was not used.
-    fn give_back(&self, partition: PartitionId, bytes: usize);
-
-    /// Reports that nobody waits any more for a read or for room, so that the request can be cancelled.
+    /// Reports that nobody waits any more for a read, so that the request can be cancelled.
     fn note_dropped(&self, partition: PartitionId);
 
     /// Whether a replica in this process serves the partition's reads.

@@ -2,7 +2,7 @@
 
 use crate::backend::{Backend, Via, send};
 use crate::pending::Map;
-use crate::{Error, LogPosition, Pending, Permit, Reader, Tail, Target, Writer, WriterOptions, permit};
+use crate::{Error, LogPosition, Pending, Reader, Tail, Target, Writer, WriterOptions};
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
@@ -165,24 +165,6 @@ impl Partition {
     pub fn close_session(&self, key: SessionKey, session: SessionId) -> Pending<()> {
         let operation = Operation::CloseSession { key, session };
         self.request(Request::Operate { partition: self.id, operation }, |_| Ok(()))
-    }
-
-    /// Waits for room for one append of up to `bytes`, so that the append is not refused for too much in flight in this
-    /// process. Callers get their permits in the order of their calls. An embedded leader grants none while its disk is
-    /// full. While callers wait at a client, its appends without a permit fail with [`Error::Full`].
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-    /// let payload = "two apples";
-    /// let permit = orders.reserve(payload.len()).wait()?; // a task: .await
-    /// permit.append(payload).wait()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn reserve(&self, bytes: usize) -> Pending<Permit> {
-        permit::reserve(self, bytes)
     }
 
     // --- reading -----------------------------------------------------------------------------------------

@@ -50,8 +50,6 @@ metrics! {
     batches_in_flight,
     /// Gauge: requests of this process that the node has not taken yet.
     requests_waiting,
-    /// Gauge: callers that wait for room (`Partition::reserve`).
-    reservations_waiting,
     /// Gauge: reads that wait for their turn, or for the disk.
     reads_waiting,
     /// Gauge: bytes of records from peers that wait for room in the WAL.

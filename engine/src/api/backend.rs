@@ -4,14 +4,13 @@
 //! client, with its session and its fence. The choice is made once for each request. A write whose outcome is unknown
 //! is never repeated here: only the caller knows whether that is wanted.
 
-use crate::mailbox::inbox::{Command, Inbox};
+use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::marks::SharedMarks;
-use crate::mailbox::reserve::{Reserved, ask_for_room};
 use crate::request::{InvalidReason, Request, RequestError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidelog_api::backend::{Backend, Clock, Grant, OpenLogs, Responder, Via};
+use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
 use tidelog_api::{Cluster, Error, Target};
 use tidelog_consensus::Role;
 use tidelog_io::Waker;
@@ -134,27 +133,6 @@ impl Backend for Embedded {
         }
         let inbox = self.shared.inboxes.of(request.partition().unwrap_or(PartitionId::CORE));
         inbox.hand_over(request, responder).then(|| inbox.waker())
-    }
-
-    fn reserve(&self, partition: PartitionId, bytes: usize, grant: Grant) {
-        ask_for_room(&self.inbox, partition, bytes, grant);
-    }
-
-    fn send_reserved(&self, bytes: usize, request: Request, via: &Via, responder: Responder) {
-        match self.forwarder(false, &via.target).zip(request.partition()) {
-            Some((forwarder, partition)) => {
-                self.give_back(partition, bytes);
-                forwarder.forward(request, via, responder).into_iter().for_each(Waker::wake);
-            }
-            None => {
-                let command = Command { request, asker: responder };
-                self.inbox.hand_reserved(Reserved::Append { bytes, command });
-            }
-        }
-    }
-
-    fn give_back(&self, partition: PartitionId, bytes: usize) {
-        self.inbox.hand_reserved(Reserved::Back { partition, bytes });
     }
 
     fn note_dropped(&self, partition: PartitionId) {

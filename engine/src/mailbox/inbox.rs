@@ -9,7 +9,6 @@ use crate::mailbox::answer::Responder;
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::metrics::SharedMetrics;
-use crate::mailbox::reserve::{Lane, Reserved};
 use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
 use crossbeam_channel::{Receiver, Sender, TrySendError};
@@ -31,8 +30,6 @@ pub struct Commands {
     queue: Receiver<Command>,
     door: Arc<Door>,
     pub(crate) life_cycle: Arc<LifeCycle>,
-    /// Appends for which room was reserved.
-    pub(crate) lane: Arc<Lane>,
     /// Whether a caller has dropped a read since the shard last looked.
     has_dropped: Arc<AtomicBool>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
@@ -49,7 +46,6 @@ impl Commands {
             queue: crossbeam_channel::never(),
             door: Arc::new(Door::open()),
             life_cycle: Arc::default(),
-            lane: Arc::default(),
             has_dropped: Arc::default(),
             has_threads: false,
             metrics: Arc::default(),
@@ -80,28 +76,14 @@ impl Drop for Commands {
     fn drop(&mut self) {
         self.door.shut();
         refuse_all(&self.queue, &self.life_cycle);
-        refuse_reserved(&self.lane, &self.life_cycle);
     }
 }
 
 /// Refuses the requests that the shard did not take before it ended. None of them was carried out.
 fn refuse_all(queue: &Receiver<Command>, life_cycle: &LifeCycle) {
     while let Ok(Command { asker, .. }) = queue.try_recv() {
-        refuse(asker, life_cycle);
+        asker.fail(ended(life_cycle));
     }
-}
-
-/// Refuses the reserved appends that the shard did not take before it ended.
-fn refuse_reserved(lane: &Lane, life_cycle: &LifeCycle) {
-    while let Ok(reserved) = lane.arrived.try_recv() {
-        if let Reserved::Append { command, .. } = reserved {
-            refuse(command.asker, life_cycle);
-        }
-    }
-}
-
-fn refuse(asker: Responder, life_cycle: &LifeCycle) {
-    asker.fail(ended(life_cycle));
 }
 
 /// Returns the error for requests to a node that has ended.
@@ -122,7 +104,6 @@ pub(crate) struct Inbox {
     door: Arc<Door>,
     waker: Waker,
     life_cycle: Arc<LifeCycle>,
-    lane: Arc<Lane>,
     has_dropped: Arc<AtomicBool>,
     metrics: Arc<SharedMetrics>,
 }
@@ -133,19 +114,17 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(10);
 pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -> (Inbox, Commands) {
     let (queue, receiver) = crossbeam_channel::bounded(capacity);
     let (door, left) = (Arc::new(Door::open()), receiver.clone());
-    let lane = Arc::<Lane>::default();
     let commands = Commands {
         queue: receiver,
         door: Arc::clone(&door),
         life_cycle: Arc::clone(&life_cycle),
-        lane: Arc::clone(&lane),
         has_dropped: Arc::default(),
         has_threads: false,
         metrics: Arc::default(),
         shared_view: None,
     };
     let (metrics, has_dropped) = (Arc::clone(&commands.metrics), Arc::clone(&commands.has_dropped));
-    (Inbox { queue, left, door, waker, life_cycle, lane, has_dropped, metrics }, commands)
+    (Inbox { queue, left, door, waker, life_cycle, has_dropped, metrics }, commands)
 }
 
 impl Inbox {
@@ -170,16 +149,6 @@ impl Inbox {
         false
     }
 
-    /// Sends a reservation, or an append that uses one, to the shard.
-    pub(crate) fn hand_reserved(&self, reserved: Reserved) {
-        // The send cannot fail, because the lane owns both ends of its channel.
-        drop(self.lane.to_shard.send(reserved));
-        if self.door.is_shut_behind_it() {
-            refuse_reserved(&self.lane, &self.life_cycle);
-        }
-        self.ring();
-    }
-
     /// The shard's published figures.
     pub(crate) fn metrics(&self) -> &SharedMetrics {
         &self.metrics
@@ -190,7 +159,7 @@ impl Inbox {
         &self.waker
     }
 
-    /// Tells the shard that a caller has dropped a read, or its place in the line for room.
+    /// Tells the shard that a caller has dropped a read.
     pub(crate) fn note_dropped(&self) {
         self.has_dropped.store(true, Ordering::Release);
         self.ring();

@@ -24,5 +24,4 @@ pub(crate) mod own_thread {
     pub(crate) use tidelog_api::backend::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
 }
 pub(crate) mod replica_table;
-pub(crate) mod reserve;
 pub(crate) mod shared_view;

@@ -25,7 +25,6 @@
 //! | `early` | requests and messages that wait for a new partition |
 //! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
 //! | `machines` | the source of state machines |
-//! | `reservations` | room that is reserved for appends |
 //! | `siblings` | requests that other shards of the node answer |
 //! | `steady_clock` | the time of day that replicas see |
 //! | `small_file`, `peer_memory` | the files beside the WAL |
@@ -55,7 +54,6 @@ mod population;
 pub(crate) mod recovery;
 mod replicas;
 mod requests;
-mod reservations;
 mod siblings;
 mod small_file;
 mod starter;
@@ -171,7 +169,6 @@ pub struct Shard {
     commands: VecDeque<Command>,
     /// Whether the limit of a turn left commands in the inbox.
     commands_left: bool,
-    reservations: reservations::Reservations,
     events: Vec<Event>,
     peer_memory: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
@@ -224,7 +221,6 @@ impl Shard {
             wal_events: Vec::new(),
             commands: VecDeque::new(),
             commands_left: false,
-            reservations: reservations::Reservations::default(),
             events: Vec::new(),
             peer_memory,
             address_file,
@@ -468,8 +464,6 @@ impl Shard {
         // Everything that the turn has appended goes into one batch.
         self.write_and_send(io);
         self.heed_failed_machine()?;
-        // Room is granted last, when it is known how much the turn has used.
-        self.reservations.grant(&self.state, self.stop.refuses_work());
         self.wake_answered();
         if let Stop::Finishing { until } = self.stop
             && (self.drained() || self.clock.now >= until)
@@ -939,7 +933,7 @@ impl Shard {
             self.has_steps_left.then_some(self.clock.now),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.
-            ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())
+            ((!self.commands.is_empty() || !self.inbox.is_empty())
                 && (self.commands_left || !open.is_some_and(OpenWal::has_enough)))
             .then_some(self.clock.now),
         ])

@@ -21,7 +21,6 @@ impl Shard {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
         }
-        self.take_reserved(io);
         self.commands_left = true;
         for _ in 0..COMMANDS_PER_TURN {
             let Some(command) = self.next_command() else {
@@ -34,14 +33,6 @@ impl Shard {
                 self.commands_left = false;
                 break;
             }
-            self.take_request(io, Origin::Local(command.asker), command.request);
-        }
-    }
-
-    /// Takes the appends that come with permits, as far as the growing batch has room.
-    fn take_reserved(&mut self, io: &mut dyn Io) {
-        self.reservations.receive(&self.inbox.lane);
-        while let Some(command) = self.reservations.next_append(self.state.open()) {
             self.take_request(io, Origin::Local(command.asker), command.request);
         }
     }
@@ -215,9 +206,7 @@ impl Shard {
         {
             return Some(self.refused_for_space(request, local.replica().leader()));
         }
-        self.reservations
-            .keep_out(partition, request, local.replica())
-            .then(|| RequestError::busy(RETRY_AFTER))
+        None
     }
 
     /// Returns the redirect for a partition that has no replica here. It names only a connected node, because any other

@@ -330,7 +330,6 @@ impl Shard {
         let free = self.state.open().and_then(|open| open.wal.free_bytes());
         now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
         now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
-        now.reservations_waiting = self.reservations.waiting() as u64;
         (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
         self.inbox.metrics.publish(&now);
         self.meter.turn_ends(io.moment().since(self.clock.now), &now);

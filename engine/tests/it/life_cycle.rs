@@ -92,11 +92,8 @@ fn what_is_queued_when_the_node_ends_is_answered() {
             std::thread::spawn(move || {
                 let mut done = Vec::new();
                 loop {
-                    let ends = match thread % 4 {
+                    let ends = match thread % 3 {
                         0 => partition.append("a").wait().is_err(),
-                        3 => {
-                            partition.reserve(1).wait().and_then(|permit| permit.append("c").wait()).is_err()
-                        }
                         1 => partition.read_page(.., Level::Local).wait().is_err(),
                         _ => {
                             while queue.append(&partition, 0, "b").is_ok() {}

@@ -13,7 +13,6 @@ mod logs;
 mod marks;
 mod metrics;
 mod place;
-mod reserve;
 mod results;
 mod shards;
 mod slow_machines;

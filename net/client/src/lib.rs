@@ -46,7 +46,6 @@ mod leases;
 mod link;
 mod options;
 mod request;
-mod reserve;
 mod route;
 mod watch;
 mod worker;

@@ -1,14 +1,13 @@
 //! The client's thread, and the commands that handles send to it.
 
 use crate::leases::Keeper;
-use crate::reserve::Waiting;
 use crate::{ClientCore, ClientOptions, ClientRequest, Done, Error};
 use core::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
-use tidelog_api::backend::{Backend, Clock, Grant, OpenLogs, Responder, Via};
+use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
 use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::Request;
@@ -19,13 +18,7 @@ const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) enum Command {
     Request(ClientRequest, Responder),
-    /// A caller waits for room for this many bytes.
-    Reserve(usize, Grant),
-    /// An append with a reservation of this many bytes.
-    Reserved(usize, ClientRequest, Responder),
-    /// Releases an unused reservation.
-    GiveBack(usize),
-    /// A caller has dropped a read, or its place in the line for room.
+    /// A caller has dropped a read.
     Dropped,
     Nodes(Sender<BTreeMap<NodeId, Address>>),
     Routing(Sender<crate::Routing>),
@@ -113,18 +106,6 @@ impl Backend for Shared {
         Some(&self.waker)
     }
 
-    fn reserve(&self, _: PartitionId, bytes: usize, grant: Grant) {
-        self.send(Command::Reserve(bytes, grant));
-    }
-
-    fn send_reserved(&self, bytes: usize, request: Request, via: &Via, responder: Responder) {
-        self.send(Command::Reserved(bytes, ClientRequest::via(request, via), responder));
-    }
-
-    fn give_back(&self, _: PartitionId, bytes: usize) {
-        self.send(Command::GiveBack(bytes));
-    }
-
     fn note_dropped(&self, _: PartitionId) {
         self.send(Command::Dropped);
     }
@@ -173,8 +154,6 @@ pub(crate) struct Worker {
     woken: Vec<std::task::Waker>,
     completions: Vec<Completion>,
     done: Vec<Done>,
-    /// Callers who wait for room.
-    waiting: Waiting,
     /// The time of the last search for long polls that were dropped.
     cancelled_at: Monotonic,
     /// Whether a read was dropped since then.
@@ -193,7 +172,6 @@ impl Worker {
             woken: Vec::new(),
             completions: Vec::new(),
             done: Vec::new(),
-            waiting: Waiting::new(),
             cancelled_at: Monotonic(0),
             has_dropped: false,
             closed: false,
@@ -231,7 +209,6 @@ impl Worker {
             }
         }
         self.core.tick(self.io.as_mut());
-        self.waiting.grant(&mut self.core);
     }
 
     pub(crate) fn now(&self) -> Monotonic {
@@ -256,23 +233,8 @@ impl Worker {
     fn take_commands(&mut self) {
         loop {
             match self.inbox.try_recv() {
-                Ok(Command::Request(request, responder)) => self.submit(request, responder, false),
-                Ok(Command::Reserve(bytes, grant)) => {
-                    self.waiting.push(bytes, grant);
-                    self.waiting.grant(&mut self.core);
-                }
-                Ok(Command::Reserved(bytes, request, responder)) => {
-                    self.core.give_back(bytes);
-                    self.submit(request, responder, true);
-                }
-                Ok(Command::GiveBack(bytes)) => {
-                    self.core.give_back(bytes);
-                    self.waiting.grant(&mut self.core);
-                }
-                Ok(Command::Dropped) => {
-                    self.has_dropped = true;
-                    self.waiting.grant(&mut self.core);
-                }
+                Ok(Command::Request(request, responder)) => self.submit(request, responder),
+                Ok(Command::Dropped) => self.has_dropped = true,
                 Ok(Command::Cluster(reply)) => drop(reply.send(self.core.cluster())),
                 Ok(Command::Routing(reply)) => drop(reply.send(self.core.routing())),
                 Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes())),
@@ -285,17 +247,15 @@ impl Worker {
         }
     }
 
-    /// Submits a request to the core. Freed room belongs to the waiting reservations, so appends without a permit are
-    /// refused while any wait.
-    fn submit(&mut self, request: ClientRequest, responder: Responder, has_permit: bool) {
+    /// Submits a request to the core.
+    fn submit(&mut self, request: ClientRequest, responder: Responder) {
         let awaits_news = request.awaits_news();
         if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
             self.cancel_dropped();
         }
         let is_read = matches!(request.request, Request::Read { .. } | Request::Query { .. });
         let key = self.sinks.insert(Sink { responder, awaits_news, is_read });
-        let kept_out = !has_permit && !self.waiting.is_empty() && request.bytes() > 0;
-        if kept_out || self.core.submit(self.io.as_mut(), request, key.0).is_err() {
+        if self.core.submit(self.io.as_mut(), request, key.0).is_err() {
             self.done.push(Done { tag: key.0, result: Err(Error::Full) });
         }
     }

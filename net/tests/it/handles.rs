@@ -72,7 +72,7 @@ fn a_follower_forwards_an_append_with_its_session_and_its_fence() {
     ));
     let session = log.open_session(SessionKey(7)).wait().unwrap();
     let once = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
-    let first = log.reserve(1).wait().unwrap().append_with(once, "a").wait().unwrap();
+    let first = log.append_with(once, "a").wait().unwrap();
     assert_eq!(log.append_with(once, "a").wait().unwrap().offsets, first.offsets);
     let [old, new] = [(); 2].map(|()| log.take_over().wait().unwrap().fence().unwrap());
     let fenced =

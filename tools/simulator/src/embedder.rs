@@ -4,13 +4,11 @@
 //! dropped. Its answers are checked like those of clients. It also checks that a result is missing only for a
 //! valid reason (invariant 27).
 
-mod permits;
 mod tails;
 
 use crate::checkers::{Appending, Checkers, Reading, Verdict, broken, ensure};
 use crate::cluster::Replicas;
 use crate::payload::Ident;
-use permits::Permits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
@@ -56,7 +54,6 @@ pub(crate) struct Embedded {
     /// The number of records received from tails.
     pub(crate) tailed: u64,
     pub(crate) cursors: u64,
-    pub(crate) permits: u64,
 }
 
 /// The embedder of one process of a node.
@@ -77,7 +74,6 @@ pub(crate) struct Embedder {
 
     /// Partitions whose replica was damaged at the end of the last turn.
     damaged: BTreeSet<u64>,
-    permits: Permits,
     tails: Tails,
     /// Whether the node's states may be lost, so that a leader cannot apply its entries.
     loses_states: bool,
@@ -86,7 +82,7 @@ pub(crate) struct Embedder {
 
 impl std::ops::AddAssign for Embedded {
     fn add_assign(&mut self, more: Embedded) {
-        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors, permits } = more;
+        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors } = more;
         self.answers += answers;
         self.queued += queued;
         self.dropped += dropped;
@@ -94,7 +90,6 @@ impl std::ops::AddAssign for Embedded {
         self.barriers += barriers;
         self.tailed += tailed;
         self.cursors += cursors;
-        self.permits += permits;
     }
 }
 
@@ -121,7 +116,6 @@ impl Embedder {
             answers: Vec::new(),
 
             damaged: BTreeSet::new(),
-            permits: Permits::default(),
             tails: Tails::default(),
             loses_states,
             done: Embedded::default(),
@@ -160,12 +154,8 @@ impl Embedder {
             |id: &u64| shard.replica(PartitionId(*id)).is_some_and(|r| r.log().damaged_entries() > 0);
         self.damaged = (0..self.partitions).filter(is_damaged).collect();
 
-        match asks {
-            true => self.done.permits += self.permits.take(),
-            false => {
-                self.permits = Permits::default();
-                self.tails.end();
-            }
+        if !asks {
+            self.tails.end();
         }
         self.tails.turn(now, checkers)?;
         while asks && now >= self.next_at {
@@ -188,18 +178,11 @@ impl Embedder {
     fn act(&mut self, partition: u64, shard: &Replicas<'_>, holds: bool, checkers: &mut Checkers) -> Verdict {
         let handle = &self.handles.replica(PartitionId(partition));
         match self.random.below(100) {
-            0..=29 if self.pending.len() < PENDING_MAX => {
+            0..=32 if self.pending.len() < PENDING_MAX => {
                 let (append, payload) = self.append(partition, checkers);
                 self.pending.push_back((append, handle.append(payload)));
             }
-            30..=34 => self.permits.reserve(partition, handle, PAYLOAD_MAX as usize),
-            35..=37 if self.pending.len() < PENDING_MAX => {
-                if let Some((partition, permit)) = self.permits.one() {
-                    let (append, payload) = self.append(partition, checkers);
-                    self.pending.push_back((append, permit.append(payload)));
-                }
-            }
-            38 => self.permits.forget_one(),
+
             39 => self.tails.begin(partition, handle, &mut self.random, checkers),
             40..=49 => {
                 // The future is dropped, so the outcome stays unknown.

@@ -240,7 +240,6 @@ impl Run {
             ("embedder: state machines waited for", embedded.barriers),
             ("embedder: records of tails", embedded.tailed),
             ("embedder: cursors", embedded.cursors),
-            ("embedder: permits", embedded.permits),
         ] {
             faults.insert(name.to_owned(), count);
         }

@@ -319,18 +319,6 @@ impl Replica {
         }
     }
 
-    /// Whether this leader would admit `entries` more entries of `bytes` in total, if nothing else is proposed.
-    pub fn has_room(&self, entries: u64, bytes: u64) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
-        if self.is_in_final_transfer_stage() {
-            return false;
-        }
-        let waiting = u64::try_from(leader.uncommitted.len()).unwrap_or(u64::MAX);
-        let fits = waiting.saturating_add(entries) <= self.config.uncommitted_entries_max
-            && leader.uncommitted_bytes.saturating_add(bytes) <= self.config.uncommitted_bytes_max;
-        fits || (waiting == 0 && entries <= 1)
-    }
-
     /// Returns the position of the entry that opened a session. The generation is 0 if the entry is so many generations
     /// below the log's base that its own is no longer known: see [`Replica::session_id`].
     fn position(&self, index: Index) -> Position {
@@ -430,17 +418,6 @@ pub(super) mod tests {
             .filter(|n| replica.propose(Clock::default(), cursor(*n, None), &mut effects).is_ok());
         assert_eq!(taken.count() as u64, SPARE_ENTRIES / 2);
         assert!(replica.propose(Clock::default(), Proposal::Delete, &mut effects).is_ok());
-    }
-
-    #[test]
-    fn room_is_told_as_it_would_be_admitted() {
-        let (mut replica, noop, mut effects) = leader();
-        assert!(replica.has_room(2, 872) && !replica.has_room(3, 3), "the no-op counts as one of three");
-        assert!(!replica.has_room(1, 1001));
-        assert!(propose(&mut replica, 400).is_ok());
-        assert!(replica.has_room(1, 472) && !replica.has_room(1, 473) && !replica.has_room(2, 2));
-        replica.durable(Clock::default(), Ticket(noop.0 + 1), &mut effects);
-        assert!(replica.has_room(1, 5000) && !replica.has_room(2, 5000), "one alone always fits");
     }
 
     #[test]

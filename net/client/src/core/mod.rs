@@ -253,9 +253,6 @@ pub struct ClientCore {
     /// The number of [long polls](long_polls) in `requests`.
     long_polls: usize,
     request_bytes: usize,
-    /// The number of reserved requests, and the bytes of their payloads.
-    reserved: usize,
-    reserved_bytes: usize,
     /// The sequences of each session that are in flight.
     sessions: BTreeMap<(PartitionId, SessionId), BTreeSet<Sequence>>,
     orders: u64,
@@ -297,8 +294,6 @@ impl ClientCore {
             questions: BTreeMap::new(),
             long_polls: 0,
             request_bytes: 0,
-            reserved: 0,
-            reserved_bytes: 0,
             sessions: BTreeMap::new(),
             orders: 0,
             done: Vec::new(),
@@ -317,25 +312,9 @@ impl ClientCore {
 
     /// Whether a request with a payload of this size would be accepted now.
     pub fn has_room(&self, payload_bytes: usize) -> bool {
-        let bytes = self.request_bytes + self.reserved_bytes;
-        self.in_flight() - self.long_polls + self.reserved < self.options.in_flight_max
+        let bytes = self.request_bytes;
+        self.in_flight() - self.long_polls < self.options.in_flight_max
             && (bytes == 0 || bytes + payload_bytes <= self.options.in_flight_bytes_max)
-    }
-
-    /// Reserves room for one request with a payload of this size. Returns `false` if there is none.
-    pub(crate) fn reserve(&mut self, payload_bytes: usize) -> bool {
-        let has_room = self.has_room(payload_bytes);
-        if has_room {
-            self.reserved += 1;
-            self.reserved_bytes += payload_bytes;
-        }
-        has_room
-    }
-
-    /// Releases a reservation.
-    pub(crate) fn give_back(&mut self, payload_bytes: usize) {
-        self.reserved -= 1;
-        self.reserved_bytes -= payload_bytes;
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
