@@ -17,7 +17,7 @@ use tidelog::config::Config;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::request::{Request, Response};
+use tidelog::internal::request::{Request, Response, Write};
 use tidelog::internal::transport::{ClientRef, Event, PeerMessage, PeerShard, Transport};
 use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog::no_machines;
@@ -108,14 +108,14 @@ impl Target for InlineTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let payload_crc = tidelog_types::checksum(&payload);
         let partition = *self.rotation.next();
-        let request = Request::Append {
+        let request = Request::Write(Write::Append {
             partition,
             session: None,
             conditions: None,
             batch: payload.into(),
             payload_crc,
             by: tidelog_types::PrincipalId::NONE,
-        };
+        });
         self.mailbox.borrow_mut().requests.push((tag, request));
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog::{At, Cluster, Completed, Level, PartitionId, RequestQueue};
-use tidelog_net::client::wire::{ClientRequest, Reply, Request, Until, WaitPolicy};
+use tidelog_net::client::wire::{ClientRequest, Read, Reply, Request, Until, WaitPolicy};
 
 /// Most bytes of an answer.
 const ANSWER_BYTES: u32 = 64 << 10;
@@ -56,7 +56,8 @@ impl TailsTarget {
     fn follow(&mut self, from: At) -> Result<(), BenchError> {
         let (partition, wait_policy) = (self.partition, WaitPolicy { time: WAIT, until: Until::FirstRecord });
         let (to, bytes_max, level) = (None, ANSWER_BYTES, Level::Local);
-        let read = Request::Read { partition, from: from.into(), to, bytes_max, level, wait_policy };
+        let read =
+            Request::Read(Read::Records { partition, from: from.into(), to, bytes_max, level, wait_policy });
         let read = ClientRequest::new(read).at(self.node.clone()).within(2 * WAIT);
         self.queue.request(TAIL, read).map_err(cannot("follow the log"))
     }

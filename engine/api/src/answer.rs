@@ -232,7 +232,7 @@ mod tests {
     }
 
     fn at(leads: u64) -> Finished {
-        Ok(Reply::Drained { leads })
+        Ok(Reply::Admin(tidelog_protocol::AdminReply::Drained { leads }))
     }
 
     #[derive(Default)]

@@ -9,7 +9,7 @@ use tidelog_metadata::{
     Answer, Command, FirstCursors, LogInfo, LogRefusal, LogState, LogView, Outcome, Query,
 };
 use tidelog_protocol::{
-    InvalidReason, Level, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy,
+    InvalidReason, Level, Read, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy, Write,
 };
 use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId};
 
@@ -276,7 +276,7 @@ impl Call {
     }
 
     async fn command(&self, command: Command) -> Result<LogView, Error> {
-        let request = Request::Command { command: command.encode().into() };
+        let request = Request::Write(Write::Command { command: command.encode().into() });
         let outcome =
             self.repeat(request, |reply| match appended(reply)?.result.as_deref().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
@@ -315,7 +315,9 @@ impl Call {
     /// Returns `None` if the core has no answer yet.
     async fn query(&self, query: Query, wait_policy: WaitPolicy) -> Result<Option<Answer>, Error> {
         let (partition, level, query) = (PartitionId::CORE, self.level, query.encode().into());
-        let answer = self.repeat(Request::Query { partition, level, wait_policy, query }, answered).await?;
+        let answer = self
+            .repeat(Request::Read(Read::Query { partition, level, wait_policy, query }), answered)
+            .await?;
         (!answer.is_empty()).then(|| Answer::decode(&answer).ok_or_else(Error::mismatched)).transpose()
     }
 
@@ -326,12 +328,14 @@ impl Call {
             found => Some(found?),
         };
         let (partition, level) = (PartitionId::CORE, Level::Local);
-        let Reply::Routes(routes) = self.repeat(Request::Routes { around: partition }, Ok).await? else {
+        let Reply::Routes(routes) =
+            self.repeat(Request::Read(Read::Routes { around: partition }), Ok).await?
+        else {
             return Err(Error::mismatched());
         };
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let query = Query::Log(name.as_str().into()).encode().into();
-        let request = Request::Query { partition, level, wait_policy, query };
+        let request = Request::Read(Read::Query { partition, level, wait_policy, query });
         let asked = Vec::from_iter(routes.hosts.iter().map(|host| {
             let via =
                 Via { target: Target::Node(host.node), timeout: Some(ASKED_AGAIN_AFTER), ..Via::default() };

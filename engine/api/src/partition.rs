@@ -8,8 +8,8 @@ use core::ops::RangeBounds;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_protocol::{
-    Appended, Batch, Bounds, Description, InvalidReason, Level, Operation, Page, ReadToken, Reply, Request,
-    Start, Until, WaitPolicy, read_bounds,
+    Admin, AdminReply, Appended, Batch, Bounds, Description, InvalidReason, Level, Operation, Page, Read,
+    ReadToken, Reply, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
@@ -152,19 +152,20 @@ impl Partition {
     ///
     /// The session holds one of the partition's 4,096 places until it expires or is [closed](Self::close_session).
     pub fn open_session(&self, key: SessionKey) -> Pending<SessionId> {
-        self.request(Request::OpenSession { partition: self.id, key, terms: SessionTerms::NAMED }, |reply| {
-            match reply {
+        self.request(
+            Request::Write(Write::OpenSession { partition: self.id, key, terms: SessionTerms::NAMED }),
+            |reply| match reply {
                 Reply::SessionOpened { session, .. } => Ok(session),
                 _ => Err(Error::mismatched()),
-            }
-        })
+            },
+        )
     }
 
     /// Closes a session, if it is open under this key. Its requests are then refused, retries included. The key opens a
     /// new session, whose sequence numbers begin at 1.
     pub fn close_session(&self, key: SessionKey, session: SessionId) -> Pending<()> {
         let operation = Operation::CloseSession { key, session };
-        self.request(Request::Operate { partition: self.id, operation }, |_| Ok(()))
+        self.request(Request::Write(Write::Operate { partition: self.id, operation }), |_| Ok(()))
     }
 
     // --- reading -----------------------------------------------------------------------------------------
@@ -187,8 +188,11 @@ impl Partition {
     pub fn read_page(&self, range: impl RangeBounds<Offset>, level: Level) -> Pending<Page> {
         let (from, to) = read_bounds(&range);
         let (bytes_max, wait_policy) = (self.read_bytes_max(), WaitPolicy::NONE);
-        self.request(Request::Read { partition: self.id, from, to, bytes_max, level, wait_policy }, page)
-            .without_effect()
+        self.request(
+            Request::Read(Read::Records { partition: self.id, from, to, bytes_max, level, wait_policy }),
+            page,
+        )
+        .without_effect()
     }
 
     /// Streams the committed records from `from` on, and each new record when it commits. See [`Tail`] for an example.
@@ -201,7 +205,8 @@ impl Partition {
     /// answer, from a state that is as fresh as `level` says.
     pub fn query(&self, query: impl Into<Bytes>, level: Level) -> Pending<Bytes> {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let request = Request::Query { partition: self.id, level, wait_policy, query: query.into() };
+        let request =
+            Request::Read(Read::Query { partition: self.id, level, wait_policy, query: query.into() });
         self.request(request, answered).without_effect()
     }
 
@@ -370,9 +375,10 @@ impl Partition {
         learners: impl Into<Vec<NodeId>>,
     ) -> Pending<Position> {
         let (voters, learners) = (voters.into(), learners.into());
-        let request = Request::Reconfigure { partition: self.id, expect, voters, learners, force: false };
+        let request =
+            Request::Admin(Admin::Reconfigure { partition: self.id, expect, voters, learners, force: false });
         self.request(request, |reply| match reply {
-            Reply::Reconfigured { position } => Ok(position),
+            Reply::Admin(AdminReply::Reconfigured { position }) => Ok(position),
             _ => Err(Error::mismatched()),
         })
     }
@@ -382,8 +388,8 @@ impl Partition {
     ///
     /// Fails with [`NotTransferred`](crate::RequestError::NotTransferred) and the reason if the leader stays.
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Pending<NodeId> {
-        self.request(Request::Transfer { partition: self.id, to }, |reply| match reply {
-            Reply::Transferred { leader, .. } => Ok(leader),
+        self.request(Request::Admin(Admin::Transfer { partition: self.id, to }), |reply| match reply {
+            Reply::Admin(AdminReply::Transferred { leader, .. }) => Ok(leader),
             _ => Err(Error::mismatched()),
         })
         .without_effect()
@@ -397,7 +403,7 @@ impl Partition {
     }
 
     fn operate<T>(&self, operation: Operation, map: Map<T>) -> Pending<T> {
-        self.request(Request::Operate { partition: self.id, operation }, map)
+        self.request(Request::Write(Write::Operate { partition: self.id, operation }), map)
     }
 
     pub(crate) fn read_bytes_max(&self) -> u32 {

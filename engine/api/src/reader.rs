@@ -11,7 +11,9 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use std::collections::VecDeque;
-use tidelog_protocol::{Level, Page, Record, Request, RequestError, Start, UnavailableReason, WaitPolicy};
+use tidelog_protocol::{
+    Level, Page, Read, Record, Request, RequestError, Start, UnavailableReason, WaitPolicy,
+};
 use tidelog_types::{At, Offset, ReplicatedMs};
 
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
@@ -122,8 +124,14 @@ impl Stream for Reader {
             let Reader { to, level, bytes_max, .. } = *reader;
             let (from, wait_policy) = (reader.progress.from, WaitPolicy::NONE);
             let page = ready!(reader.fetcher.poll(cx, |partition| {
-                let request =
-                    Request::Read { partition: partition.id(), from, to, bytes_max, level, wait_policy };
+                let request = Request::Read(Read::Records {
+                    partition: partition.id(),
+                    from,
+                    to,
+                    bytes_max,
+                    level,
+                    wait_policy,
+                });
                 (request, partition.via().clone())
             }));
             if let Err(error) = page.and_then(|page| reader.take(page)) {

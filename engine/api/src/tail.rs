@@ -10,7 +10,7 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use core::time::Duration;
 use futures_core::Stream;
-use tidelog_protocol::{Bounds, Level, Page, Record, Request, RequestError, Start, Until, WaitPolicy};
+use tidelog_protocol::{Bounds, Level, Page, Read, Record, Request, RequestError, Start, Until, WaitPolicy};
 use tidelog_types::{At, Era, Offset};
 
 /// How long a node waits for the next record. It then answers that there is none, and is asked again.
@@ -173,7 +173,7 @@ fn request(
         _ => None,
     };
     let bytes_max = if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max() };
-    (Request::Read { partition: partition.id(), from, to, bytes_max, level, wait_policy }, via)
+    (Request::Read(Read::Records { partition: partition.id(), from, to, bytes_max, level, wait_policy }), via)
 }
 
 /// The progress towards reporting that the tail has caught up.

@@ -17,6 +17,7 @@
 //! assert_eq!(RequestError::Unknown.outcome(), Outcome::Unknown);
 //! ```
 
+mod admin;
 mod batch;
 mod error;
 pub mod frame;
@@ -30,6 +31,7 @@ mod request;
 mod routes;
 mod status;
 
+pub use admin::{Admin, AdminReply};
 pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
@@ -38,7 +40,7 @@ pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
 pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
-pub use request::{Conditions, Export, Level, Request, Start, Until, WaitPolicy, read_bounds};
+pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,

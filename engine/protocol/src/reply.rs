@@ -1,11 +1,13 @@
 //! Replies to clients, and the records that reads return.
 
-use crate::{Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, UnavailableReason};
+use crate::{
+    AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, UnavailableReason,
+};
 use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::record::{RecordError, RecordHeader, RecordKind, in_pieces};
-use tidelog_types::{At, Generation, Index, NodeId, Offset, Offsets, Position, ReplicatedMs, SessionId};
+use tidelog_types::{At, Generation, Index, Offset, Offsets, Position, ReplicatedMs, SessionId};
 
 /// The answer to a request.
 pub type Response = Result<Reply, RequestError>;
@@ -38,45 +40,8 @@ pub enum Reply {
     TakenOver(TakenOver),
     /// The state of a partition.
     Described(Box<Description>),
-    /// A snapshot is durable, verified, and marked in the log.
-    Snapshot {
-        /// The last entry that the snapshot covers.
-        covered: Position,
-        /// Size of the snapshot in bytes; 0 if it existed already, because nothing was applied since.
-        bytes: u64,
-    },
-    /// The members of a partition were changed. If the voters changed, the change is finished when the partition's
-    /// configuration has no outgoing voters any more.
-    Reconfigured {
-        /// The entry of the new configuration.
-        position: Position,
-    },
-    /// Leadership was transferred, or the target was already the leader.
-    Transferred {
-        /// The leader.
-        leader: NodeId,
-        /// Its generation.
-        generation: Generation,
-    },
-    /// The node has applied the request to drain, or to end the drain.
-    Drained {
-        /// Number of partitions that it still leads.
-        leads: u64,
-    },
-    /// The node's time is that of its wall clock from now on.
-    TimeAccepted {
-        /// The step that the node's time has made; negative if it went back.
-        step_ms: i64,
-    },
-    /// The node drops its replica.
-    Forgotten,
-    /// The generation that a recovery asked for is durable in the hard state.
-    Prepared,
-    /// The node's current feature level. It switches to the requested one a moment later.
-    Raised {
-        /// The level.
-        level: u32,
-    },
+    /// An operator's order was carried out.
+    Admin(AdminReply),
     /// The answer of a state machine to a query.
     Answer {
         /// Its bytes, at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX).

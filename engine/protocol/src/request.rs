@@ -1,12 +1,12 @@
 //! Requests of clients, in process and over the network.
 
-use crate::{Batch, Operation, ReadToken};
+use crate::{Admin, Batch, Operation, ReadToken};
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
-    Address, AppendOptions, At, Fence, Generation, Index, NodeId, Offset, PartitionId, Position, PrincipalId,
-    ReplicatedMs, SessionKey, SessionRef, SessionTerms,
+    AppendOptions, At, Fence, Offset, PartitionId, PrincipalId, ReplicatedMs, SessionKey, SessionRef,
+    SessionTerms,
 };
 
 /// How fresh a read must be.
@@ -129,21 +129,32 @@ pub enum Export {
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::{Level, Request, Start};
+/// use tidelog_protocol::{Level, Read, Request, Start};
 /// use tidelog_types::{AppendOptions, PartitionId};
 /// let append = Request::append(PartitionId(0), AppendOptions::new(), "hello".into());
-/// let read = Request::Read {
+/// let read = Request::Read(Read::Records {
 ///     partition: PartitionId(0),
 ///     from: Start::First,
 ///     to: None,
 ///     bytes_max: 1 << 20,
 ///     level: Level::Linearizable,
 ///     wait_policy: Default::default(),
-/// };
+/// });
 /// assert_eq!(append.partition(), read.partition());
 /// ```
 #[derive(Clone, Debug)]
 pub enum Request {
+    /// A request for the log of a partition's leader.
+    Write(Write),
+    /// A request that changes nothing.
+    Read(Read),
+    /// An operator's order.
+    Admin(Admin),
+}
+
+/// A request for the log of a partition's leader. The writes of a client to a partition keep their order.
+#[derive(Clone, Debug)]
+pub enum Write {
     /// Append one batch of records, all or none.
     Append {
         /// The partition that the batch is for.
@@ -182,8 +193,21 @@ pub enum Request {
         /// The encoded command: see `docs/formats/core.md`.
         command: Bytes,
     },
+    /// Append entries of a backup to a partition that is being restored. Those that it has already are passed over. The
+    /// answer is [`crate::Bounds`]. After a refusal, the partition may have the first of them.
+    Import {
+        /// The partition.
+        partition: PartitionId,
+        /// The entries in the WAL's encoding: one, or several of at most 1 MiB in all.
+        entries: Bytes,
+    },
+}
+
+/// A request that changes nothing. Its answer can be large.
+#[derive(Clone, Debug)]
+pub enum Read {
     /// Read committed records.
-    Read {
+    Records {
         /// The partition to read.
         partition: PartitionId,
         /// The first record wanted.
@@ -197,97 +221,6 @@ pub enum Request {
         /// How long the node may keep the read waiting for that.
         wait_policy: WaitPolicy,
     },
-    /// Ask the leader for a part of a partition. The answer is that of a read, with [`tidelog_types::Import`] entries.
-    Export {
-        /// The partition.
-        partition: PartitionId,
-        /// The part must reflect at least the records below this offset.
-        end: Offset,
-        /// The part.
-        part: Export,
-    },
-    /// Append entries of a backup to a partition that is being restored. Those that it has already are passed over. The
-    /// answer is [`crate::Bounds`]. After a refusal, the partition may have the first of them.
-    Import {
-        /// The partition.
-        partition: PartitionId,
-        /// The entries in the WAL's encoding: one, or several of at most 1 MiB in all.
-        entries: Bytes,
-    },
-    /// Take a snapshot of a partition's state machine on the node that is asked.
-    Snapshot {
-        /// The partition whose state machine is saved.
-        partition: PartitionId,
-    },
-    /// Change the members of a partition. Asking again for the members that there are already is
-    /// answered like the first time.
-    Reconfigure {
-        /// The partition.
-        partition: PartitionId,
-        /// The id of the configuration that the new one follows: [`crate::PartitionStatus::configuration`].
-        expect: Index,
-        /// The desired voters, in ascending order. A new voter must be a learner that has caught up.
-        voters: Vec<NodeId>,
-        /// The desired learners, which get the log and have no vote.
-        learners: Vec<NodeId>,
-        /// Whether the number of voters may fall below the cluster's replication factor.
-        force: bool,
-    },
-    /// Have the consistent core admit the node that waits at an address to the cluster. The core completes this by
-    /// itself. Until the node is a member, the answer gives a reason to ask again.
-    Admit {
-        /// The node's id.
-        node: NodeId,
-        /// The address at which it waits, or runs.
-        address: Address,
-        /// Whether the node may replace a member whose data directory is lost.
-        replace: bool,
-    },
-    /// Transfer the leadership of a partition to another of its voters.
-    Transfer {
-        /// The partition.
-        partition: PartitionId,
-        /// The new leader, or `None` for the best placed voter.
-        to: Option<NodeId>,
-    },
-    /// Confirm that the receiving node's wall clock is right, however far it has jumped.
-    AcceptTime,
-    /// Drain the receiving node of all leaderships that others can take, or end the drain.
-    Drain {
-        /// Whether the node is drained.
-        drained: bool,
-    },
-    /// Drop the receiving node's replica of a partition. An operator confirms with this that the replica was removed.
-    Forget {
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// Persist a generation on the receiving node, in preparation for the recovery of a partition without a leader. The
-    /// node answers busy until the hard state is durable.
-    PrepareRecovery {
-        /// The partition.
-        partition: PartitionId,
-        /// The generation.
-        generation: Generation,
-        /// The node on which the partition will be recovered. Every other node waits for it from now on, and ignores
-        /// replicas from before the recovery.
-        chosen: NodeId,
-    },
-    /// Recover a partition that has permanently lost its quorum, on an operator's order. The answer names the entry
-    /// that makes the receiving node the only voter. The partition is available again when that entry is committed.
-    Recover {
-        /// The partition.
-        partition: PartitionId,
-        /// The last entry to keep, as the operator has seen it: the end of the node's log, or the entry before its first damaged one.
-        end: Position,
-        /// The generation that all replicas have persisted ([`Request::PrepareRecovery`]).
-        prepared: Generation,
-        /// Nodes that keep their replicas, as learners. Their logs must not be newer.
-        kept: Vec<NodeId>,
-    },
-    /// Raise the receiving node's feature level to the highest that its version supports, if every member of its
-    /// partitions supports it too.
-    Raise,
     /// Query the state machine of a partition.
     Query {
         /// The partition.
@@ -299,6 +232,15 @@ pub enum Request {
         /// The query, in the state machine's own encoding, of at most
         /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
         query: Bytes,
+    },
+    /// Ask the leader for a part of a partition. The answer is that of a read, with [`tidelog_types::Import`] entries.
+    Export {
+        /// The partition.
+        partition: PartitionId,
+        /// The part must reflect at least the records below this offset.
+        end: Offset,
+        /// The part.
+        part: Export,
     },
     /// Ask for the cluster's nodes and the partitions' leaders, as the receiving shard knows them.
     Routes {
@@ -314,7 +256,7 @@ pub enum Request {
     },
 }
 
-/// Returns `from` and `to` of a [read](Request::Read) of this range.
+/// Returns `from` and `to` of a [read](Read::Records) of this range.
 pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) {
     let from = match range.start_bound() {
         Bound::Included(first) => (*first).into(),
@@ -339,42 +281,58 @@ impl Request {
         let conditional = expected.is_some() || fence.is_some();
         let conditions = conditional.then_some(Conditions { expected, fence });
         let payload_crc = tidelog_types::checksum(batch.payload());
-        Request::Append { partition, session, conditions, batch, payload_crc, by: PrincipalId::NONE }
+        Request::Write(Write::Append {
+            partition,
+            session,
+            conditions,
+            batch,
+            payload_crc,
+            by: PrincipalId::NONE,
+        })
     }
 
     /// The bytes of the records or of the command that the request writes.
     #[inline]
     pub fn written_bytes(&self) -> usize {
+        if let Request::Write(write) = self { write.bytes() } else { 0 }
+    }
+
+    /// The partition that the request is sent to; none for a request that concerns the node.
+    #[inline]
+    pub fn partition(&self) -> Option<PartitionId> {
         match self {
-            Request::Append { batch, .. } => batch.payload().len(),
-            Request::Command { command: bytes } | Request::Import { entries: bytes, .. } => bytes.len(),
-            _ => 0,
+            Request::Write(write) => Some(write.partition()),
+            Request::Read(
+                Read::Records { partition, .. }
+                | Read::Query { partition, .. }
+                | Read::Export { partition, .. },
+            ) => Some(*partition),
+            Request::Read(Read::Status { .. } | Read::Routes { .. }) => None,
+            Request::Admin(admin) => admin.partition(),
+        }
+    }
+}
+
+impl Write {
+    /// The partition whose leader takes the write.
+    #[inline]
+    pub fn partition(&self) -> PartitionId {
+        match self {
+            Write::Append { partition, .. }
+            | Write::OpenSession { partition, .. }
+            | Write::Operate { partition, .. }
+            | Write::Import { partition, .. } => *partition,
+            Write::Command { .. } => PartitionId::CORE,
         }
     }
 
-    /// The partition that the request is sent to; none for a request that concerns the
-    /// node.
-    pub fn partition(&self) -> Option<PartitionId> {
+    /// The bytes of its records or of its command.
+    #[inline]
+    pub fn bytes(&self) -> usize {
         match self {
-            Request::Append { partition, .. }
-            | Request::OpenSession { partition, .. }
-            | Request::Operate { partition, .. }
-            | Request::Snapshot { partition }
-            | Request::Export { partition, .. }
-            | Request::Import { partition, .. }
-            | Request::Reconfigure { partition, .. }
-            | Request::Transfer { partition, .. }
-            | Request::Forget { partition }
-            | Request::PrepareRecovery { partition, .. }
-            | Request::Recover { partition, .. }
-            | Request::Query { partition, .. }
-            | Request::Read { partition, .. } => Some(*partition),
-            Request::Command { .. } | Request::Admit { .. } => Some(PartitionId::CORE),
-            Request::Status { .. }
-            | Request::Routes { .. }
-            | Request::AcceptTime
-            | Request::Drain { .. }
-            | Request::Raise => None,
+            Write::Append { batch, .. } => batch.payload().len(),
+            Write::Command { command: bytes } | Write::Import { entries: bytes, .. } => bytes.len(),
+            Write::OpenSession { .. } | Write::Operate { .. } => 0,
         }
     }
 }

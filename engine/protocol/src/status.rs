@@ -388,9 +388,9 @@ pub struct PartitionStatus {
     #[serde(default)]
     pub configuration: Index,
     /// Nodes that report that this replica was removed from the partition. A single report is not enough
-    /// ([`Request::Forget`]).
+    /// ([`Admin::Forget`]).
     ///
-    /// [`Request::Forget`]: crate::Request::Forget
+    /// [`Admin::Forget`]: crate::Admin::Forget
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dismissed_by: Vec<NodeId>,
     /// Number of damaged entries.

@@ -7,7 +7,7 @@
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::marks::SharedMarks;
-use crate::request::{InvalidReason, Request, RequestError};
+use crate::request::{InvalidReason, Read, Request, RequestError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
@@ -117,7 +117,7 @@ impl Backend for Embedded {
     }
 
     fn submit(&self, mut request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        let is_read = matches!(request, Request::Read { .. } | Request::Query { .. });
+        let is_read = matches!(request, Request::Read(Read::Records { .. } | Read::Query { .. }));
         if let Some(forwarder) = self.forwarder(is_read, &via.target) {
             return forwarder.forward(request, via, responder);
         }
@@ -126,7 +126,8 @@ impl Backend for Embedded {
             responder.fail(RequestError::invalid(InvalidReason::UnknownNode, why));
             return None;
         }
-        if let Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } = &mut request
+        if let Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) =
+            &mut request
             && wait_policy.time.is_zero()
         {
             wait_policy.time = via.timeout.unwrap_or(READ_TIME);

@@ -23,7 +23,7 @@ use crate::model::error::Error;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
-use crate::request::{Metrics, NodeStatus, Reply, Request, ShardReport};
+use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
 use crate::runtime::{self, MakeTransport, Ready, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
@@ -230,7 +230,7 @@ impl Engine {
     /// State of this node, with its partitions from `first` on.
     #[doc(hidden)]
     pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
-        let request = Request::Status { first, partitions_max: u32::MAX };
+        let request = Request::Read(Read::Status { first, partitions_max: u32::MAX });
         let local = Embedded::new(&self.owner.shared, PartitionId::CORE, false);
         send(&*local, request, &Via::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),

@@ -3,7 +3,7 @@
 use crate::api::backend::{Embedded, Shared};
 use crate::api::change::leader_known;
 use crate::mailbox::marks::{Leadership, Marks};
-use crate::request::{Level, Reply, Request, Start, Until, WaitPolicy};
+use crate::request::{Admin, AdminReply, Level, Read, Reply, Request, Start, Until, WaitPolicy};
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_api::backend::Via;
@@ -63,7 +63,7 @@ impl LocalReplica {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let (partition, from, to, bytes_max) = (self.id(), Start::First, None, 1);
         self.request(
-            Request::Read { partition, from, to, bytes_max, level, wait_policy },
+            Request::Read(Read::Records { partition, from, to, bytes_max, level, wait_policy }),
             |reply| match reply {
                 Reply::Records(records) => Ok(records.offsets.end),
                 _ => Err(Error::mismatched()),
@@ -92,8 +92,8 @@ impl LocalReplica {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn snapshot(&self) -> Pending<Position> {
-        self.request(Request::Snapshot { partition: self.id() }, |reply| match reply {
-            Reply::Snapshot { covered, .. } => Ok(covered),
+        self.request(Request::Admin(Admin::Snapshot { partition: self.id() }), |reply| match reply {
+            Reply::Admin(AdminReply::Snapshot { covered, .. }) => Ok(covered),
             _ => Err(Error::mismatched()),
         })
     }

@@ -11,7 +11,7 @@ use super::view::joined_node_in;
 use super::{Nodes, ReplicaView};
 use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated};
 use crate::model::transport::{Introduced, NotFound};
-use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
+use crate::request::{AdminReply, InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_consensus::JoinedNode;
@@ -121,7 +121,7 @@ impl Admission {
         // With an even number of voters, a vote is about to go to a learner.
         let has_its_role = named.is_voter(node) || named.voters().len() % 2 == 1 || map.is_full(node);
         match is_member && named.joined_node(node) == found && has_its_role && core.has_stable_members() {
-            true => Ok(Reply::Reconfigured { position }),
+            true => Ok(Reply::Admin(AdminReply::Reconfigured { position })),
             false => refused(
                 true,
                 format!("node {node} is admitted, and is becoming a member of the consistent core"),

@@ -7,7 +7,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
 use crate::model::transport::Transport;
-use crate::request::{Reply, RequestError, Response};
+use crate::request::{AdminReply, Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
 use bytes::Bytes;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
@@ -96,7 +96,7 @@ impl Host for Context<'_> {
         let reply = match waiter.asked {
             Asked::Session(session) => Reply::SessionOpened { session, position },
             Asked::Append(offsets) => Reply::Appended { offsets, position, result },
-            Asked::Members => Reply::Reconfigured { position },
+            Asked::Members => Reply::Admin(AdminReply::Reconfigured { position }),
         };
         self.respond(waiter.origin, Ok(reply));
     }

@@ -9,7 +9,8 @@ use super::{Asked, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    InvalidReason, Level, Operation, Reply, Request, RequestError, Response, TransferReason, Until,
+    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response,
+    TransferReason, Until, Write,
 };
 use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
@@ -21,8 +22,8 @@ impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
     pub(crate) fn writes(&self, request: &Request) -> bool {
         let writes = match request {
-            Request::Append { .. } | Request::OpenSession { .. } | Request::Import { .. } => true,
-            Request::Operate { operation, .. } => *operation != Operation::Describe,
+            Request::Write(Write::Append { .. } | Write::OpenSession { .. } | Write::Import { .. }) => true,
+            Request::Write(Write::Operate { operation, .. }) => *operation != Operation::Describe,
             _ => false,
         };
         writes && self.replica.is_leader()
@@ -37,15 +38,7 @@ impl PartitionReplica {
         origin: Origin,
         request: &Request,
     ) -> Result<(), Origin> {
-        if (self.lacks_settings() || !self.early.is_empty())
-            && matches!(
-                request,
-                Request::Append { .. }
-                    | Request::Operate { .. }
-                    | Request::OpenSession { .. }
-                    | Request::Import { .. }
-            )
-        {
+        if (self.lacks_settings() || !self.early.is_empty()) && matches!(request, Request::Write(_)) {
             if let Err(origin) = self.early.push(cx.clock.now, origin, request.clone()) {
                 cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
             }
@@ -79,19 +72,14 @@ impl PartitionReplica {
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
         match *request {
-            Request::Append { ref batch, .. } if batch.payload().len() > PAYLOAD_BYTES_MAX => {
+            Request::Write(Write::Append { ref batch, .. }) if batch.payload().len() > PAYLOAD_BYTES_MAX => {
                 let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
                 cx.respond(origin, Err(RequestError::TooLarge { bytes, limit }));
             }
-            Request::Append { .. }
-            | Request::OpenSession { .. }
-            | Request::Operate { .. }
-            | Request::Import { .. }
-                if !leads =>
-            {
+            Request::Write(_) if !leads => {
                 self.turn_to_leader(cx, origin);
             }
-            Request::Append { session, conditions, ref batch, payload_crc, by, .. } => {
+            Request::Write(Write::Append { session, conditions, ref batch, payload_crc, by, .. }) => {
                 if self.writer.is_blocked() || batch.payload().len() > cx.wal.room() {
                     return Err(origin);
                 } else if let Some(refusal) = self.applier.refusal(self.id, &self.replica) {
@@ -100,36 +88,36 @@ impl PartitionReplica {
                 }
                 self.append(cx, origin, (by, session, conditions.unwrap_or_default()), batch, payload_crc);
             }
-            Request::OpenSession { key, terms, .. } => {
+            Request::Write(Write::OpenSession { key, terms, .. }) => {
                 if self.writer.is_blocked() || cx.wal.room() == 0 {
                     return Err(origin);
                 }
                 self.open_session(cx, origin, key, terms);
             }
-            Request::Operate { operation, .. } => {
+            Request::Write(Write::Operate { operation, .. }) => {
                 let lacks_room = !cx.wal.is_full() && (self.writer.is_blocked() || cx.wal.room() == 0);
                 if lacks_room && operation != Operation::Describe {
                     return Err(origin);
                 }
                 self.operate(cx, origin, operation);
             }
-            Request::Import { ref entries, .. } => {
+            Request::Write(Write::Import { ref entries, .. }) => {
                 if self.writer.is_blocked() || entries.len().min(PAYLOAD_BYTES_MAX) > cx.wal.room() {
                     return Err(origin);
                 }
                 self.import(cx, origin, entries);
             }
-            Request::Read { from, to, bytes_max, level, wait_policy, .. } => {
+            Request::Read(Read::Records { from, to, bytes_max, level, wait_policy, .. }) => {
                 let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
                 self.read(cx, PendingRead { from, to, bytes_max: bytes_max as usize, ..whole });
             }
-            Request::Query { level, .. }
+            Request::Read(Read::Query { level, .. })
                 if level != Level::Local
                     && let Some(stall) = self.stall() =>
             {
                 cx.respond(origin, Err(stall.refusal()));
             }
-            Request::Query { level, wait_policy, ref query, .. } => {
+            Request::Read(Read::Query { level, wait_policy, ref query, .. }) => {
                 let awaits =
                     if wait_policy.until == Until::Answered { Until::Answered } else { Until::Applied };
                 self.read(
@@ -141,26 +129,19 @@ impl PartitionReplica {
                     },
                 );
             }
-            Request::Reconfigure { expect, ref voters, ref learners, .. } => {
+            Request::Admin(Admin::Reconfigure { expect, ref voters, ref learners, .. }) => {
                 self.reconfigure(cx, origin, expect, voters.clone(), learners.clone());
             }
-            Request::Transfer { to, .. } => self.ask_transfer(cx, origin, to),
-            Request::Forget { .. } => self.forget(cx, origin),
-            Request::PrepareRecovery { generation, chosen, .. } => {
+            Request::Admin(Admin::Transfer { to, .. }) => self.ask_transfer(cx, origin, to),
+            Request::Admin(Admin::Forget { .. }) => self.forget(cx, origin),
+            Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
                 self.prepare_recovery(cx, origin, generation, chosen)
             }
-            Request::Recover { end, prepared, ref kept, .. } => {
+            Request::Admin(Admin::Recover { end, prepared, ref kept, .. }) => {
                 self.go_on_alone(cx, origin, end, prepared, kept)
             }
-            Request::Status { .. }
-            | Request::Snapshot { .. }
-            | Request::Export { .. }
-            | Request::AcceptTime
-            | Request::Drain { .. }
-            | Request::Raise
-            | Request::Routes { .. }
-            | Request::Command { .. }
-            | Request::Admit { .. } => {
+            // The shard answers all others itself.
+            _ => {
                 cx.respond(
                     origin,
                     Err(RequestError::invalid(InvalidReason::Other, "not a request to a log")),
@@ -226,7 +207,7 @@ impl PartitionReplica {
         }
         match changed {
             Ok(position) if position.index <= self.replica.marks().high_water => {
-                cx.respond(origin, Ok(Reply::Reconfigured { position }));
+                cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
             }
             Ok(position) => {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
@@ -259,7 +240,7 @@ impl PartitionReplica {
             return cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
         }
         if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
-            cx.respond(origin, Ok(Reply::Forgotten));
+            cx.respond(origin, Ok(Reply::Admin(AdminReply::Forgotten)));
             return self.settle(cx, Source::None);
         }
         let why = format!(
@@ -287,7 +268,7 @@ impl PartitionReplica {
         ) {
             Ok(true) => {
                 tracing::info!(partition = %self.id, %generation, %chosen, "the replica is prepared for a recovery");
-                Ok(Reply::Prepared)
+                Ok(Reply::Admin(AdminReply::Prepared))
             }
             Ok(false) => Err(RequestError::busy(RETRY_AFTER)),
             Err(why) => {
@@ -314,7 +295,7 @@ impl PartitionReplica {
         match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
             Ok(position) => {
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
-                cx.respond(origin, Ok(Reply::Reconfigured { position }));
+                cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
                 self.settle(cx, Source::None);
             }
             Err(why) => {
@@ -330,7 +311,7 @@ impl PartitionReplica {
     fn ask_transfer(&mut self, cx: &mut Context<'_>, origin: Origin, to: Option<NodeId>) {
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
-            return cx.respond(origin, Ok(Reply::Transferred { leader, generation }));
+            return cx.respond(origin, Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
         }
         if self.transfer.as_ref().is_some_and(|transfer| transfer.waiting() >= WAITING_MAX) {
             return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
@@ -396,7 +377,7 @@ impl PartitionReplica {
         let Some(transfer) = &self.transfer else { return };
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         let Some(outcome) = transfer.outcome(leader, generation, cx.clock.now) else { return };
-        if let Ok(Reply::Transferred { leader, .. }) = &outcome {
+        if let Ok(Reply::Admin(AdminReply::Transferred { leader, .. })) = &outcome {
             tracing::info!(partition = %self.id, %leader, %generation, "the leadership is transferred");
         }
         self.end_transfer(cx, || outcome.clone());

@@ -5,7 +5,7 @@
 //! transfer get the same answer.
 
 use crate::mailbox::origin::Origin;
-use crate::request::{Reply, RequestError, Response, TransferReason};
+use crate::request::{AdminReply, Reply, RequestError, Response, TransferReason};
 use tidelog_consensus::NoTransfer;
 use tidelog_types::{Generation, Monotonic, NodeId};
 
@@ -54,7 +54,9 @@ impl Transfer {
         now: Monotonic,
     ) -> Option<Response> {
         let (reason, why) = match leader.filter(|_| generation > self.generation) {
-            Some(leader) if leader == self.to => return Some(Ok(Reply::Transferred { leader, generation })),
+            Some(leader) if leader == self.to => {
+                return Some(Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
+            }
             Some(leader) => (
                 TransferReason::Overtaken,
                 format!("node {leader} was elected before node {} took over", self.to),

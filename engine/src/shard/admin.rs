@@ -5,7 +5,9 @@ use super::open_wal::split;
 use super::{Shard, answer};
 use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, check_members};
 use crate::mailbox::origin::Origin;
-use crate::request::{InvalidReason, Operation, Reply, Request, RequestError, Response, Routes};
+use crate::request::{
+    Admin, AdminReply, InvalidReason, Operation, Read, Reply, Request, RequestError, Response, Routes, Write,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
@@ -18,19 +20,17 @@ impl Shard {
         if let Some(error) = self.refused_by_core(&origin, &request) {
             return answer(&mut *self.transport, origin, Err(error));
         }
-        if let Request::Routes { around } = request {
+        if let Request::Read(Read::Routes { around }) = request {
             let routes = self.routes(around);
             return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
         }
         let Some((origin, request)) = self.pass_on(origin, request) else { return };
         let response = match request {
-            Request::Status { first, partitions_max } => {
+            Request::Read(Read::Status { first, partitions_max }) => {
                 Ok(Reply::Status(Box::new(self.status_of(first, partitions_max))))
             }
-            Request::AcceptTime => Ok(Reply::TimeAccepted { step_ms: self.steady.accept() }),
-            Request::Drain { drained } => Ok(Reply::Drained { leads: self.set_drained(drained) }),
-            Request::Raise => self.raise().map(|level| Reply::Raised { level }),
-            Request::Command { command } => {
+            Request::Admin(ref admin) if request.partition().is_none() => self.administer_node(admin, &[]),
+            Request::Write(Write::Command { command }) => {
                 if !Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
                     return self.pass_command(io, command);
                 }
@@ -43,6 +43,30 @@ impl Shard {
         answer(&mut *self.transport, origin, response);
     }
 
+    /// Carries out this shard's part of an order to the node. Shard 0 comes last, and has the answers of the `others`.
+    pub(super) fn administer_node(&mut self, admin: &Admin, others: &[Reply]) -> Response {
+        Ok(Reply::Admin(match *admin {
+            Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady.accept() },
+            Admin::Drain { drained } => {
+                let led = others.iter().map(|other| match other {
+                    Reply::Admin(AdminReply::Drained { leads }) => *leads,
+                    _ => 0,
+                });
+                AdminReply::Drained { leads: led.sum::<u64>() + self.set_drained(drained) }
+            }
+            Admin::Raise => AdminReply::Raised { level: self.raise()? },
+            Admin::Snapshot { .. }
+            | Admin::Reconfigure { .. }
+            | Admin::Admit { .. }
+            | Admin::Transfer { .. }
+            | Admin::Forget { .. }
+            | Admin::PrepareRecovery { .. }
+            | Admin::Recover { .. } => {
+                return Err(RequestError::invalid(InvalidReason::Other, "not a request to a node"));
+            }
+        }))
+    }
+
     /// Handles a request that needs the replica of its partition.
     fn administer_replica(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let Some(partition) = request.partition() else { return };
@@ -51,15 +75,15 @@ impl Shard {
         {
             return answer(&mut *self.transport, origin, Err(error));
         }
-        if let Request::Admit { node, address, replace } = &request {
+        if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
             let response = self.admit(io, (*node, address, *replace));
             return answer(&mut *self.transport, origin, response);
         }
         let Some(open) = self.state.open_mut() else { return };
         let (replicas, snapshots, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
         match request {
-            Request::Snapshot { .. } => snapshots.ask(&mut cx, partition, origin),
-            Request::Export { end, part, .. } => {
+            Request::Admin(Admin::Snapshot { .. }) => snapshots.ask(&mut cx, partition, origin),
+            Request::Read(Read::Export { end, part, .. }) => {
                 let replica =
                     replicas.partitions.get_mut(partition).expect("a request without a replica is refused");
                 snapshots.exports.ask(&mut cx, replica, origin, (end, part));
@@ -72,14 +96,16 @@ impl Shard {
     /// this, because the core's shard cannot tell a client's forwarded request from a node's.
     fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
         let why = match request {
-            Request::Operate { operation: Operation::BeginEra(_), .. } => return None,
-            Request::Append { partition: PartitionId::CORE, .. }
-            | Request::Import { partition: PartitionId::CORE, .. }
-            | Request::OpenSession { partition: PartitionId::CORE, .. }
-            | Request::Operate { partition: PartitionId::CORE, .. } => {
+            Request::Write(Write::Operate { operation: Operation::BeginEra(_), .. }) => return None,
+            Request::Write(
+                Write::Append { partition: PartitionId::CORE, .. }
+                | Write::Import { partition: PartitionId::CORE, .. }
+                | Write::OpenSession { partition: PartitionId::CORE, .. }
+                | Write::Operate { partition: PartitionId::CORE, .. },
+            ) => {
                 "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
             }
-            Request::Command { command } => {
+            Request::Write(Write::Command { command }) => {
                 match Command::decode_authored(command).map(|(command, _)| command) {
                     None => "not a command that the consistent core of this version knows",
                     Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
@@ -98,7 +124,7 @@ impl Shard {
     fn refused_members(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
         let leader = self.state.open()?.replicas.partitions.led(partition)?;
         match request {
-            Request::Reconfigure { voters, learners, force, .. } => {
+            Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
                 let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
                 let map = self.node.map.as_deref();
                 check_members((partition, leader), (voters, learners, *force), map, nodes).err()

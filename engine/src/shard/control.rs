@@ -8,7 +8,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
 use crate::replica::{PartitionReplica, copies};
-use crate::request::Request;
+use crate::request::{Request, Write};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -261,7 +261,11 @@ impl Shard {
 
     /// Appends a command of this node to the core's log, or has its leader do so. It may be lost.
     pub(super) fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
-        self.administer(io, Origin::Node, Request::Command { command: command.encode().into() });
+        self.administer(
+            io,
+            Origin::Node,
+            Request::Write(Write::Command { command: command.encode().into() }),
+        );
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerMessage, PeerShard};
-use crate::request::Request;
+use crate::request::{Read, Request};
 use std::collections::BTreeMap;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
@@ -51,7 +51,7 @@ pub(super) struct Early {
 
 fn bytes_of(request: &Request) -> usize {
     match request {
-        Request::Query { query, .. } => query.len(),
+        Request::Read(Read::Query { query, .. }) => query.len(),
         _ => request.written_bytes(),
     }
 }
@@ -155,7 +155,8 @@ mod tests {
             records: Default::default(),
         };
         early.hold_message(NodeId(2), message);
-        let refused = (0..=WAITING_MAX).filter_map(|_| early.hold(P, Origin::Node, Request::Raise));
+        let refused = (0..=WAITING_MAX)
+            .filter_map(|_| early.hold(P, Origin::Node, Request::Admin(crate::request::Admin::Raise)));
         assert_eq!(refused.count(), 1);
         early
     }

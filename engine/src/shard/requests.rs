@@ -7,7 +7,7 @@ use crate::mailbox::inbox::{Command, RETRY_AFTER};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerShard, Transport};
 use crate::replica::schedule::AHEAD;
-use crate::request::{Level, Request, RequestError, UnavailableReason};
+use crate::request::{Admin, Level, Read, Request, RequestError, UnavailableReason, Write};
 use std::collections::BTreeSet;
 use tidelog_io::Io;
 use tidelog_metadata::Fate;
@@ -66,15 +66,8 @@ impl Shard {
     /// Passes an append or a read to its replica. All other requests are administration (`admin`).
     pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let partition = match request {
-            Request::Append { partition, .. }
-            | Request::OpenSession { partition, .. }
-            | Request::Operate { partition, .. }
-            | Request::Import { partition, .. }
-                if partition != PartitionId::CORE =>
-            {
-                partition
-            }
-            Request::Read { partition, .. } | Request::Query { partition, .. } => partition,
+            Request::Write(ref write) if write.partition() != PartitionId::CORE => write.partition(),
+            Request::Read(Read::Records { partition, .. } | Read::Query { partition, .. }) => partition,
             _ => return self.administer(io, origin, request),
         };
         if self.siblings.is_some() && !self.options.is_here(partition) {
@@ -188,9 +181,8 @@ impl Shard {
         let Some(local) = open.replicas.partitions.get(partition) else {
             return Some(match request {
                 _ if open.is_deleted(partition) => RequestError::LogDeleted,
-                Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {
-                    RequestError::NoSuchPartition(partition)
-                }
+                Request::Read(Read::Records { level: Level::Local | Level::Stale(_), .. })
+                | Request::Admin(Admin::Snapshot { .. }) => RequestError::NoSuchPartition(partition),
                 _ => self.elsewhere(open, partition),
             });
         };
@@ -198,10 +190,9 @@ impl Shard {
         if open.replicas.full
             && matches!(
                 request,
-                Request::Append { .. }
-                    | Request::OpenSession { .. }
-                    | Request::Snapshot { .. }
-                    | Request::Import { .. }
+                Request::Write(Write::Append { .. } | Write::OpenSession { .. })
+                    | Request::Admin(Admin::Snapshot { .. })
+                    | Request::Write(Write::Import { .. })
             )
         {
             return Some(self.refused_for_space(request, local.replica().leader()));
@@ -247,7 +238,10 @@ impl Shard {
     /// space, and a client that is told to wait asks here again.
     fn refused_for_space(&self, request: &Request, leader: Option<NodeId>) -> RequestError {
         match leader {
-            Some(leader) if leader != self.options.node && !matches!(request, Request::Snapshot { .. }) => {
+            Some(leader)
+                if leader != self.options.node
+                    && !matches!(request, Request::Admin(Admin::Snapshot { .. })) =>
+            {
                 let at = request.partition().and_then(|partition| self.addresses.of(leader, partition));
                 let address = at.map(|at| at.to_string());
                 RequestError::NotLeader { hint: Some(leader), address }
@@ -261,7 +255,8 @@ impl Shard {
         let replica = self.state.open().and_then(|open| open.replicas.partitions.get(partition));
         let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);
         match request {
-            Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {}
+            Request::Read(Read::Records { level: Level::Local | Level::Stale(_), .. })
+            | Request::Admin(Admin::Snapshot { .. }) => {}
             _ if leader.is_some() => {
                 let address =
                     leader.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
@@ -274,7 +269,7 @@ impl Shard {
 
     fn refused_without_wal(&self, request: &Request) -> RequestError {
         let (reason, why) = match (self.state.lacks_space(), request) {
-            (Some(_), Request::Read { .. }) => {
+            (Some(_), Request::Read(Read::Records { .. })) => {
                 (UnavailableReason::Opening, "the WAL is not open: there is no space for its next segment")
             }
             (Some(_), _) => return DISK_FULL,

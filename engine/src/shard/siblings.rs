@@ -12,7 +12,7 @@ use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
 use crate::model::transport::Queue;
-use crate::request::{Request, RequestError, Response};
+use crate::request::{Read, Request, RequestError, Response, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -179,12 +179,14 @@ impl Siblings {
         }
         let appends = matches!(
             request,
-            Request::Append { .. }
-                | Request::OpenSession { .. }
-                | Request::Command { .. }
-                | Request::Import { .. }
+            Request::Write(
+                Write::Append { .. }
+                    | Write::OpenSession { .. }
+                    | Write::Command { .. }
+                    | Write::Import { .. }
+            )
         );
-        let is_patient = matches!(&request, Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero());
+        let is_patient = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
         if let (Origin::Client(client), Some(address), Some(partition)) =
             (&origin, address(to), request.partition())
             && (appends && self.tells(now, client.connection, partition)

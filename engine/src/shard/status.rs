@@ -8,8 +8,9 @@ use crate::model::space::Need;
 use crate::model::transport::Queue;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
-    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Request, RequestError,
-    Response, ScrubStatus, ShardReport, SlowStatus, SnapshotProgress, UnavailableReason, WaitStatus,
+    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, Read, ReplicaRole, Reply, Request,
+    RequestError, Response, ScrubStatus, ShardReport, SlowStatus, SnapshotProgress, UnavailableReason,
+    WaitStatus,
 };
 use crate::services::Liveness;
 use crate::snapshot::PIECES_WAITING_MAX;
@@ -345,7 +346,7 @@ impl Shard {
         parts: Vec<Response>,
         missing: usize,
     ) -> Response {
-        if let Request::Status { first, partitions_max } = request {
+        if let Request::Read(Read::Status { first, partitions_max }) = request {
             let mut status = self.status_of(*first, *partitions_max);
             status.map_version.take_if(|_| missing > 0 || parts.iter().any(Result::is_err));
             for part in parts {
@@ -361,16 +362,9 @@ impl Shard {
             let why = "a shard of this node does not answer: it may be opening its WAL. Try again";
             return Err(RequestError::unavailable(UnavailableReason::Opening, why));
         }
-        let mut led = 0;
-        for part in parts {
-            if let Reply::Drained { leads } = part? {
-                led += leads;
-            }
-        }
+        let others = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
         match request {
-            Request::Drain { drained } => Ok(Reply::Drained { leads: led + self.set_drained(*drained) }),
-            Request::AcceptTime => Ok(Reply::TimeAccepted { step_ms: self.steady.accept() }),
-            Request::Raise => self.raise().map(|level| Reply::Raised { level }),
+            Request::Admin(admin) => self.administer_node(admin, &others),
             _ => Err(RequestError::Unknown),
         }
     }

@@ -4,7 +4,7 @@ mod batches;
 mod logs;
 
 use crate::model::options::Options;
-use crate::request::{Batch, Level, Reply, Request, Start};
+use crate::request::{Batch, Level, Read, Reply, Request, Start};
 use crate::services::TURN_BYTES_MAX;
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
@@ -29,13 +29,15 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     for _ in 0..3 {
         life.append(&vec![7; MIB]).unwrap();
     }
-    let read = || Request::Read {
-        partition: P,
-        from: Start::First,
-        to: None,
-        bytes_max: 4 * MIB as u32,
-        level: Level::Local,
-        wait_policy: Default::default(),
+    let read = || {
+        Request::Read(Read::Records {
+            partition: P,
+            from: Start::First,
+            to: None,
+            bytes_max: 4 * MIB as u32,
+            level: Level::Local,
+            wait_policy: Default::default(),
+        })
     };
     let mut reads: Vec<_> = (0..60).map(|_| life.inbox.request(read())).collect();
     let mut append = Some(life.inbox.request(append_of(Bytes::from_static(b"between the reads"))));

@@ -17,7 +17,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Beginning, Context, Heard, Offer};
-use crate::request::{BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
+use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -326,7 +326,7 @@ impl Snapshots {
             }
             Beginning::Same(covered) => {
                 for asker in askers {
-                    cx.respond(asker, Ok(Reply::Snapshot { covered, bytes: 0 }));
+                    cx.respond(asker, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes: 0 })));
                 }
             }
             Beginning::Later => {
@@ -354,7 +354,7 @@ impl Snapshots {
                 let ms = u64::try_from(cx.clock.now.since(began).as_millis()).unwrap_or(u64::MAX);
                 tracing::info!(%partition, ?covered, bytes, ms, "snapshot taken");
                 for asker in askers {
-                    cx.respond(asker, Ok(Reply::Snapshot { covered, bytes }));
+                    cx.respond(asker, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })));
                 }
             }
             Err(why) => self.failed(cx, partition, askers, &why),

@@ -13,10 +13,12 @@ use crate::model::options::Options;
 use crate::model::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use crate::model::transport::NoTransport;
 use crate::node::Node;
-use crate::request::{InvalidReason, Level, Operation, Reply, Request, RequestError, Response};
+use crate::request::{
+    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response, Write,
+};
 use crate::shard::Turn;
 use bytes::Bytes;
-use std::io::{Cursor, Read};
+use std::io::Cursor;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -63,7 +65,7 @@ impl StateMachine for Machine {
         out.resize(out.len() + self.0.lock().unwrap().padding, 0);
         Ok(Box::new(Cursor::new(out)))
     }
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
+    fn install(&mut self, at: Applied, snapshot: &mut dyn std::io::Read) -> state_machine::Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         let (mut rest, mut entries) = (&bytes[..], Vec::new());
@@ -198,10 +200,10 @@ impl Process {
 
     /// Begins a snapshot, appends meanwhile, waits for it, and trims the records that it covers.
     fn snapshot(&mut self, acked: &mut Vec<u64>) -> Option<Index> {
-        let mut answer = self.inbox.request(Request::Snapshot { partition: P });
+        let mut answer = self.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
         loop {
             match answer.poll(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Ok(Reply::Snapshot { covered, .. })) => {
+                Poll::Ready(Ok(Reply::Admin(AdminReply::Snapshot { covered, .. }))) => {
                     self.trim(offset_at(acked, covered.index.0 + 1))?;
                     return Some(covered.index);
                 }
@@ -217,7 +219,7 @@ impl Process {
     /// Trims, and gives the low-water mark the time to follow.
     fn trim(&mut self, before: u64) -> Option<()> {
         let operation = Operation::Trim { before: Offset(before).into(), by: Default::default() };
-        self.ask(Request::Operate { partition: P, operation })?.unwrap();
+        self.ask(Request::Write(Write::Operate { partition: P, operation }))?.unwrap();
         self.run_for(Duration::from_millis(200))
     }
 
@@ -236,14 +238,14 @@ impl Process {
 
     fn read(&mut self, from: u64) -> Option<Response> {
         let from = Offset(from).into();
-        self.ask(Request::Read {
+        self.ask(Request::Read(Read::Records {
             partition: P,
             from,
             to: None,
             bytes_max: 1 << 20,
             level: Level::Local,
             wait_policy: Default::default(),
-        })
+        }))
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) -> Option<()> {
@@ -317,7 +319,11 @@ fn a_restart_begins_from_the_snapshot() {
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 60).unwrap();
     let session = match life
-        .ask(Request::OpenSession { partition: P, key: SessionKey(7), terms: Default::default() })
+        .ask(Request::Write(Write::OpenSession {
+            partition: P,
+            key: SessionKey(7),
+            terms: Default::default(),
+        }))
         .unwrap()
     {
         Ok(Reply::SessionOpened { session, .. }) => session,
@@ -358,8 +364,8 @@ fn a_restart_begins_from_the_snapshot() {
     life.run_for(Duration::from_millis(50)).unwrap();
     assert_eq!(snapshots(&world), [files::name(life.node.shard().replica(P).unwrap().log().snapshot())]);
     life.run_for(Duration::from_millis(50)).unwrap();
-    let same = life.ask(Request::Snapshot { partition: P }).unwrap();
-    assert!(matches!(same, Ok(Reply::Snapshot { .. })), "{same:?}");
+    let same = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+    assert!(matches!(same, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{same:?}");
 }
 
 /// The script of the crash test. Its observations are kept even if the power fails.
@@ -446,8 +452,8 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
     let world = World::new(3);
     let mut life = opened(&world, keep());
     append_all(&mut life, &mut Vec::new(), 60).unwrap();
-    let covered = match life.ask(Request::Snapshot { partition: P }).unwrap() {
-        Ok(Reply::Snapshot { covered, .. }) => covered,
+    let covered = match life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
+        Ok(Reply::Admin(AdminReply::Snapshot { covered, .. })) => covered,
         other => panic!("{other:?}"),
     };
     life.trim_all();
@@ -477,7 +483,7 @@ fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let world = World::new(4);
     let options = Options { retention_bytes: Some(50_000), ..options(keep()) };
     let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    match life.ask(Request::Snapshot { partition: P }).unwrap() {
+    match life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
         Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
             assert!(why.contains("has no state machine"), "{why}")
         }

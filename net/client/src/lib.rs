@@ -61,7 +61,9 @@ pub mod internal {
 pub mod wire {
     pub use crate::core::{ClientCore, Done};
     pub use crate::request::ClientRequest;
-    pub use tidelog_protocol::{Operation, Records, Reply, Request, TakenOver, Until, WaitPolicy};
+    pub use tidelog_protocol::{
+        Admin, AdminReply, Operation, Read, Records, Reply, Request, TakenOver, Until, WaitPolicy, Write,
+    };
 }
 
 use wire::{ClientCore, ClientRequest, Done, Reply};

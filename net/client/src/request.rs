@@ -7,7 +7,7 @@ use core::time::Duration;
 use tidelog_api::backend::Via;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
-use tidelog_protocol::{Batch, Level, Request, Start, Until, WaitPolicy, read_bounds};
+use tidelog_protocol::{Admin, Batch, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
 use tidelog_types::{
     Address, AppendOptions, Generation, Index, NodeId, Offset, PartitionId, Position, SessionKey, SessionRef,
     SessionTerms,
@@ -56,7 +56,7 @@ impl From<ClientRequest> for (Request, Via) {
 /// See [`ClientRequest::awaits_news`].
 pub(crate) fn awaits_news(request: &Request) -> bool {
     match request {
-        Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } => {
+        Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) => {
             matches!(wait_policy.until, Until::FirstRecord | Until::Answered)
         }
         _ => false,
@@ -99,12 +99,12 @@ impl ClientRequest {
 
     /// A command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each of them.
     pub fn command(command: &Command) -> ClientRequest {
-        ClientRequest::new(Request::Command { command: command.encode().into() })
+        ClientRequest::new(Request::Write(Write::Command { command: command.encode().into() }))
     }
 
     /// Opens a session, or finds the one that is open under `key`.
     pub fn open_session(partition: PartitionId, key: SessionKey) -> ClientRequest {
-        ClientRequest::new(Request::OpenSession { partition, key, terms: SessionTerms::NAMED })
+        ClientRequest::new(Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::NAMED }))
     }
 
     /// Reads the records in a range of offsets. A range without a lower bound begins at the first record that is kept.
@@ -119,7 +119,14 @@ impl ClientRequest {
     /// Reads the records from `from` on and before `to`, as [`Self::read`] does.
     pub fn read_from(partition: PartitionId, from: Start, to: Option<Offset>, level: Level) -> ClientRequest {
         let (bytes_max, wait_policy) = (READ_BYTES_MAX, WaitPolicy::default());
-        ClientRequest::new(Request::Read { partition, from, to, bytes_max, level, wait_policy })
+        ClientRequest::new(Request::Read(Read::Records {
+            partition,
+            from,
+            to,
+            bytes_max,
+            level,
+            wait_policy,
+        }))
     }
 
     /// Limits the answer of a read to `bytes` of records, or one larger record. The default is 1 MiB.
@@ -128,7 +135,7 @@ impl ClientRequest {
     /// time. Many concurrent small reads are faster with a small limit.
     #[must_use]
     pub fn at_most(mut self, bytes: u32) -> ClientRequest {
-        if let Request::Read { bytes_max, .. } = &mut self.request {
+        if let Request::Read(Read::Records { bytes_max, .. }) = &mut self.request {
             *bytes_max = bytes;
         }
         self
@@ -143,20 +150,20 @@ impl ClientRequest {
     /// The state of a node and of its partitions from `first` on.
     pub fn status_from(target: Target, first: PartitionId) -> ClientRequest {
         let partitions_max = STATUS_PARTITIONS_MAX;
-        ClientRequest::new(Request::Status { first, partitions_max }).at(target)
+        ClientRequest::new(Request::Read(Read::Status { first, partitions_max })).at(target)
     }
 
     /// Sends a query of at most 32 KiB to the state machine of a partition, in that machine's own format. Any replica
     /// can answer, from a state that is as fresh as `level` requires.
     pub fn query(partition: PartitionId, query: impl Into<Bytes>, level: Level) -> ClientRequest {
         let wait_policy = WaitPolicy { until: Until::Applied, ..WaitPolicy::default() };
-        ClientRequest::new(Request::Query { partition, level, wait_policy, query: query.into() })
+        ClientRequest::new(Request::Read(Read::Query { partition, level, wait_policy, query: query.into() }))
     }
 
     /// Makes a query wait up to `time` for a non-empty answer.
     #[must_use]
     pub fn wait_for_answer(mut self, time: Duration) -> ClientRequest {
-        if let Request::Query { wait_policy, .. } = &mut self.request {
+        if let Request::Read(Read::Query { wait_policy, .. }) = &mut self.request {
             *wait_policy = WaitPolicy { time, until: Until::Answered };
             self.timeout = Some(time + ANSWERED_WITHIN);
         }
@@ -165,7 +172,7 @@ impl ClientRequest {
 
     /// Takes a snapshot of a partition's state machine on one node.
     pub fn snapshot(partition: PartitionId, target: Target) -> ClientRequest {
-        ClientRequest::new(Request::Snapshot { partition }).at(target)
+        ClientRequest::new(Request::Admin(Admin::Snapshot { partition })).at(target)
     }
 
     /// Changes the members of a partition: `voters` and `learners` follow the configuration whose id is
@@ -177,13 +184,19 @@ impl ClientRequest {
         learners: impl Into<Vec<NodeId>>,
     ) -> ClientRequest {
         let (voters, learners) = (voters.into(), learners.into());
-        ClientRequest::new(Request::Reconfigure { partition, expect, voters, learners, force: false })
+        ClientRequest::new(Request::Admin(Admin::Reconfigure {
+            partition,
+            expect,
+            voters,
+            learners,
+            force: false,
+        }))
     }
 
     /// Forces a change of members, even if it leaves fewer voters than the cluster's replication factor.
     #[must_use]
     pub fn forced(mut self) -> ClientRequest {
-        if let Request::Reconfigure { force, .. } = &mut self.request {
+        if let Request::Admin(Admin::Reconfigure { force, .. }) = &mut self.request {
             *force = true;
         }
         self
@@ -194,24 +207,24 @@ impl ClientRequest {
     /// [`ConsistentCore::progress`](crate::ConsistentCore::progress). Until the node is a member, the answer is
     /// `MembersUnchanged`, which says whether to ask again.
     pub fn admit(node: NodeId, address: impl Into<Address>, replace: bool) -> ClientRequest {
-        ClientRequest::new(Request::Admit { node, address: address.into(), replace })
+        ClientRequest::new(Request::Admin(Admin::Admit { node, address: address.into(), replace }))
     }
 
     /// Transfers the partition's leadership to `to`, or to the best-placed voter if `to` is `None`. The answer comes
     /// when another node leads, or says why the transfer failed.
     pub fn transfer_leadership(partition: PartitionId, to: Option<NodeId>) -> ClientRequest {
-        ClientRequest::new(Request::Transfer { partition, to })
+        ClientRequest::new(Request::Admin(Admin::Transfer { partition, to }))
     }
 
     /// Tells a node to drop its replica of a partition, provided that another node confirms its removal.
     pub fn forget(partition: PartitionId, node: NodeId) -> ClientRequest {
-        ClientRequest::new(Request::Forget { partition }).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::Forget { partition })).at(Target::Node(node))
     }
 
     /// Raises a node to the highest feature level that its binary supports, if every member of its partitions supports
     /// that level too.
     pub fn raise(node: NodeId) -> ClientRequest {
-        ClientRequest::new(Request::Raise).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::Raise)).at(Target::Node(node))
     }
 
     /// Tells a node to persist a generation before [`ClientRequest::recover`]. All surviving replicas must get the same
@@ -225,7 +238,8 @@ impl ClientRequest {
         generation: Generation,
         chosen: NodeId,
     ) -> ClientRequest {
-        ClientRequest::new(Request::PrepareRecovery { partition, generation, chosen }).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::PrepareRecovery { partition, generation, chosen }))
+            .at(Target::Node(node))
     }
 
     /// Tells a node to continue alone with a partition that has permanently lost its quorum. `end` is the end of that
@@ -241,18 +255,19 @@ impl ClientRequest {
         prepared: Generation,
         kept: Vec<NodeId>,
     ) -> ClientRequest {
-        ClientRequest::new(Request::Recover { partition, end, prepared, kept }).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::Recover { partition, end, prepared, kept }))
+            .at(Target::Node(node))
     }
 
     /// Tells a node to give up every leadership that another node can take, or lets it lead again. The setting is not
     /// durable: a restarted node leads again.
     pub fn drain(node: NodeId, drained: bool) -> ClientRequest {
-        ClientRequest::new(Request::Drain { drained }).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::Drain { drained })).at(Target::Node(node))
     }
 
     /// Confirms that a node's wall clock is right. The node's time steps to it, also by more than `replication.time_step`.
     pub fn accept_time(node: NodeId) -> ClientRequest {
-        ClientRequest::new(Request::AcceptTime).at(Target::Node(node))
+        ClientRequest::new(Request::Admin(Admin::AcceptTime)).at(Target::Node(node))
     }
 
     /// Sets the node that the request is sent to.
@@ -276,7 +291,7 @@ impl ClientRequest {
     /// The partition that the request concerns. A status is placed by the first one that it asks for.
     pub(crate) fn partition(&self) -> PartitionId {
         match &self.request {
-            Request::Status { first, .. } => *first,
+            Request::Read(Read::Status { first, .. }) => *first,
             request => request.partition().unwrap_or(PartitionId(0)),
         }
     }

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
 use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
-use tidelog_protocol::Request;
+use tidelog_protocol::{Read, Request};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// The shortest interval between two scans for dropped long polls, unless their limit is reached.
@@ -253,7 +253,7 @@ impl Worker {
         if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
             self.cancel_dropped();
         }
-        let is_read = matches!(request.request, Request::Read { .. } | Request::Query { .. });
+        let is_read = matches!(request.request, Request::Read(Read::Records { .. } | Read::Query { .. }));
         let key = self.sinks.insert(Sink { responder, awaits_news, is_read });
         if self.core.submit(self.io.as_mut(), request, key.0).is_err() {
             self.done.push(Done { tag: key.0, result: Err(Error::Full) });

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::Proven;
 use tidelog_metadata::{Account, Command, Fate, Grant, Map, Quota, Right};
-use tidelog_protocol::{Operation, Request, RequestError, UnavailableReason};
+use tidelog_protocol::{Operation, Read, Request, RequestError, UnavailableReason, Write};
 use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 
 /// A client may be this far ahead of its rate. It then pauses until half of that is left.
@@ -208,7 +208,7 @@ impl Gate {
     /// The answer to the request.
     #[inline]
     pub(crate) fn pass(&self, caller: &mut Caller, request: &mut Request) -> Result<(), RequestError> {
-        if caller.proven.is_none() && matches!(request, Request::Append { .. }) {
+        if caller.proven.is_none() && matches!(request, Request::Write(Write::Append { .. })) {
             return Ok(());
         }
         self.judge(caller, request)
@@ -233,15 +233,17 @@ impl Gate {
         }
         match request {
             _ if caller.id == PrincipalId::NONE => {}
-            Request::Append { by, .. } => *by = caller.id,
-            Request::OpenSession { key, .. }
-            | Request::Operate {
-                operation: Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. },
-                ..
-            } => {
+            Request::Write(Write::Append { by, .. }) => *by = caller.id,
+            Request::Write(
+                Write::OpenSession { key, .. }
+                | Write::Operate {
+                    operation: Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. },
+                    ..
+                },
+            ) => {
                 *key = caller.id.session_key(*key);
             }
-            Request::Command { command } if !is_admin => {
+            Request::Write(Write::Command { command }) if !is_admin => {
                 *command = Command::with_author(command, caller.id).into()
             }
             _ => {}
@@ -252,12 +254,12 @@ impl Gate {
     #[cold]
     fn audit(&self, caller: &mut Caller, need: &Need, request: &Request) {
         let details = match request {
-            Request::Command { command } => {
+            Request::Write(Write::Command { command }) => {
                 Command::decode(command).iter().map(|it| format!("{it:?}")).collect()
             }
-            Request::Export { partition, .. }
-            | Request::Import { partition, .. }
-            | Request::Read { partition, .. } => {
+            Request::Read(Read::Export { partition, .. })
+            | Request::Write(Write::Import { partition, .. })
+            | Request::Read(Read::Records { partition, .. }) => {
                 format!("partition {partition}")
             }
             other => format!("{other:?}"),

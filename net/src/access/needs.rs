@@ -6,7 +6,7 @@
 
 use tidelog_metadata::Right::{self, *};
 use tidelog_metadata::{Command, Query};
-use tidelog_protocol::{Operation, Request};
+use tidelog_protocol::{Admin, Operation, Read, Request, Write};
 use tidelog_types::{Authority, LogId, PartitionId, ResourceId};
 
 /// The thing whose name a grant must cover.
@@ -56,7 +56,7 @@ fn own(verb: &'static str, subject: Subject) -> Need {
 }
 
 fn admin(verb: &'static str) -> Need {
-    Need { verb, rights: &[Admin], subject: Subject::Any, audited: Audited::Always }
+    Need { verb, rights: &[Right::Admin], subject: Subject::Any, audited: Audited::Always }
 }
 
 fn nobody(verb: &'static str) -> Need {
@@ -70,16 +70,16 @@ fn named(name: impl Into<Vec<u8>>) -> Subject {
 pub(super) fn of_request(request: &Request) -> Need {
     let log = request.partition().map_or(Subject::Any, Subject::Partition);
     match request {
-        Request::Command { command } => {
+        Request::Write(Write::Command { command }) => {
             Command::decode(command).map_or(nobody("send this command"), of_command)
         }
-        Request::Query { partition: PartitionId::CORE, query, .. } => {
+        Request::Read(Read::Query { partition: PartitionId::CORE, query, .. }) => {
             Query::decode(query).map_or(nobody("send this query"), of_query)
         }
-        Request::Read { partition: PartitionId::CORE, .. } => {
+        Request::Read(Read::Records { partition: PartitionId::CORE, .. }) => {
             Need { audited: Audited::Once, ..admin("read the log of the core") }
         }
-        Request::Append { conditions, .. } => {
+        Request::Write(Write::Append { conditions, .. }) => {
             match conditions.and_then(|it| it.fence).map(|it| it.resource) {
                 // Its writer chooses the token, and can shut all others out.
                 Some(own) if !own.is_named() && own != ResourceId::WRITER => {
@@ -88,10 +88,10 @@ pub(super) fn of_request(request: &Request) -> Need {
                 Some(_) | None => need("append", &[AppendLogs], log),
             }
         }
-        Request::OpenSession { .. } => need("open a session", &[AppendLogs], log),
-        Request::Read { .. } => need("read", &[ReadLogs], log),
-        Request::Query { .. } => need("query a state", &[ReadLogs], log),
-        Request::Operate { operation, .. } => match operation {
+        Request::Write(Write::OpenSession { .. }) => need("open a session", &[AppendLogs], log),
+        Request::Read(Read::Records { .. }) => need("read", &[ReadLogs], log),
+        Request::Read(Read::Query { .. }) => need("query a state", &[ReadLogs], log),
+        Request::Write(Write::Operate { operation, .. }) => match operation {
             Operation::Describe => need("describe a log", SEE_LOG, log),
             Operation::SetCursor { by: Authority::Force, .. } => own("set a cursor", log),
             Operation::SetCursor { .. } => need("set a cursor", &[OwnLogs], log),
@@ -102,19 +102,19 @@ pub(super) fn of_request(request: &Request) -> Need {
             Operation::CloseSession { .. } => need("close a session", &[AppendLogs], log),
             Operation::BeginEra(_) => admin("begin an era"),
         },
-        Request::Routes { .. } => need("ask for routes", ANY, Subject::Any),
-        Request::Status { .. } => need("ask for the status", &[Observe], Subject::Any),
-        Request::Export { .. } => Need { audited: Audited::Once, ..admin("back up") },
-        Request::Import { .. } => Need { audited: Audited::Once, ..admin("restore") },
-        Request::Admit { .. } => Need { audited: Audited::Once, ..admin("admit a node") },
-        Request::Snapshot { .. } => admin("take a snapshot"),
-        Request::Reconfigure { .. } => admin("change members"),
-        Request::Transfer { .. } => admin("transfer a leadership"),
-        Request::AcceptTime => admin("accept the time"),
-        Request::Drain { .. } => admin("drain a node"),
-        Request::Forget { .. } => admin("drop a replica"),
-        Request::PrepareRecovery { .. } | Request::Recover { .. } => admin("recover a partition"),
-        Request::Raise => admin("raise the feature level"),
+        Request::Read(Read::Routes { .. }) => need("ask for routes", ANY, Subject::Any),
+        Request::Read(Read::Status { .. }) => need("ask for the status", &[Observe], Subject::Any),
+        Request::Read(Read::Export { .. }) => Need { audited: Audited::Once, ..admin("back up") },
+        Request::Write(Write::Import { .. }) => Need { audited: Audited::Once, ..admin("restore") },
+        Request::Admin(Admin::Admit { .. }) => Need { audited: Audited::Once, ..admin("admit a node") },
+        Request::Admin(Admin::Snapshot { .. }) => admin("take a snapshot"),
+        Request::Admin(Admin::Reconfigure { .. }) => admin("change members"),
+        Request::Admin(Admin::Transfer { .. }) => admin("transfer a leadership"),
+        Request::Admin(Admin::AcceptTime) => admin("accept the time"),
+        Request::Admin(Admin::Drain { .. }) => admin("drain a node"),
+        Request::Admin(Admin::Forget { .. }) => admin("drop a replica"),
+        Request::Admin(Admin::PrepareRecovery { .. } | Admin::Recover { .. }) => admin("recover a partition"),
+        Request::Admin(Admin::Raise) => admin("raise the feature level"),
     }
 }
 
@@ -180,6 +180,6 @@ fn of_query(query: Query) -> Need {
         Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Progress(_) | Query::Fates(_) => {
             need("see the partition map", &[Observe], Subject::Any)
         }
-        Query::Accounts(_) => need("list rights and quotas", &[Admin], Subject::Any),
+        Query::Accounts(_) => need("list rights and quotas", &[Right::Admin], Subject::Any),
     }
 }

@@ -14,7 +14,9 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
 use tidelog_io::Pieces;
-use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, UnavailableReason, Until};
+use tidelog_protocol::{
+    Admin, Operation, Read, Reply, Request, RequestError, Response, UnavailableReason, Until, Write,
+};
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::{Import, Monotonic, PartitionId, SessionKey};
 
@@ -168,48 +170,55 @@ impl ClientConnection {
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES
             + match request {
-                Request::Append { .. } | Request::Command { .. } | Request::Import { .. } => {
+                Request::Write(Write::Append { .. } | Write::Command { .. } | Write::Import { .. }) => {
                     request.written_bytes()
                 }
-                Request::Export { .. } => Import::PIECE_BYTES,
-                Request::Operate { operation: Operation::Describe, .. } => RESULT_BYTES_MAX,
-                Request::OpenSession { .. }
-                | Request::Operate { .. }
-                | Request::Snapshot { .. }
-                | Request::Reconfigure { .. }
-                | Request::Admit { .. }
-                | Request::Transfer { .. }
-                | Request::Forget { .. }
-                | Request::PrepareRecovery { .. }
-                | Request::Recover { .. }
-                | Request::Raise
-                | Request::AcceptTime
-                | Request::Drain { .. } => 0,
+                Request::Read(Read::Export { .. }) => Import::PIECE_BYTES,
+                Request::Write(Write::Operate { operation: Operation::Describe, .. }) => RESULT_BYTES_MAX,
+                Request::Write(Write::OpenSession { .. } | Write::Operate { .. })
+                | Request::Admin(
+                    Admin::Snapshot { .. }
+                    | Admin::Reconfigure { .. }
+                    | Admin::Admit { .. }
+                    | Admin::Transfer { .. }
+                    | Admin::Forget { .. }
+                    | Admin::PrepareRecovery { .. }
+                    | Admin::Recover { .. }
+                    | Admin::Raise
+                    | Admin::AcceptTime
+                    | Admin::Drain { .. },
+                ) => 0,
                 // A waiting read may wait long, and holds no memory meanwhile.
-                Request::Read { wait_policy, .. } if wait_policy.until != Until::Fresh => 0,
-                Request::Read { bytes_max, .. } => (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX),
-                Request::Query { wait_policy, query, .. } if wait_policy.until == Until::Answered => {
+                Request::Read(Read::Records { wait_policy, .. }) if wait_policy.until != Until::Fresh => 0,
+                Request::Read(Read::Records { bytes_max, .. }) => {
+                    (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX)
+                }
+                Request::Read(Read::Query { wait_policy, query, .. })
+                    if wait_policy.until == Until::Answered =>
+                {
                     query.len()
                 }
-                Request::Query { query, .. } => query.len() + RESULT_BYTES_MAX,
-                Request::Status { .. } => STATUS_CHARGE,
-                Request::Routes { .. } => RESULT_BYTES_MAX,
+                Request::Read(Read::Query { query, .. }) => query.len() + RESULT_BYTES_MAX,
+                Request::Read(Read::Status { .. }) => STATUS_CHARGE,
+                Request::Read(Read::Routes { .. }) => RESULT_BYTES_MAX,
             }
     }
 
     /// Accepts a request and returns its number on this node.
     pub(crate) fn ask(&mut self, call: &ClientCall, now: Monotonic) -> u64 {
         let charge = ClientConnection::charge(&call.request);
-        let reads =
-            matches!(call.request, Request::Read { .. } | Request::Status { .. } | Request::Export { .. });
+        let reads = matches!(
+            call.request,
+            Request::Read(Read::Records { .. } | Read::Status { .. } | Read::Export { .. })
+        );
         self.asked_bytes += charge;
         self.read_bytes += if reads { charge } else { 0 };
         self.asked_at = now;
         let may_wait = matches!(
             &call.request,
-            Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero()
+            Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero()
         );
-        let is_command = matches!(call.request, Request::Command { .. });
+        let is_command = matches!(call.request, Request::Write(Write::Command { .. }));
         let key = self.asked.insert(Asked {
             number: call.number,
             charge,
@@ -505,14 +514,14 @@ mod tests {
         let bytes_max = 1 << 20;
         let mut asked = Vec::new();
         for number in 0..4 {
-            let request = Request::Read {
+            let request = Request::Read(Read::Records {
                 partition: PartitionId(0),
                 from: Start::First,
                 to: None,
                 bytes_max,
                 level: Level::Local,
                 wait_policy: Default::default(),
-            };
+            });
             asked.push(connection.ask(&ClientCall { number, request }, Monotonic(0)));
         }
         assert!(connection.in_flight_bytes() >= 4 << 20);

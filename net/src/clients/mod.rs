@@ -24,7 +24,7 @@ use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
 use tidelog_io::Pieces;
 use tidelog_metadata::Outcome;
-use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope};
+use tidelog_protocol::{Admin, Operation, Reply, Request, RequestError, Response, SessionScope, Write};
 use tidelog_types::{Address, Monotonic};
 
 /// The owner of the clients' connections.
@@ -357,11 +357,13 @@ impl ClientServer {
                 continue;
             }
             let request = client.requests.ask(&call, now);
-            if let Request::Operate { partition, operation: Operation::CloseSession { key: name, .. } } =
-                call.request
+            if let Request::Write(Write::Operate {
+                partition,
+                operation: Operation::CloseSession { key: name, .. },
+            }) = call.request
             {
                 client.requests.close_session(partition, name);
-            } else if let Request::OpenSession { partition, key: name, .. } = call.request {
+            } else if let Request::Write(Write::OpenSession { partition, key: name, .. }) = call.request {
                 let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
                 if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
                     let (scope, limit) = (SessionScope::Connection, max as u64);
@@ -634,7 +636,7 @@ mod tests {
     fn ask(rig: &mut Rig, server: &mut ClientServer, key: Key, requests: u64) {
         let mut frames = Vec::new();
         for number in 1..=requests {
-            let (kind, fields) = wire::request_head(number, &Request::Raise);
+            let (kind, fields) = wire::request_head(number, &Request::Admin(Admin::Raise));
             wire::put_frame(&mut frames, kind, fields, &[]);
         }
         rig.receive(key, &frames);

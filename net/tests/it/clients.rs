@@ -5,7 +5,9 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error, Target};
-use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, Request, RequestError, Routes, Start};
+use tidelog_protocol::{
+    BusyReason, Host, InvalidReason, Level, Read, Reply, Request, RequestError, Routes, Start,
+};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
 const CLIENT: u64 = 8;
@@ -488,14 +490,14 @@ fn every_request_ends_exactly_once_whatever_breaks() {
             for _ in 0..10 {
                 next += 1;
                 let request = match next % 3 {
-                    0 => ClientRequest::new(Request::Read {
+                    0 => ClientRequest::new(Request::Read(Read::Records {
                         partition: P,
                         from: Start::First,
                         to: None,
                         bytes_max: 3000,
                         level: Level::Linearizable,
                         wait_policy: Default::default(),
-                    }),
+                    })),
                     _ => ClientRequest::append(P, payload(next)),
                 };
                 cluster.ask(CLIENT, next, request.within(Duration::from_secs(2)));

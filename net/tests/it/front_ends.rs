@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_io::{Completion, ConnId, Io, ListenerId, Op, Output};
 use tidelog_net::internal::{FrontEnd, TagClass};
-use tidelog_protocol::{Reply, Request, Response};
+use tidelog_protocol::{Reply, Request, Response, Write};
 use tidelog_types::{Address, Monotonic, PartitionId};
 
 /// A front end that accepts one connection, appends the first bytes from it, and answers with their index as text.
@@ -39,14 +39,14 @@ impl FrontEnd for OneAppend {
             Output::Received { buffer, bytes } => {
                 let payload = Bytes::copy_from_slice(&buffer.bytes[..bytes]);
                 let (partition, payload_crc) = (PartitionId(0), crc32c::crc32c(&payload));
-                let request = Request::Append {
+                let request = Request::Write(Write::Append {
                     partition,
                     session: None,
                     conditions: None,
                     batch: payload.into(),
                     payload_crc,
                     by: tidelog_types::PrincipalId::NONE,
-                };
+                });
                 let client = ClientRef { connection: class.connection(number), request: 0 };
                 events.push(Event::Request { client, request });
             }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tidelog_net::client::ClientOptions;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, Refusal, RefusalCode};
-use tidelog_protocol::Request;
 use tidelog_protocol::Start;
+use tidelog_protocol::{Read, Request};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -240,8 +240,10 @@ fn the_client_that_is_idle_longest_makes_place_for_a_newcomer() {
     assert!(reason.contains("none of them is idle"), "{reason}");
     cluster.run(1500 * MS);
     let keepalive = FrameHeader::new(FrameKind::Keepalive, [0; 5]).encode();
-    let status =
-        wire::encode_request(1, &Request::Status { first: tidelog_types::PartitionId(0), partitions_max: 1 });
+    let status = wire::encode_request(
+        1,
+        &Request::Read(Read::Status { first: tidelog_types::PartitionId(0), partitions_max: 1 }),
+    );
     cluster.stranger_mut(STRANGER).say(1, &status);
     cluster.stranger_mut(STRANGER).say(2, &keepalive);
     works(&mut cluster);
@@ -353,14 +355,14 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     let mut cluster = cluster_with(12, limits.clone());
     cluster.stranger_mut(STRANGER).reads = false;
     let (partition, from) = (PartitionId(0), Start::First);
-    let read = Request::Read {
+    let read = Request::Read(Read::Records {
         partition,
         from,
         to: None,
         bytes_max: 1 << 20,
         level: Default::default(),
         wait_policy: Default::default(),
-    };
+    });
     let reads: Vec<u8> = (0..100).flat_map(|number| wire::encode_request(number, &read)).collect();
     for n in 1..=12 {
         cluster.stranger_mut(STRANGER).say(n, &[client_hello(), reads.clone()].concat());
@@ -459,14 +461,14 @@ fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
     let mut requests = client_hello();
     for number in 0..20_000 {
         let (partition, from) = (PartitionId(0), Start::First);
-        let request = Request::Read {
+        let request = Request::Read(Read::Records {
             partition,
             from,
             to: None,
             bytes_max: 1 << 20,
             level: Default::default(),
             wait_policy: Default::default(),
-        };
+        });
         requests.extend_from_slice(&wire::encode_request(number, &request));
     }
     cluster.stranger_mut(STRANGER).say(1, &requests);

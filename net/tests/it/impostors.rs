@@ -3,14 +3,14 @@
 
 use crate::common::strangers::*;
 use crate::common::*;
-use std::io::{Read, Write};
+use std::io::{Read as _, Write};
 use std::net::TcpStream;
 use tidelog::config::Config;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::transport::Transport;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, RefusalCode};
-use tidelog_protocol::Request;
+use tidelog_protocol::{Read, Request};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
 
@@ -133,7 +133,7 @@ fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() 
     let cluster = identity.bootstrapped.unwrap().cluster;
 
     let mut stream = TcpStream::connect(node.ready().address.unwrap()).unwrap();
-    let status = Request::Status { first: PartitionId(0), partitions_max: 0 };
+    let status = Request::Read(Read::Status { first: PartitionId(0), partitions_max: 0 });
     let status = wire::encode_request(1, &status);
     stream.write_all(&[client_hello(), status.to_vec()].concat()).unwrap();
     let mut heard = Vec::new();

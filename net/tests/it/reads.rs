@@ -7,7 +7,9 @@ use std::time::Duration;
 use tidelog::Level as Own;
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Error, TailEvent, Target};
-use tidelog_protocol::{InvalidReason, Level, ReadToken, Request, RequestError, Start, Until, WaitPolicy};
+use tidelog_protocol::{
+    InvalidReason, Level, Read, ReadToken, Request, RequestError, Start, Until, WaitPolicy,
+};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
 #[test]
@@ -106,7 +108,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     let token = client.partition_by_id(P).token(ahead).unwrap();
     read(Level::Session(client.partition_by_id(P).token(at.position).unwrap()), 2).wait().unwrap();
     let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
-    let Request::Read { wait_policy, .. } = &mut request.request else { panic!("a read") };
+    let Request::Read(Read::Records { wait_policy, .. }) = &mut request.request else { panic!("a read") };
     wait_policy.time = Duration::from_millis(300);
     let late = client.request(request).wait().unwrap_err();
     assert!(
@@ -220,14 +222,14 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     assert!(matches!(tail.next(), Some(Ok(TailEvent::Record(_)))));
     assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { .. }))));
     let reader = std::thread::spawn(move || follow(tail, "last"));
-    let next = Request::Read {
+    let next = Request::Read(Read::Records {
         partition: P,
         from: first.offsets.end.into(),
         to: None,
         bytes_max: 1,
         level: Level::Local,
         wait_policy: WaitPolicy { time: Duration::from_secs(20), until: Until::FirstRecord },
-    };
+    });
     let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
     let waits = client.request(next);
     let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();

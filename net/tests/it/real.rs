@@ -14,7 +14,7 @@ use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{Client, ClientOptions, Error, Target};
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_protocol::{InvalidReason, NodeStatus, Reply, Request, RequestError};
+use tidelog_protocol::{Admin, InvalidReason, NodeStatus, Read, Reply, Request, RequestError, Write};
 use tidelog_types::{ClusterId, Incarnation, Index, NodeId, PartitionId, filled};
 
 const P: PartitionId = PartitionId(0);
@@ -69,7 +69,7 @@ impl Server {
                 for event in events.drain(..) {
                     if let Event::Request { client, request } = event {
                         let response = match request {
-                            Request::Append { batch, payload_crc, .. } => {
+                            Request::Write(Write::Append { batch, payload_crc, .. }) => {
                                 if crc32c::crc32c(batch.payload()) == payload_crc {
                                     index += 1;
                                     Ok(crate::common::appended(index - 1))
@@ -77,16 +77,16 @@ impl Server {
                                     Err(RequestError::Checksum)
                                 }
                             }
-                            Request::Snapshot { .. }
-                            | Request::Export { .. }
-                            | Request::Import { .. }
-                            | Request::Transfer { .. }
-                            | Request::Forget { .. }
-                            | Request::AcceptTime
-                            | Request::Drain { .. } => {
-                                Err(RequestError::invalid(InvalidReason::Other, "a plain log"))
-                            }
-                            Request::Status { .. } => {
+                            Request::Admin(Admin::Snapshot { .. })
+                            | Request::Read(Read::Export { .. })
+                            | Request::Write(Write::Import { .. })
+                            | Request::Admin(
+                                Admin::Transfer { .. }
+                                | Admin::Forget { .. }
+                                | Admin::AcceptTime
+                                | Admin::Drain { .. },
+                            ) => Err(RequestError::invalid(InvalidReason::Other, "a plain log")),
+                            Request::Read(Read::Status { .. }) => {
                                 Ok(Reply::Status(Box::new(filled!(NodeStatus { node: NodeId(1) }))))
                             }
                             _ => Err(RequestError::invalid(InvalidReason::Other, "not here")),

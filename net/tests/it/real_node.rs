@@ -1,7 +1,7 @@
 //! A client over blocking calls, and a node of one over the back-end of its
 //! configuration: append, retry, read.
 
-use std::io::{Cursor, Read};
+use std::io::Cursor;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::config::Config;
@@ -9,7 +9,7 @@ use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachi
 use tidelog::{Engine, MachineFactory};
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Client, ClientOptions, Error, Level, Outcome, RequestError};
-use tidelog_protocol::{Request, Until, WaitPolicy};
+use tidelog_protocol::{Read, Request, Until, WaitPolicy};
 use tidelog_types::{Offset, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
@@ -37,7 +37,7 @@ impl StateMachine for Previous {
     fn snapshot(&mut self) -> std::io::Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.clone())))
     }
-    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
+    fn install(&mut self, _: Applied, snapshot: &mut dyn std::io::Read) -> state_machine::Result<()> {
         self.0.clear();
         Ok(snapshot.read_to_end(&mut self.0).map(drop)?)
     }
@@ -75,7 +75,7 @@ fn a_client_that_is_dropped_finishes_appends_and_waits_for_no_news() {
     let data = tempfile::tempdir().unwrap();
     let (node, client) = served(data.path(), 1, Box::new(|_| None));
     let mut read = ClientRequest::read(P, Offset(1000).., Level::Local).within(Duration::from_secs(60));
-    let Request::Read { wait_policy, .. } = &mut read.request else { panic!("a read") };
+    let Request::Read(Read::Records { wait_policy, .. }) = &mut read.request else { panic!("a read") };
     *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
     let (news, append) = (client.request(read), client.partition_by_id(P).append("last"));
     drop(client);

@@ -10,7 +10,7 @@ use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, NodeStatus, PartitionId};
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Client, ClientOptions, Level, Target};
-use tidelog_protocol::{Reply, Request, Until, WaitPolicy};
+use tidelog_protocol::{AdminReply, Read, Reply, Request, Until, WaitPolicy};
 use tidelog_types::{Index, NodeId, Offset};
 
 const PARTITIONS: u64 = 12;
@@ -106,9 +106,9 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     // restarted one.
     let raise = || client.request(ClientRequest::raise(NodeId(3))).wait();
     let raised = wait_for("the feature level", || raise().ok());
-    assert!(matches!(raised, Reply::Raised { .. }), "{raised:?}");
+    assert!(matches!(raised, Reply::Admin(AdminReply::Raised { .. })), "{raised:?}");
     let leads = |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {
-        Reply::Drained { leads } => leads,
+        Reply::Admin(AdminReply::Drained { leads }) => leads,
         other => panic!("{other:?}"),
     };
     wait_for("a drained node to lead nothing", || (leads(true) == 0).then_some(()));
@@ -153,14 +153,14 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
         || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
     let from = connect().partition_by_id(partition).append("before").wait().unwrap().offsets.end;
     let wait_policy = WaitPolicy { time: LONG, until: Until::FirstRecord };
-    let read = Request::Read {
+    let read = Request::Read(Read::Records {
         partition,
         from: from.into(),
         to: None,
         bytes_max: 1,
         level: Level::Local,
         wait_policy,
-    };
+    });
     let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
     let ask = |(client, target): &(Client, Target)| {
         client.request(ClientRequest::new(read.clone()).at(target.clone()))

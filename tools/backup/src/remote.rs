@@ -5,7 +5,9 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Client, LogInfo};
-use tidelog_protocol::{Description, Export, Level, Operation, Records, Reply, Request, RequestError, Start};
+use tidelog_protocol::{
+    Description, Export, Level, Operation, Read, Records, Reply, Request, RequestError, Start, Write,
+};
 use tidelog_types::{Import, Offset, PartitionId, RecordHeader};
 
 /// The most imports of a partition that are in flight.
@@ -68,7 +70,9 @@ impl Remote {
     }
 
     pub(crate) async fn operate(&self, operation: Operation) -> Result<()> {
-        self.ask(ClientRequest::new(Request::Operate { partition: self.id, operation })).await.map(drop)
+        self.ask(ClientRequest::new(Request::Write(Write::Operate { partition: self.id, operation })))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn describe(&self) -> Result<Description> {
@@ -97,7 +101,7 @@ impl Remote {
     }
 
     pub(crate) async fn export(&self, end: Offset, part: Export) -> Result<Vec<Entry>> {
-        let request = ClientRequest::new(Request::Export { partition: self.id, end, part });
+        let request = ClientRequest::new(Request::Read(Read::Export { partition: self.id, end, part }));
         self.entries(self.ask_records(request).await?).collect()
     }
 
@@ -121,7 +125,10 @@ impl Remote {
     /// Imports runs of entries in their order.
     pub(crate) async fn import(&self, mut runs: &[Bytes]) -> Result<()> {
         let send = |run: &Bytes| {
-            self.ask(ClientRequest::new(Request::Import { partition: self.id, entries: run.clone() }))
+            self.ask(ClientRequest::new(Request::Write(Write::Import {
+                partition: self.id,
+                entries: run.clone(),
+            })))
         };
         let mut attempts = 0;
         while !runs.is_empty() {

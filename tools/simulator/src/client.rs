@@ -12,7 +12,7 @@ use sessions::Session;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::request::{Appended, Reply, RequestError};
+use tidelog::internal::request::{AdminReply, Appended, Reply, RequestError};
 use tidelog_io::{Completion, Io, Wait};
 use tidelog_net::client::wire::Done;
 use tidelog_net::{ClientCore, ClientOptions, ClientRequest, Error, Target};
@@ -408,7 +408,7 @@ impl Client {
                 checkers.refused(read.partition, &refusal)?;
                 Ok(None)
             }
-            (Asked::Transfer(to), Ok(Reply::Transferred { leader, .. }))
+            (Asked::Transfer(to), Ok(Reply::Admin(AdminReply::Transferred { leader, .. })))
                 if to.is_none_or(|to| to == leader) =>
             {
                 Ok(None)
@@ -429,11 +429,14 @@ impl Client {
                 Err(_),
             )
             | (Asked::Core, Ok(Reply::Appended { .. }))
-            | (Asked::Drain, Ok(Reply::Drained { .. }))
-            | (Asked::Raise, Ok(Reply::Raised { .. }) | Err(_))
-            | (Asked::Change, Ok(Reply::Reconfigured { .. } | Reply::Prepared | Reply::Forgotten)) => {
-                Ok(None)
-            }
+            | (Asked::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
+            | (Asked::Raise, Ok(Reply::Admin(AdminReply::Raised { .. })) | Err(_))
+            | (
+                Asked::Change,
+                Ok(Reply::Admin(
+                    AdminReply::Reconfigured { .. } | AdminReply::Prepared | AdminReply::Forgotten,
+                )),
+            ) => Ok(None),
             (asked, Ok(reply)) => {
                 broken(17, format!("client {}: {asked:?} was answered with {reply:?}", self.id))
             }

@@ -8,7 +8,7 @@ use crate::output::{Failures, Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog::internal::request::Reply;
+use tidelog::internal::request::{AdminReply, Reply};
 use tidelog::{RequestError, TransferReason};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue};
@@ -252,7 +252,7 @@ impl Line {
             error: None,
         };
         match outcome {
-            Ok(Reply::Transferred { leader, generation }) => Line {
+            Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) => Line {
                 transferred: Some(true),
                 leader: Some(leader.get()),
                 generation: Some(generation.get()),

@@ -19,7 +19,9 @@ use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError};
+use tidelog::internal::request::{
+    AdminReply, Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError,
+};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest, Error, Target};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
@@ -492,7 +494,7 @@ fn ask(
 /// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.
 fn asked(answer: Result<Reply, Error>, expect: Option<Index>) -> Result<Position, Refused> {
     match answer {
-        Ok(Reply::Reconfigured { position }) => Ok(position),
+        Ok(Reply::Admin(AdminReply::Reconfigured { position })) => Ok(position),
         Ok(_) => Err(Refused::mismatched()),
         // Another party, or an earlier attempt, has changed the configuration meanwhile. Poll again.
         Err(Error::Refused(RequestError::MembersUnchanged { current, why, .. }))

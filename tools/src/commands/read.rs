@@ -9,7 +9,7 @@ use base64::Engine as _;
 use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Reply, Request, WaitPolicy};
+use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
 use tidelog::{Error, Level as EngineLevel, Page, Partition, ReadToken, Record, RequestError, Start};
 use tidelog_net::{Client, ClientRequest, Target};
 use tidelog_types::{NodeId, Offset, PartitionId};
@@ -183,14 +183,14 @@ pub(crate) fn read_all(
     let Reading { partition, mut from, mut to, level, .. } = *reading;
     let mut first = None;
     loop {
-        let read = Request::Read {
+        let read = Request::Read(Read::Records {
             partition,
             from,
             to,
             bytes_max: PIECE_BYTES,
             level,
             wait_policy: WaitPolicy::NONE,
-        };
+        });
         let request = ClientRequest::new(read).at(reading.target.clone()).within(reading.timeout);
         let mut page = match client.request(request).wait() {
             Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,

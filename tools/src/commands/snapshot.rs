@@ -8,7 +8,7 @@ use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
-use tidelog::internal::request::Reply;
+use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue, Target};
 use tidelog_types::{Address, PartitionId};
@@ -214,7 +214,7 @@ impl Line {
             error: None,
         };
         match result {
-            Ok(Reply::Snapshot { covered, bytes }) => Line {
+            Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })) => Line {
                 taken: true,
                 index: Some(covered.index.get()),
                 generation: Some(covered.generation.get()),

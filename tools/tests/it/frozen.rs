@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
-use tidelog::internal::request::{Reply, Request};
+use tidelog::internal::request::{Read, Reply, Request, Write};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
 
 const NODES: [&str; 2] = ["data1", "data2"];
@@ -196,9 +196,11 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
             let call = wire::decode_request(header, meta, payload)?;
             assert_eq!(wire::encode_request(call.number, &call.request), frame);
             match call.request {
-                Request::Append { batch, .. } => parts.extend(batch.records().map(text)),
-                Request::Query { query, .. } => _ = tidelog_metadata::Query::decode(&query).expect("a query"),
-                Request::Command { command } => {
+                Request::Write(Write::Append { batch, .. }) => parts.extend(batch.records().map(text)),
+                Request::Read(Read::Query { query, .. }) => {
+                    _ = tidelog_metadata::Query::decode(&query).expect("a query")
+                }
+                Request::Write(Write::Command { command }) => {
                     let command = tidelog_metadata::Command::decode(&command).expect("a command");
                     if let tidelog_metadata::Command::Put { key, value, .. } = command {
                         parts.push(format!("{} = {}", text(&key), text(&value)));

@@ -11,7 +11,7 @@ use super::options::{Mode, WriterOptions};
 use crate::Error;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidelog_protocol::{Batch, InvalidReason, Operation, Outcome, Reply, Request, RequestError};
+use tidelog_protocol::{Batch, InvalidReason, Operation, Outcome, Reply, Request, RequestError, Write};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, At, Era, Fence, Monotonic, Offsets, PartitionId, Sequence, SessionId, SessionKey,
@@ -279,10 +279,11 @@ impl WriterCore {
         let (partition, key) = (self.partition, self.key);
         let window = u16::try_from(self.options.entries_in_flight).expect("few entries are in flight");
         match self.options.mode {
-            Mode::TakeOver { token } if !self.is_open() => {
-                Request::Operate { partition, operation: Operation::TakeOver { key, token, window } }
-            }
-            _ => Request::OpenSession { partition, key, terms: SessionTerms::random(window) },
+            Mode::TakeOver { token } if !self.is_open() => Request::Write(Write::Operate {
+                partition,
+                operation: Operation::TakeOver { key, token, window },
+            }),
+            _ => Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::random(window) }),
         }
     }
 
@@ -291,7 +292,7 @@ impl WriterCore {
         let session = self.session.take_if(|_| self.is_closing && self.in_flight == 0)?;
         self.in_flight += 1;
         let operation = Operation::CloseSession { key: self.key, session };
-        Some((CLOSING, Request::Operate { partition: self.partition, operation }))
+        Some((CLOSING, Request::Write(Write::Operate { partition: self.partition, operation })))
     }
 
     fn opened(&mut self, answer: Result<Reply, Error>, now: Monotonic) {

@@ -5,7 +5,7 @@ use crate::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_protocol::{Batch, Operation, Outcome, Reply, Request, RequestError, Response, TakenOver};
+use tidelog_protocol::{Batch, Operation, Outcome, Reply, Request, RequestError, Response, TakenOver, Write};
 use tidelog_types::{
     Fence, Generation, Index, Monotonic, Offset, Offsets, PartitionId, Position, Sequence, SessionId,
     SessionKey,
@@ -45,10 +45,10 @@ impl Model {
     fn admit(&mut self, request: &Request) -> Response {
         let (end, position) = (self.end(), self.position());
         let (once, conditions, batch, crc) = match request {
-            Request::OpenSession { key, .. } => {
+            Request::Write(Write::OpenSession { key, .. }) => {
                 return Ok(Reply::SessionOpened { session: self.open(*key, false).0, position });
             }
-            Request::Operate { operation: Operation::TakeOver { key, .. }, .. } => {
+            Request::Write(Write::Operate { operation: Operation::TakeOver { key, .. }, .. }) => {
                 let (session, token) = self.open(*key, true);
                 return Ok(Reply::TakenOver(TakenOver {
                     session,
@@ -57,12 +57,14 @@ impl Model {
                     era: position.generation.era(),
                 }));
             }
-            Request::Operate { operation: Operation::CloseSession { key, session }, .. } => {
+            Request::Write(Write::Operate {
+                operation: Operation::CloseSession { key, session }, ..
+            }) => {
                 assert_eq!(self.keys[key].0, *session);
                 self.sessions.remove(session);
                 return Ok(Reply::Bounds(Default::default()));
             }
-            Request::Append { session: Some(once), conditions, batch, payload_crc, .. } => {
+            Request::Write(Write::Append { session: Some(once), conditions, batch, payload_crc, .. }) => {
                 (once, conditions.unwrap_or_default(), batch, *payload_crc)
             }
             other => panic!("{other:?}"),
@@ -138,7 +140,7 @@ impl World {
 
     fn pump(&mut self) {
         while let Some((tag, request)) = self.writer.next_request(self.now) {
-            self.appends += usize::from(matches!(request, Request::Append { .. }));
+            self.appends += usize::from(matches!(request, Request::Write(Write::Append { .. })));
             self.requests.push((Some(tag), request));
         }
         self.outcomes.extend(std::iter::from_fn(|| self.writer.next_outcome()));

@@ -4,7 +4,7 @@ use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
 use super::reason::Reason;
 use super::{FrameHeader, WireError, routes};
-use crate::{Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
+use crate::{AdminReply, Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -57,17 +57,17 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
             session = id.0.to_le_bytes();
             (2, p.index.0, p.generation.0, &session)
         }
-        Ok(Reply::Snapshot { covered: p, bytes }) => {
+        Ok(Reply::Admin(AdminReply::Snapshot { covered: p, bytes })) => {
             size = bytes.to_le_bytes();
             (3, p.index.0, p.generation.0, &size)
         }
-        Ok(Reply::Reconfigured { position: p }) => (5, p.index.0, p.generation.0, &[]),
-        Ok(Reply::Transferred { leader, generation }) => (6, leader.0, generation.0, &[]),
-        Ok(Reply::Drained { leads }) => (7, *leads, 0, &[]),
-        Ok(Reply::TimeAccepted { step_ms }) => (15, step_ms.cast_unsigned(), 0, &[]),
-        Ok(Reply::Forgotten) => (8, 0, 0, &[]),
-        Ok(Reply::Prepared) => (12, 0, 0, &[]),
-        Ok(Reply::Raised { level }) => (9, u64::from(*level), 0, &[]),
+        Ok(Reply::Admin(AdminReply::Reconfigured { position: p })) => (5, p.index.0, p.generation.0, &[]),
+        Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) => (6, leader.0, generation.0, &[]),
+        Ok(Reply::Admin(AdminReply::Drained { leads })) => (7, *leads, 0, &[]),
+        Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) => (15, step_ms.cast_unsigned(), 0, &[]),
+        Ok(Reply::Admin(AdminReply::Forgotten)) => (8, 0, 0, &[]),
+        Ok(Reply::Admin(AdminReply::Prepared)) => (12, 0, 0, &[]),
+        Ok(Reply::Admin(AdminReply::Raised { level })) => (9, u64::from(*level), 0, &[]),
         Ok(Reply::Answer { answer }) => {
             assert!(
                 answer.len() <= RESULT_BYTES_MAX,
@@ -208,16 +208,18 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         65 => Ok(Reply::TakenOver(from_bytes(extra)?)),
         66 => Ok(Reply::Described(from_bytes(extra)?)),
         2 => Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position }),
-        5 => Ok(Reply::Reconfigured { position }),
-        6 => Ok(Reply::Transferred { leader: NodeId(a), generation: Generation(b) }),
-        7 => Ok(Reply::Drained { leads: a }),
-        15 => Ok(Reply::TimeAccepted { step_ms: a.cast_signed() }),
-        8 => Ok(Reply::Forgotten),
-        12 => Ok(Reply::Prepared),
-        9 => Ok(Reply::Raised { level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))? }),
+        5 => Ok(Reply::Admin(AdminReply::Reconfigured { position })),
+        6 => Ok(Reply::Admin(AdminReply::Transferred { leader: NodeId(a), generation: Generation(b) })),
+        7 => Ok(Reply::Admin(AdminReply::Drained { leads: a })),
+        15 => Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms: a.cast_signed() })),
+        8 => Ok(Reply::Admin(AdminReply::Forgotten)),
+        12 => Ok(Reply::Admin(AdminReply::Prepared)),
+        9 => Ok(Reply::Admin(AdminReply::Raised {
+            level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))?,
+        })),
         10 => Ok(Reply::Answer { answer: Bytes::copy_from_slice(extra) }),
         11 => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
-        3 => Ok(Reply::Snapshot { covered: position, bytes: Reader::new(extra).u64()? }),
+        3 => Ok(Reply::Admin(AdminReply::Snapshot { covered: position, bytes: Reader::new(extra).u64()? })),
         16 => Err(E::NotLeader {
             hint: (a != 0).then_some(NodeId(a)),
             address: if extra.is_empty() { None } else { Some(text(extra, "leader's address")?) },

@@ -7,10 +7,10 @@
 //! # Examples
 //! A request becomes a frame, and is read back:
 //! ```
-//! use tidelog_protocol::Request;
+//! use tidelog_protocol::{Admin, Request};
 //! use tidelog_protocol::frame::{FrameHeader, decode_request, encode_request};
 //! use tidelog_types::PartitionId;
-//! let bytes = encode_request(7, &Request::Snapshot { partition: PartitionId(3) });
+//! let bytes = encode_request(7, &Request::Admin(Admin::Snapshot { partition: PartitionId(3) }));
 //! let header = FrameHeader::decode(&bytes)?.expect("a whole header");
 //! let call = decode_request(&header, &[], Default::default())?;
 //! assert_eq!((call.number, call.request.partition()), (7, Some(PartitionId(3))));

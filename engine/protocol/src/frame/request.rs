@@ -3,7 +3,10 @@
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
-use crate::{Batch, Conditions, Export, Level, Operation, ReadToken, Request, Start, Until, WaitPolicy};
+use crate::{
+    Admin, Batch, Conditions, Export, Level, Operation, Read, ReadToken, Request, Start, Until, WaitPolicy,
+    Write,
+};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
@@ -28,7 +31,7 @@ pub struct ClientCall {
 /// Kind and fields of the frame that carries `request`. An append's payload follows the header.
 pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
     match request {
-        Request::Append { partition, session, conditions, batch, payload_crc, by: _ } => {
+        Request::Write(Write::Append { partition, session, conditions, batch, payload_crc, by: _ }) => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
             let BatchHead { format, count } = batch.head();
             let batch =
@@ -36,15 +39,15 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
             (kind, [number, partition.0, session, sequence, batch])
         }
-        Request::OpenSession { partition, key, terms } => {
+        Request::Write(Write::OpenSession { partition, key, terms }) => {
             // The truncation is intended: these are the two halves.
             let (low, high) = (key.0 as u64, (key.0 >> 64) as u64);
             (FrameKind::OpenSession, [number, partition.0, low, high, terms.to_number()])
         }
-        Request::Command { command } => {
+        Request::Write(Write::Command { command }) => {
             (FrameKind::Command, [number, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
         }
-        Request::Read { partition, from, to, bytes_max, level, wait_policy } => {
+        Request::Read(Read::Records { partition, from, to, bytes_max, level, wait_policy }) => {
             let (start, from) = match from {
                 Start::At(At { offset, era: None }) => (0, offset.0),
                 Start::At(At { offset, era: Some(_) }) => (1, offset.0),
@@ -56,50 +59,56 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let to = to.map_or(NO_END, Offset::get);
             (FrameKind::Read, [number, partition.0, from, to, u64::from(*bytes_max) | codes << 32])
         }
-        Request::Operate { partition, operation } => {
+        Request::Write(Write::Operate { partition, operation }) => {
             let crc = tidelog_types::checksum(&operation_bytes(operation));
             let window = if let Operation::TakeOver { window, .. } = operation { *window } else { 0 };
             (FrameKind::Operate, [number, partition.0, 0, window.into(), u64::from(crc)])
         }
-        Request::Status { first, partitions_max } => {
+        Request::Read(Read::Status { first, partitions_max }) => {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
         }
-        Request::Snapshot { partition } => (FrameKind::Snapshot, [number, partition.0, 0, 0, 0]),
-        Request::Import { partition, .. } => (FrameKind::Import, [number, partition.0, 0, 0, 0]),
-        Request::Export { partition, end, part } => {
+        Request::Admin(Admin::Snapshot { partition }) => {
+            (FrameKind::Snapshot, [number, partition.0, 0, 0, 0])
+        }
+        Request::Write(Write::Import { partition, .. }) => {
+            (FrameKind::Import, [number, partition.0, 0, 0, 0])
+        }
+        Request::Read(Read::Export { partition, end, part }) => {
             let (name, piece) = match *part {
                 Export::Tokens => (0, 0),
                 Export::State { name, piece } => (name, piece.saturating_add(1)),
             };
             (FrameKind::Export, [number, partition.0, end.0, name, piece])
         }
-        Request::Routes { around } => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
-        Request::Forget { partition } => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
-        Request::PrepareRecovery { partition, generation, chosen } => {
+        Request::Read(Read::Routes { around }) => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
+        Request::Admin(Admin::Forget { partition }) => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
+        Request::Admin(Admin::PrepareRecovery { partition, generation, chosen }) => {
             (FrameKind::PrepareRecovery, [number, partition.0, generation.0, chosen.0, 0])
         }
-        Request::Recover { partition, end, prepared, kept } => {
+        Request::Admin(Admin::Recover { partition, end, prepared, kept }) => {
             let crc = tidelog_types::checksum(&recovery(*prepared, kept));
             (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, u64::from(crc)])
         }
-        Request::Raise => (FrameKind::Raise, [number, 0, 0, 0, 0]),
-        Request::Query { partition, level, query, wait_policy } => {
+        Request::Admin(Admin::Raise) => (FrameKind::Raise, [number, 0, 0, 0, 0]),
+        Request::Read(Read::Query { partition, level, query, wait_policy }) => {
             let crc = tidelog_types::checksum(query);
             let codes = level_code(*level) | until_code(wait_policy.until) << 8;
             (FrameKind::Query, [number, partition.0, codes, 0, u64::from(crc)])
         }
-        Request::AcceptTime => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
-        Request::Drain { drained } => (FrameKind::Drain, [number, u64::from(*drained), 0, 0, 0]),
-        Request::Reconfigure { partition, expect, voters, .. } => {
+        Request::Admin(Admin::AcceptTime) => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
+        Request::Admin(Admin::Drain { drained }) => {
+            (FrameKind::Drain, [number, u64::from(*drained), 0, 0, 0])
+        }
+        Request::Admin(Admin::Reconfigure { partition, expect, voters, .. }) => {
             let crc = tidelog_types::checksum(&request_payload(request));
             (FrameKind::Reconfigure, [number, partition.0, expect.0, voters.len() as u64, u64::from(crc)])
         }
-        Request::Admit { node, replace, .. } => {
+        Request::Admin(Admin::Admit { node, replace, .. }) => {
             let crc = tidelog_types::checksum(&request_payload(request));
             let fields = [number, 0, node.0, u64::from(*replace), u64::from(crc)];
             (FrameKind::Admit, fields)
         }
-        Request::Transfer { partition, to } => {
+        Request::Admin(Admin::Transfer { partition, to }) => {
             (FrameKind::Transfer, [number, partition.0, to.map_or(0, |node| node.0), 0, 0])
         }
     }
@@ -108,18 +117,20 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
 /// The payload of a request, as its frame carries it.
 pub fn request_payload(request: &Request) -> Bytes {
     match request {
-        Request::Append { batch, .. } => batch.payload().clone(),
-        Request::Operate { operation, .. } => operation_bytes(operation).into(),
-        Request::Command { command: bytes } | Request::Import { entries: bytes, .. } => bytes.clone(),
-        Request::Reconfigure { voters, learners, force, .. } => {
+        Request::Write(Write::Append { batch, .. }) => batch.payload().clone(),
+        Request::Write(Write::Operate { operation, .. }) => operation_bytes(operation).into(),
+        Request::Write(Write::Command { command: bytes } | Write::Import { entries: bytes, .. }) => {
+            bytes.clone()
+        }
+        Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
             [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
         }
-        Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
-        Request::Query { level, wait_policy, query, .. } => {
+        Request::Admin(Admin::Recover { prepared, kept, .. }) => recovery(*prepared, kept).into(),
+        Request::Read(Read::Query { level, wait_policy, query, .. }) => {
             [&wait_policy_bytes(*level, *wait_policy, None)[..], query].concat().into()
         }
-        Request::Admit { address, .. } => address.to_string().into(),
-        Request::Read { from, level, wait_policy, .. } => {
+        Request::Admin(Admin::Admit { address, .. }) => address.to_string().into(),
+        Request::Read(Read::Records { from, level, wait_policy, .. }) => {
             let era = if let Start::At(at) = from { at.era } else { None };
             wait_policy_bytes(*level, *wait_policy, era).into()
         }
@@ -161,7 +172,7 @@ fn with_window(operation: Operation, window: u64) -> Result<Operation, WireError
 /// The metadata of a request's frame, if it has any.
 pub fn request_meta(request: &Request) -> Option<[u8; CONDITIONS_BYTES]> {
     match request {
-        Request::Append { conditions, .. } => conditions.as_ref().map(encode_conditions),
+        Request::Write(Write::Append { conditions, .. }) => conditions.as_ref().map(encode_conditions),
         _ => None,
     }
 }
@@ -204,7 +215,7 @@ fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
 /// Whether the request is a read that a replica may keep waiting, or serve although it does not lead.
 pub fn is_patient(request: &Request) -> bool {
     match request {
-        Request::Read { level, wait_policy, .. } => {
+        Request::Read(Read::Records { level, wait_policy, .. }) => {
             *wait_policy != WaitPolicy::default() || matches!(level, Level::Stale(_) | Level::Session(_))
         }
         _ => false,
@@ -336,24 +347,28 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             // The truncations are intended: the field has three parts.
             let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
             let batch = Batch::from_parts(head, payload);
-            Request::Append {
+            Request::Write(Write::Append {
                 partition,
                 session,
                 conditions,
                 batch,
                 payload_crc: c as u32,
                 by: PrincipalId::NONE,
-            }
+            })
         }
         FrameKind::OpenSession => {
             let terms = SessionTerms::from_number(c).ok_or(WireError::Field("terms of a session"))?;
-            Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)), terms }
+            Request::Write(Write::OpenSession {
+                partition,
+                key: SessionKey(u128::from(b) << 64 | u128::from(a)),
+                terms,
+            })
         }
         FrameKind::Command if [partition.0, a, b] == [0; 3] => {
             if u64::from(tidelog_types::checksum(&payload)) != c {
                 return Err(WireError::Field("checksum of a command"));
             }
-            Request::Command { command: payload }
+            Request::Write(Write::Command { command: payload })
         }
         FrameKind::Read => {
             let (level, wait_policy, era) = decode_wait_policy(c >> 32 & 0xffff, &payload)?;
@@ -367,11 +382,11 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             };
             // The truncation is intended: the size is the low half.
             let (to, bytes_max) = ((b != NO_END).then_some(Offset(b)), c as u32);
-            Request::Read { partition, from, to, bytes_max, level, wait_policy }
+            Request::Read(Read::Records { partition, from, to, bytes_max, level, wait_policy })
         }
         FrameKind::Operate if a == 0 => match decode_operation(&payload) {
             Some(operation) if u64::from(tidelog_types::checksum(&payload)) == c => {
-                Request::Operate { partition, operation: with_window(operation, b)? }
+                Request::Write(Write::Operate { partition, operation: with_window(operation, b)? })
             }
             _ => return Err(WireError::Field("operation")),
         },
@@ -379,17 +394,19 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             let most = u64::from(STATUS_PARTITIONS_MAX);
             let asked = if a == 0 { most } else { a.min(most) };
             let partitions_max = u32::try_from(asked).map_err(|_| WireError::Field("count of a status"))?;
-            Request::Status { first: partition, partitions_max }
+            Request::Read(Read::Status { first: partition, partitions_max })
         }
-        FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Snapshot { partition },
-        FrameKind::Import if [a, b, c] == [0; 3] => Request::Import { partition, entries: payload },
+        FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Admin(Admin::Snapshot { partition }),
+        FrameKind::Import if [a, b, c] == [0; 3] => {
+            Request::Write(Write::Import { partition, entries: payload })
+        }
         FrameKind::Export if c > 0 || b == 0 => {
             let part = c.checked_sub(1).map_or(Export::Tokens, |piece| Export::State { name: b, piece });
-            Request::Export { partition, end: Offset(a), part }
+            Request::Read(Read::Export { partition, end: Offset(a), part })
         }
-        FrameKind::Routes if [a, b, c] == [0; 3] => Request::Routes { around: partition },
-        FrameKind::Forget if [a, b, c] == [0; 3] => Request::Forget { partition },
-        FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Raise,
+        FrameKind::Routes if [a, b, c] == [0; 3] => Request::Read(Read::Routes { around: partition }),
+        FrameKind::Forget if [a, b, c] == [0; 3] => Request::Admin(Admin::Forget { partition }),
+        FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Admin(Admin::Raise),
         FrameKind::Query if b == 0 => {
             let wrong = WireError::Field("question");
             let head = payload.get(..WAIT_POLICY_BYTES).ok_or(wrong)?;
@@ -398,31 +415,36 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             if u64::from(tidelog_types::checksum(&query)) != c || era.0 != 0 {
                 return Err(WireError::Field("question"));
             }
-            Request::Query { partition, level, wait_policy, query }
+            Request::Read(Read::Query { partition, level, wait_policy, query })
         }
         FrameKind::PrepareRecovery if c == 0 => {
-            Request::PrepareRecovery { partition, generation: Generation(a), chosen: NodeId(b) }
+            Request::Admin(Admin::PrepareRecovery { partition, generation: Generation(a), chosen: NodeId(b) })
         }
         FrameKind::Recover => {
             let (first, kept) = decode_members(&payload, 1, c)?;
             let prepared = Generation(first.first().map_or(0, |number| number.0));
-            Request::Recover { partition, end: Position::new(Index(a), Generation(b)), prepared, kept }
+            Request::Admin(Admin::Recover {
+                partition,
+                end: Position::new(Index(a), Generation(b)),
+                prepared,
+                kept,
+            })
         }
         FrameKind::Reconfigure => {
             let (voters, mut learners) = decode_members(&payload, b, c)?;
             let force = learners.pop().filter(|last| last.0 <= 1).ok_or(WireError::Field("members"))?.0 == 1;
-            Request::Reconfigure { partition, expect: Index(a), voters, learners, force }
+            Request::Admin(Admin::Reconfigure { partition, expect: Index(a), voters, learners, force })
         }
         FrameKind::Admit if partition.0 == 0 && a != 0 && b <= 1 => {
             let address = decode_address(&payload, c)?;
-            Request::Admit { node: NodeId(a), address, replace: b == 1 }
+            Request::Admin(Admin::Admit { node: NodeId(a), address, replace: b == 1 })
         }
-        FrameKind::AcceptTime if [partition.0, a, b, c] == [0; 4] => Request::AcceptTime,
+        FrameKind::AcceptTime if [partition.0, a, b, c] == [0; 4] => Request::Admin(Admin::AcceptTime),
         FrameKind::Drain if partition.0 <= 1 && [a, b, c] == [0; 3] => {
-            Request::Drain { drained: partition.0 == 1 }
+            Request::Admin(Admin::Drain { drained: partition.0 == 1 })
         }
         FrameKind::Transfer if [b, c] == [0; 2] => {
-            Request::Transfer { partition, to: (a != 0).then_some(NodeId(a)) }
+            Request::Admin(Admin::Transfer { partition, to: (a != 0).then_some(NodeId(a)) })
         }
         FrameKind::Operate
         | FrameKind::Command

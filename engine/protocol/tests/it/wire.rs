@@ -8,9 +8,9 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason, Level, Operation,
-    ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start, TakenOver,
-    TransferReason, UnavailableReason, Until, WaitPolicy,
+    Admin, Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason, Level,
+    Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start,
+    TakenOver, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -69,14 +69,14 @@ fn the_documented_append_request() {
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
     let call = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
     assert_eq!(call.number, 7);
-    let Request::Append {
+    let Request::Write(Write::Append {
         partition: PartitionId(5),
         session: None,
         conditions: None,
         batch,
         payload_crc,
         ..
-    } = call.request
+    }) = call.request
     else {
         panic!("{call:?}")
     };
@@ -151,7 +151,10 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
 #[test]
 fn operations_without_force_have_the_bytes_of_the_first_release() {
     let bytes = |operation| {
-        tidelog_protocol::frame::request_payload(&Request::Operate { partition: PartitionId(0), operation })
+        tidelog_protocol::frame::request_payload(&Request::Write(Write::Operate {
+            partition: PartitionId(0),
+            operation,
+        }))
     };
     let fence = Fence { resource: ResourceId::own(5), token: 6 };
     let (all, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
@@ -319,88 +322,88 @@ fn request() -> impl Strategy<Value = Request> {
         .prop_map(|(format, count, payload)| Batch::from_parts(BatchHead { format, count }, payload.into()));
     prop_oneof![
         (partition.clone(), session, conditions, payload, any::<u32>()).prop_map(
-            |(partition, session, conditions, batch, payload_crc)| Request::Append {
+            |(partition, session, conditions, batch, payload_crc)| Request::Write(Write::Append {
                 partition,
                 session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
                 conditions: (conditions != Conditions::default()).then_some(conditions),
                 batch,
                 payload_crc,
                 by: tidelog_types::PrincipalId::NONE
-            }
+            })
         ),
-        (partition.clone(), any::<u128>()).prop_map(|(partition, key)| Request::OpenSession {
+        (partition.clone(), any::<u128>()).prop_map(|(partition, key)| Request::Write(Write::OpenSession {
             partition,
             key: SessionKey(key),
             terms: SessionTerms::from_number(key as u64 % (3 << 16)).unwrap()
-        }),
+        })),
         (partition.clone(), operation())
-            .prop_map(|(partition, operation)| Request::Operate { partition, operation }),
+            .prop_map(|(partition, operation)| Request::Write(Write::Operate { partition, operation })),
         ((partition.clone(), start()), prop::option::of(0..u64::MAX), any::<u32>(), level(), wait_policy())
-            .prop_map(|((partition, from), to, bytes_max, level, wait_policy)| Request::Read {
-                partition,
-                from,
-                to: to.map(Offset),
-                bytes_max,
-                level,
-                wait_policy,
-            }),
+            .prop_map(|((partition, from), to, bytes_max, level, wait_policy)| Request::Read(
+                Read::Records { partition, from, to: to.map(Offset), bytes_max, level, wait_policy }
+            )),
         (partition.clone(), level(), wait_policy(), prop::collection::vec(any::<u8>(), 0..60)).prop_map(
-            |(partition, level, wait_policy, query)| Request::Query {
+            |(partition, level, wait_policy, query)| Request::Read(Read::Query {
                 partition,
                 level,
                 wait_policy,
                 query: query.into()
-            }
+            })
         ),
-        (partition, 1u32..=256).prop_map(|(first, partitions_max)| Request::Status { first, partitions_max }),
-        any::<(u64, Vec<u8>)>()
-            .prop_map(|(p, bytes)| Request::Import { partition: PartitionId(p), entries: bytes.into() }),
+        (partition, 1u32..=256)
+            .prop_map(|(first, partitions_max)| Request::Read(Read::Status { first, partitions_max })),
+        any::<(u64, Vec<u8>)>().prop_map(|(p, bytes)| Request::Write(Write::Import {
+            partition: PartitionId(p),
+            entries: bytes.into()
+        })),
         any::<(u64, u64, Option<(u64, u32)>)>().prop_map(|(p, end, state)| {
             let part =
                 state.map_or(Export::Tokens, |(name, piece)| Export::State { name, piece: piece.into() });
-            Request::Export { partition: PartitionId(p), end: Offset(end), part }
+            Request::Read(Read::Export { partition: PartitionId(p), end: Offset(end), part })
         }),
-        any::<u64>().prop_map(|p| Request::Snapshot { partition: PartitionId(p) }),
+        any::<u64>().prop_map(|p| Request::Admin(Admin::Snapshot { partition: PartitionId(p) })),
         (
             any::<[u64; 2]>(),
             prop::collection::vec(any::<u64>(), 0..9),
             prop::collection::vec(any::<u64>(), 0..9)
         )
-            .prop_map(|([partition, expect], voters, learners)| Request::Reconfigure {
+            .prop_map(|([partition, expect], voters, learners)| Request::Admin(Admin::Reconfigure {
                 partition: PartitionId(partition),
                 expect: Index(expect),
                 force: expect % 2 == 0,
                 voters: voters.into_iter().map(NodeId).collect(),
                 learners: learners.into_iter().map(NodeId).collect(),
-            }),
+            })),
         (1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(|(node, address, replace)| {
-            Request::Admit {
+            Request::Admin(Admin::Admit {
                 node: NodeId(node),
                 address: std::net::SocketAddr::from(address).into(),
                 replace,
-            }
+            })
         }),
-        any::<bool>().prop_map(|drained| Request::Drain { drained }),
-        Just(Request::AcceptTime),
-        any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
-        Just(Request::Raise),
-        any::<Vec<u8>>().prop_map(|command| Request::Command { command: command.into() }),
-        any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
-        any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::PrepareRecovery {
+        any::<bool>().prop_map(|drained| Request::Admin(Admin::Drain { drained })),
+        Just(Request::Admin(Admin::AcceptTime)),
+        any::<u64>().prop_map(|p| Request::Admin(Admin::Forget { partition: PartitionId(p) })),
+        Just(Request::Admin(Admin::Raise)),
+        any::<Vec<u8>>().prop_map(|command| Request::Write(Write::Command { command: command.into() })),
+        any::<u64>().prop_map(|around| Request::Read(Read::Routes { around: PartitionId(around) })),
+        any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::Admin(Admin::PrepareRecovery {
             chosen: NodeId(chosen),
             partition: PartitionId(p),
             generation: Generation(generation),
-        }),
+        })),
         (any::<[u64; 4]>(), prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)).prop_map(
-            |([p, index, generation, prepared], kept)| Request::Recover {
+            |([p, index, generation, prepared], kept)| Request::Admin(Admin::Recover {
                 prepared: Generation(prepared),
                 kept,
                 partition: PartitionId(p),
                 end: Position::new(Index(index), Generation(generation)),
-            }
+            })
         ),
-        (any::<u64>(), prop::option::of(1u64..))
-            .prop_map(|(p, to)| Request::Transfer { partition: PartitionId(p), to: to.map(NodeId) }),
+        (any::<u64>(), prop::option::of(1u64..)).prop_map(|(p, to)| Request::Admin(Admin::Transfer {
+            partition: PartitionId(p),
+            to: to.map(NodeId)
+        })),
     ]
 }
 
@@ -562,7 +565,7 @@ fn a_status_without_a_count_or_with_a_large_one_is_bounded() {
     for (count, most) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
         let header = FrameHeader::new(FrameKind::Status, [7, 1000, count, 0, 0]);
         let call = wire::decode_request(&header, &[], Bytes::new()).unwrap();
-        let Request::Status { first, partitions_max } = call.request else { panic!("{call:?}") };
+        let Request::Read(Read::Status { first, partitions_max }) = call.request else { panic!("{call:?}") };
         assert_eq!((call.number, first, partitions_max), (7, PartitionId(1000), most));
     }
     let header = FrameHeader::new(FrameKind::Status, [7, 0, 0, 1, 0]);

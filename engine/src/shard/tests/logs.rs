@@ -1,7 +1,7 @@
 //! Logs that are created and deleted on a single node, with a loss of power at each step.
 
 use crate::model::options::Options;
-use crate::request::{Batch, Reply, Request, RequestError, Response};
+use crate::request::{Admin, Batch, Reply, Request, RequestError, Response, Write};
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};
@@ -30,7 +30,7 @@ fn ask(life: &mut Process, request: Request) -> Option<Response> {
 }
 
 fn command(life: &mut Process, command: &Command) -> Option<()> {
-    ask(life, Request::Command { command: command.encode().into() })?.unwrap();
+    ask(life, Request::Write(Write::Command { command: command.encode().into() }))?.unwrap();
     Some(())
 }
 
@@ -126,7 +126,7 @@ fn a_deleted_log_stays_deleted_after_a_crash_at_any_step() {
     let prepare = |life: &mut Process| {
         let id = create(life, LOG).unwrap();
         append(life, id).unwrap().unwrap();
-        ask(life, Request::Snapshot { partition: id }).unwrap().unwrap();
+        ask(life, Request::Admin(Admin::Snapshot { partition: id })).unwrap().unwrap();
         id
     };
     with_crashes(

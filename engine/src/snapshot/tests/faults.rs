@@ -47,7 +47,7 @@ fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
 fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
     let mut life = opened(world, keep());
     append_all(&mut life, acked, 40).unwrap();
-    assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
+    assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
     append_all(&mut life, acked, 20).unwrap();
     life.trim_all();
     life.machine.0.lock().unwrap().padding = 1200 << 10;
@@ -63,7 +63,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     let mut life = with_a_snapshot(&world, &mut Vec::new());
     let from = world.disk_ops(1);
     world.keep_log(1 << 16);
-    assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
+    assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
     life.run_for(Duration::from_millis(50)).unwrap();
     let owners = owners(&world, from);
     let job = owners.iter().filter(|(_, class)| *class == IoClass::Engine).count();
@@ -80,7 +80,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             let before = snapshots(&world);
             assert_eq!((before.len(), low), (1, covered + 1));
             world.fail_at(1, number, fault);
-            let answer = life.ask(Request::Snapshot { partition: P }).unwrap();
+            let answer = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
             let logs_own = class == IoClass::Wal;
             match answer {
                 Ok(_) => harmless += usize::from(!logs_own),
@@ -102,7 +102,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                         whole(&life, &acked);
                         assert_eq!((life.covered(), life.low_water()), (covered, low), "{what}");
                         assert_eq!(snapshots(&world), before, "{what}");
-                        assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
+                        assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
                     }
                 }
                 Err(other) => panic!("{what}: {other}"),
@@ -115,7 +115,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             append_all(&mut life, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
-                assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
+                assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
             }
             life.run_for(Duration::from_secs(6)).unwrap();
             assert!(life.covered() > covered, "{what}: the next attempt succeeds");
@@ -144,7 +144,7 @@ fn a_disk_without_room_for_a_snapshot() {
     let mut life = with_a_snapshot(&world, &mut acked);
     let (covered, low, before) = (life.covered(), life.low_water(), snapshots(&world));
     world.set_capacity(1, Some(world.disk_used(1) + (64 << 10)));
-    let answer = life.ask(Request::Snapshot { partition: P }).unwrap();
+    let answer = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
     match answer {
         Err(RequestError::Unavailable { why, .. }) => {
             assert!(why.contains("no space") || why.contains("No space"), "{why}");
@@ -177,7 +177,7 @@ fn a_disk_without_room_for_a_snapshot() {
 /// Appends until the requested snapshot is answered, or the WAL fails. Returns whether the snapshot was taken.
 /// `counted` is the expected number of disk failures; a batch that finds no space is not one.
 fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: usize) -> bool {
-    let mut answer = life.inbox.request(Request::Snapshot { partition: P });
+    let mut answer = life.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
     loop {
         match answer.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(_)) => return true,
@@ -264,7 +264,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
                 // The WAL takes no entries for a moment.
                 life.run_for(Duration::from_secs(2)).unwrap();
             }
-            assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok(), "{what}");
+            assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok(), "{what}");
             append_all(&mut life, &mut acked, 1).unwrap();
             life.trim_all();
             assert!(life.covered() > covered && life.low_water() == life.covered() + 1, "{what}");

@@ -6,7 +6,7 @@
 use super::{Admin, Nodes, names, numbers};
 use crate::consistent_core::refused;
 use crate::{
-    Client, ClientRequest, Error, NodeId, NodeProgress, NodeStatus, PartitionId, Pending, Reply,
+    AdminReply, Client, ClientRequest, Error, NodeId, NodeProgress, NodeStatus, PartitionId, Pending, Reply,
     RequestError, Target,
 };
 use core::pin::Pin;
@@ -339,7 +339,7 @@ impl Change {
         }
         self.until(|| async {
             let leads = match self.ask(ClientRequest::drain(node, drained)).await {
-                Ok(Reply::Drained { leads }) => leads,
+                Ok(Reply::Admin(AdminReply::Drained { leads })) => leads,
                 Ok(_) => return Err(NotDone::Never(Error::mismatched())),
                 Err(error) if error.is_denied() => return Err(NotDone::Never(error)),
                 // A node that is down leads nothing.

@@ -1,7 +1,7 @@
 use super::*;
 use tidelog_metadata::Fate;
 use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
-use tidelog_protocol::{DamageStatus, PartitionStatus, Request};
+use tidelog_protocol::{Admin, DamageStatus, PartitionStatus, Request};
 use tidelog_types::{Generation, Index, filled};
 
 fn ids(nodes: &[u64]) -> Vec<NodeId> {
@@ -63,7 +63,7 @@ impl RecoveryPlan {
 fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
     for _ in 0..3 {
         for asked in recovery.next(nodes).unwrap().unwrap().requests {
-            let Request::PrepareRecovery { generation, chosen, .. } = asked.request else {
+            let Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) = asked.request else {
                 return asked.request;
             };
             let node = nodes.iter_mut().find(|node| asked.target == Target::Node(node.node)).unwrap();
@@ -211,7 +211,7 @@ fn an_entry_that_nobody_has_or_can_deny_is_named() {
     );
     let mut recovery = plan_among(&nodes).accept_losing([3]).unwrap();
     assert!(
-        matches!(prepare(&mut recovery, &mut nodes), Request::Recover { kept, .. } if kept == [NodeId(1)])
+        matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { kept, .. }) if kept == [NodeId(1)])
     );
 }
 
@@ -260,7 +260,7 @@ fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
     assert!(recovery.next(&nodes).unwrap().unwrap().requests.is_empty());
     assert!(recovery.next(&nodes[..1]).unwrap().unwrap().requests.is_empty());
     nodes[1].partitions[0].leaderless = true;
-    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Recover { .. }));
+    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
 }
 
 /// A core of five voters and 64 learners loses three voters.
@@ -269,7 +269,7 @@ fn no_more_replicas_are_kept_than_a_configuration_has_learners() {
     let voters = [101, 102, 103, 104, 105];
     let mut nodes: Vec<_> = (1..=64).chain([101, 102]).map(|id| survivor(id, &voters, 90)).collect();
     let mut recovery = plan_among(&nodes).accept_losing([103, 104, 105]).unwrap();
-    let Request::Recover { kept, .. } = prepare(&mut recovery, &mut nodes) else { panic!() };
+    let Request::Admin(Admin::Recover { kept, .. }) = prepare(&mut recovery, &mut nodes) else { panic!() };
     assert!(kept.len() == 64 && kept.contains(&NodeId(101)), "{kept:?}");
 }
 

@@ -14,7 +14,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_connection::Key;
 use tidelog_io::Io;
-use tidelog_protocol::{Level, Request, Start, WaitPolicy};
+use tidelog_protocol::{Level, Read, Request, Start, WaitPolicy};
 use tidelog_types::Monotonic;
 
 /// Lower and upper bound of the time to wait for a node's hello.
@@ -185,7 +185,7 @@ impl ClientCore {
             self.ask(
                 route,
                 0,
-                Request::Read { partition, from, to: None, bytes_max: 1, level, wait_policy },
+                Request::Read(Read::Records { partition, from, to: None, bytes_max: 1, level, wait_policy }),
                 deadline,
             );
         }

@@ -19,7 +19,9 @@ use std::num::NonZeroU64;
 use tidelog_connection::{Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{Answer, FrameKind, is_patient, request_head, request_meta, request_payload};
-use tidelog_protocol::{BusyReason, InvalidReason, Level, Operation, Reply, Request, RequestError};
+use tidelog_protocol::{
+    BusyReason, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Write,
+};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
@@ -69,11 +71,13 @@ struct Asked {
 impl Asked {
     fn is_write(&self) -> bool {
         match &self.request {
-            Request::Operate { operation, .. } => !matches!(operation, Operation::Describe),
-            Request::Append { .. }
-            | Request::OpenSession { .. }
-            | Request::Command { .. }
-            | Request::Import { .. } => true,
+            Request::Write(Write::Operate { operation, .. }) => !matches!(operation, Operation::Describe),
+            Request::Write(
+                Write::Append { .. }
+                | Write::OpenSession { .. }
+                | Write::Command { .. }
+                | Write::Import { .. },
+            ) => true,
             _ => false,
         }
     }
@@ -81,12 +85,12 @@ impl Asked {
     /// Whether there must be no second try after an unknown outcome: it might append the record twice.
     fn is_plain_append(&self) -> bool {
         match &self.request {
-            Request::Append { .. } if self.once => true,
+            Request::Write(Write::Append { .. }) if self.once => true,
             // At most one append can match an expected end.
-            Request::Append { session: None, conditions, .. } => {
+            Request::Write(Write::Append { session: None, conditions, .. }) => {
                 conditions.is_none_or(|conditions| conditions.expected.is_none())
             }
-            Request::Command { .. } => true,
+            Request::Write(Write::Command { .. }) => true,
             _ => false,
         }
     }
@@ -94,20 +98,20 @@ impl Asked {
     /// Builds the message for an unknown outcome from the event `what` and advice.
     fn unknown(&self, what: &str) -> String {
         match &self.request {
-            Request::OpenSession { .. } => {
+            Request::Write(Write::OpenSession { .. }) => {
                 format!(
                     "the session may or may not be open: {what}. Open it again under the same key: it is opened once"
                 )
             }
-            Request::Operate { .. } | Request::Import { .. } => {
+            Request::Write(Write::Operate { .. } | Write::Import { .. }) => {
                 format!("the partition may or may not have carried it out: {what}. It is safe to ask again")
             }
-            Request::Command { .. } => {
+            Request::Write(Write::Command { .. }) => {
                 format!(
                     "the consistent core may or may not have carried the command out: {what}. Look at its state to tell"
                 )
             }
-            Request::Append { session: Some(_), .. } => format!(
+            Request::Write(Write::Append { session: Some(_), .. }) => format!(
                 "the record may or may not be in the log: {what}. Send it again under the same session and sequence: it is in the log once"
             ),
             _ => format!(
@@ -132,8 +136,8 @@ impl Asked {
     /// Returns the send time of the request if only a leader can give this answer.
     fn answered_by_leader(&self, answer: &Result<Reply, RequestError>) -> Option<Monotonic> {
         let of_leader = matches!(self.route, RouteKey::Leader(_)) && !is_patient(&self.request);
-        let linearizable =
-            of_leader && matches!(self.request, Request::Read { level, .. } if level.is_linearizable());
+        let linearizable = of_leader
+            && matches!(self.request, Request::Read(Read::Records { level, .. }) if level.is_linearizable());
         let leads = match answer {
             Ok(reply) => self.is_write() || linearizable || matches!(reply, Reply::Described(_)),
             Err(RequestError::BeyondEnd { .. } | RequestError::Truncated { .. }) => linearizable,
@@ -145,7 +149,7 @@ impl Asked {
     /// Whether this refusal holds for all attempts of the request, including unanswered ones. A sequence gap is checked
     /// separately.
     fn settles(&self, error: &RequestError) -> bool {
-        let Request::Append { session, conditions, .. } = &self.request else { return false };
+        let Request::Write(Write::Append { session, conditions, .. }) = &self.request else { return false };
         let expected = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
@@ -161,8 +165,9 @@ impl Asked {
     /// Whether a read with a token has waited at a node that has committed only up to `high_water`, and has time left
     /// to try another node.
     fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
-        let (Request::Read { level, wait_policy, .. } | Request::Query { level, wait_policy, .. }) =
-            &self.request
+        let (Request::Read(
+            Read::Records { level, wait_policy, .. } | Read::Query { level, wait_policy, .. },
+        )) = &self.request
         else {
             return false;
         };
@@ -173,7 +178,7 @@ impl Asked {
 
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {
         match &self.request {
-            Request::Append { partition, session: Some(s), .. } => {
+            Request::Write(Write::Append { partition, session: Some(s), .. }) => {
                 Some(((*partition, s.session), s.sequence))
             }
             _ => None,
@@ -342,7 +347,7 @@ impl ClientCore {
         let now = io.clock().now;
         let partition = asked.partition();
         let route = match (asked.target, &asked.request) {
-            (Target::Leader, Request::Routes { around }) => RouteKey::Leader(*around),
+            (Target::Leader, Request::Read(Read::Routes { around })) => RouteKey::Leader(*around),
             (Target::Leader, request) if request.partition().is_none() => {
                 let why = "a status is of a node or an address, and so is a drain";
                 let error = RequestError::invalid(InvalidReason::Other, why);
@@ -361,7 +366,7 @@ impl ClientCore {
         };
         // A node closes the connection at a frame that is longer than its kind allows.
         let (size, limit) = match &asked.request {
-            Request::Append { .. } => (bytes, PAYLOAD_BYTES_MAX),
+            Request::Write(Write::Append { .. }) => (bytes, PAYLOAD_BYTES_MAX),
             other => (request_payload(other).len(), request_head(0, other).0.limits().1 as usize),
         };
         if size > limit {
@@ -444,7 +449,7 @@ impl ClientCore {
         if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
             found.queue.push_back(key);
             asked.place = Place::Queued(link);
-            if matches!(asked.request, Request::Append { .. } | Request::Command { .. }) {
+            if matches!(asked.request, Request::Write(Write::Append { .. } | Write::Command { .. })) {
                 self.routes.entry(route).or_default().newest_append = Some(key);
             }
             if found.state != State::Up && matches!(route, RouteKey::Leader(_)) {
@@ -609,7 +614,7 @@ impl ClientCore {
                 let (kind, fields) = request_head(request.0, sent);
                 let meta = request_meta(sent);
                 match sent {
-                    Request::Append { batch, .. } => {
+                    Request::Write(Write::Append { batch, .. }) => {
                         gather.frame_copying(kind, fields, meta.as_slice().as_flattened(), batch.payload());
                     }
                     request => gather.frame_copying(kind, fields, &[], &request_payload(request)),

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use tidelog_connection::{Key, Pipe};
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
-use tidelog_protocol::{Reply, Request, RequestError};
+use tidelog_protocol::{Read, Reply, Request, RequestError};
 use tidelog_types::Monotonic;
 
 /// The number of redirects that a request follows without back-off.
@@ -319,7 +319,8 @@ impl ClientCore {
             let sent = matches!(asked.place, Place::Sent(_));
             self.routes.entry(asked.route).or_default().not_there(address, &self.addresses);
             // An answer with routes may have broken the connection, so it is not retried. Later redirects ask again.
-            let asks_for_routes = asked.question && matches!(asked.request, Request::Routes { .. });
+            let asks_for_routes =
+                asked.question && matches!(asked.request, Request::Read(Read::Routes { .. }));
             if asks_for_routes || sent && asked.is_plain_append() {
                 self.give_up(request, &why);
             } else {

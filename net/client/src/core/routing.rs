@@ -11,7 +11,7 @@ use crate::route::{RouteKey, Site};
 use core::time::Duration;
 use std::num::NonZeroU64;
 use tidelog_connection::Key;
-use tidelog_protocol::{Request, Routes, Way};
+use tidelog_protocol::{Read, Request, Routes, Way};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
 
@@ -82,7 +82,7 @@ impl ClientCore {
         if now >= site.routes_at {
             (site.redirects, site.routes_at) = (0, now.after(ASK_EVERY));
             self.refresh_at = Some(now.after(REFRESH_EVERY));
-            self.ask(to, lane, Request::Routes { around }, now.after(ANSWER_WITHIN));
+            self.ask(to, lane, Request::Read(Read::Routes { around }), now.after(ANSWER_WITHIN));
         }
     }
 

@@ -3,7 +3,7 @@
 use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_protocol::frame::is_patient;
-use tidelog_protocol::{Request, Until, WaitPolicy};
+use tidelog_protocol::{Read, Request, Until, WaitPolicy};
 
 /// The most time that is reserved for network transit, so that the answer arrives before the request's deadline.
 const WAY_MAX: Duration = Duration::from_millis(100);
@@ -20,12 +20,12 @@ pub(super) const AT_ONE_NODE: (Duration, Duration) = (Duration::from_millis(250)
 pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Option<Request> {
     let WaitPolicy { time: wanted, until } = match *request {
         // This read is meant for the leader itself: any other node must redirect it.
-        Request::Read { level, .. }
+        Request::Read(Read::Records { level, .. })
             if level.is_linearizable() && matches!(route, RouteKey::Leader(_)) && !is_patient(request) =>
         {
             return None;
         }
-        Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } => wait_policy,
+        Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) => wait_policy,
         _ => return None,
     };
     let left = time.saturating_sub((time / 8).min(WAY_MAX)).max(WAIT_MIN);
@@ -36,7 +36,7 @@ pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Opti
         false => left.min(wanted),
     };
     let mut fitted = request.clone();
-    if let Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } = &mut fitted {
+    if let Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) = &mut fitted {
         *wait_policy = WaitPolicy { time, until };
     }
     Some(fitted)

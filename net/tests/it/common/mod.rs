@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
-    BusyReason, Level, NodeStatus, Records, Reply, Request, RequestError, Response,
+    Admin, BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
 use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, PeerShard, Transport};
 use tidelog_consensus::{Append, Free, Message};
@@ -434,14 +434,14 @@ impl Cluster {
 }
 
 /// A read of the default size.
-pub(crate) const READ: Request = Request::Read {
+pub(crate) const READ: Request = Request::Read(Read::Records {
     partition: PartitionId(0),
     from: Start::First,
     to: None,
     bytes_max: 1 << 20,
     level: Level::Local,
     wait_policy: tidelog::internal::request::WaitPolicy::NONE,
-};
+});
 
 impl Node {
     fn turn(&mut self) {
@@ -512,7 +512,7 @@ impl Node {
     }
 
     fn answer(&mut self, client: ClientRef, request: &Request) {
-        if matches!(request, Request::Routes { .. }) {
+        if matches!(request, Request::Read(Read::Routes { .. })) {
             if let Some(routes) = &self.routes {
                 return self.net.respond(client, Ok(Reply::Routes(routes.clone().into())));
             }
@@ -520,34 +520,36 @@ impl Node {
             return self.net.respond(client, Err(none));
         }
         self.asked += 1;
-        if self.reads_hang && matches!(request, Request::Read { .. }) {
+        if self.reads_hang && matches!(request, Request::Read(Read::Records { .. })) {
             return self.unanswered.push(client);
         }
         let response = match request {
-            Request::Snapshot { .. }
-            | Request::Export { .. }
-            | Request::Import { .. }
-            | Request::Transfer { .. }
-            | Request::Forget { .. }
-            | Request::AcceptTime
-            | Request::Drain { .. } => {
-                Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log"))
-            }
-            Request::Status { .. } => Ok(Reply::Status(Box::new(filled!(NodeStatus {
+            Request::Admin(Admin::Snapshot { .. })
+            | Request::Read(Read::Export { .. })
+            | Request::Write(Write::Import { .. })
+            | Request::Admin(
+                Admin::Transfer { .. } | Admin::Forget { .. } | Admin::AcceptTime | Admin::Drain { .. },
+            ) => Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log")),
+            Request::Read(Read::Status { .. }) => Ok(Reply::Status(Box::new(filled!(NodeStatus {
                 node: NodeId(self.net_node()),
                 address: self.address.to_string()
             })))),
-            Request::Read { level: Level::Linearizable, .. } if matches!(self.mood, Mood::Follows(_)) => {
+            Request::Read(Read::Records { level: Level::Linearizable, .. })
+                if matches!(self.mood, Mood::Follows(_)) =>
+            {
                 Err(self.not_leader())
             }
-            Request::Read { from: Start::At(At { offset: asked @ Offset(u64::MAX), .. }), .. } => {
-                Err(RequestError::BeyondEnd { asked: *asked, end: Offset(self.log.len() as u64) })
+            Request::Read(Read::Records {
+                from: Start::At(At { offset: asked @ Offset(u64::MAX), .. }),
+                ..
+            }) => Err(RequestError::BeyondEnd { asked: *asked, end: Offset(self.log.len() as u64) }),
+            Request::Read(Read::Records { from, bytes_max, .. }) => {
+                Ok(Reply::Records(Box::new(filled!(Records {
+                    offsets: Offsets::new(if let Start::At(at) = from { at.offset } else { Offset(0) }, 1),
+                    high_water: Index(self.log.len() as u64),
+                    records: vec![Bytes::from(vec![1u8; *bytes_max as usize])],
+                }))))
             }
-            Request::Read { from, bytes_max, .. } => Ok(Reply::Records(Box::new(filled!(Records {
-                offsets: Offsets::new(if let Start::At(at) = from { at.offset } else { Offset(0) }, 1),
-                high_water: Index(self.log.len() as u64),
-                records: vec![Bytes::from(vec![1u8; *bytes_max as usize])],
-            })))),
             _ => match &self.mood {
                 Mood::Silent => return self.unanswered.push(client),
                 Mood::Refuses(error) => Err(error.clone()),
@@ -579,7 +581,7 @@ impl Node {
     /// Appends like a leader: sequences are dense, and each is appended at most once.
     fn append(&mut self, request: &Request) -> Response {
         match request {
-            Request::Append { session, batch, payload_crc, .. } => {
+            Request::Write(Write::Append { session, batch, payload_crc, .. }) => {
                 let payload = batch.payload();
                 assert_eq!(tidelog_crc(payload), *payload_crc);
                 if let Some(s) = session {

@@ -13,7 +13,7 @@ use tidelog_net::client::wire::ClientCore;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::{NetOptions, NetTransport, Security};
-use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request};
+use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request, Write};
 use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
@@ -238,7 +238,8 @@ impl Cluster {
     }
 
     pub(crate) fn describe(&mut self, partition: PartitionId) -> Description {
-        let request = ClientRequest::new(Request::Operate { partition, operation: Operation::Describe });
+        let request =
+            ClientRequest::new(Request::Write(Write::Operate { partition, operation: Operation::Describe }));
         let Ok(Reply::Described(description)) = self.ask(request) else { panic!("no description") };
         *description
     }

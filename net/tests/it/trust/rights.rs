@@ -5,7 +5,7 @@ use crate::common::{PORT, SECOND};
 use Right::*;
 use tidelog_metadata::{LogSpec, Query};
 use tidelog_net::Target;
-use tidelog_protocol::{Export, Level, Operation, Request};
+use tidelog_protocol::{Admin, Export, Level, Operation, Read, Request, Write};
 use tidelog_types::LogId;
 use tidelog_types::*;
 
@@ -17,7 +17,7 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
     let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
-    let operate = |partition, operation| R::new(Request::Operate { partition, operation });
+    let operate = |partition, operation| R::new(Request::Write(Write::Operate { partition, operation }));
     let (command, query) = (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), Level::Local));
     let cursor = "c".parse().unwrap();
     let fenced =
@@ -120,26 +120,30 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(P, Operation::BeginEra(Era(1))),
                 query(Query::List { prefix: b"de".into(), behind: None }),
                 query(Query::Accounts(PrincipalId::NONE)),
-                R::new(Request::Export { partition: P, end: Offset(0), part: Export::Tokens }),
-                R::new(Request::Import { partition: P, entries: vec![0; 64].into() }),
+                R::new(Request::Read(Read::Export { partition: P, end: Offset(0), part: Export::Tokens })),
+                R::new(Request::Write(Write::Import { partition: P, entries: vec![0; 64].into() })),
                 R::snapshot(P, Target::Leader),
-                R::new(Request::Reconfigure {
+                R::new(Request::Admin(Admin::Reconfigure {
                     partition: P,
                     expect: Index(0),
                     voters: vec![NodeId(66)],
                     learners: vec![],
                     force: true,
-                }),
+                })),
                 R::admit(NodeId(66), "stranger:1".parse::<Address>().unwrap(), false),
                 R::transfer_leadership(P, None),
                 R::forget(P, one),
-                R::new(Request::PrepareRecovery { partition: P, generation: Generation(9), chosen: one }),
-                R::new(Request::Recover {
+                R::new(Request::Admin(Admin::PrepareRecovery {
+                    partition: P,
+                    generation: Generation(9),
+                    chosen: one,
+                })),
+                R::new(Request::Admin(Admin::Recover {
                     partition: P,
                     end: Position::ZERO,
                     prepared: Generation(9),
                     kept: vec![],
-                }),
+                })),
                 R::raise(one),
                 R::drain(one, true),
                 R::accept_time(one),
@@ -156,9 +160,9 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 command(Command::NameOrphans { log, name: name(), first: 0, orphans: vec![] }),
                 command(Command::Bootstrap { log, spec: LogSpec::default(), nodes: vec![one] }),
                 command(Command::Tick),
-                R::new(Request::Command {
+                R::new(Request::Write(Write::Command {
                     command: Command::with_author(&put("def", 0).encode(), PrincipalId(7)).into(),
-                }),
+                })),
                 R::query(CORE, vec![0x7f], Level::Local),
             ],
         ),

@@ -6,7 +6,7 @@ use tidelog::internal::address_book::put_statement;
 use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::{Opening, PeerOpenings};
-use tidelog::internal::request::{Batch, Level, Operation, Request, RequestError, Start, UnavailableReason};
+use tidelog::internal::request::{Batch, Level, Operation, Request, Write, Read, Admin, RequestError, Start, UnavailableReason};
 use tidelog::internal::roster::Roster;
 use tidelog_metadata::{AccountChange, Command, Core, Grant, LogSpec, Query, Quota, Right, Statement};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
@@ -58,13 +58,13 @@ fn main() {
     let (partition, at) = (PartitionId(0), Offset(1).into());
     let (name, expiry) =
         ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
-    let operate = |operation| Request::Operate { partition, operation };
+    let operate = |operation| Request::Write(Write::Operate { partition, operation });
     let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
     let mut requests = Vec::new();
     for (name, request) in [
         ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
-        ("frame/read", Request::Read { partition, from, to, bytes_max: 4096, level, wait_policy }),
+        ("frame/read", Request::Read(Read::Records { partition, from, to, bytes_max: 4096, level, wait_policy })),
         ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
         ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
         (
@@ -87,19 +87,19 @@ fn main() {
     connection(
         "admin",
         &[
-            Request::OpenSession { partition, key: SessionKey(9), terms: Default::default() },
-            Request::Query { partition: PartitionId::CORE, level, wait_policy, query },
-            Request::Snapshot { partition: PartitionId::CORE },
-            Request::Import { partition, entries: example("record", 0).into() },
-            Request::Reconfigure {
+            Request::Write(Write::OpenSession { partition, key: SessionKey(9), terms: Default::default() }),
+            Request::Read(Read::Query { partition: PartitionId::CORE, level, wait_policy, query }),
+            Request::Admin(Admin::Snapshot { partition: PartitionId::CORE }),
+            Request::Write(Write::Import { partition, entries: example("record", 0).into() }),
+            Request::Admin(Admin::Reconfigure {
                 partition,
                 expect: Index(0),
                 voters,
                 learners: vec![NodeId(2)],
                 force: true,
-            },
-            Request::Admit { node: NodeId(2), address, replace: false },
-            Request::PrepareRecovery { partition, generation: Generation(9), chosen: NodeId(1) },
+            }),
+            Request::Admin(Admin::Admit { node: NodeId(2), address, replace: false }),
+            Request::Admin(Admin::PrepareRecovery { partition, generation: Generation(9), chosen: NodeId(1) }),
         ],
     );
     let member = |node| Member { node: NodeId(node), incarnation: Incarnation(70 + node) };
@@ -154,7 +154,7 @@ fn main() {
         (68, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
         (0, account(AccountChange::Revoke)),
     ];
-    connection("core", &authored.each_ref().map(|(_, it)| Request::Command { command: it.encode().into() }));
+    connection("core", &authored.each_ref().map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })));
     let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
     for (index, (_, command)) in (1..).zip(&authored[..4]) {
         core.apply(Position::new(Index(index), Generation(1)), &command.encode());

@@ -40,7 +40,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_metadata::Map;
-use tidelog_net::client::wire::Reply;
+use tidelog_net::client::wire::{AdminReply, Reply};
 use tidelog_net::client::{NodeStatus, Offset, RequestError, TransferReason};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, SimEvent, World};
@@ -326,7 +326,9 @@ impl Scenario {
         let generation = self.wait(async {
             loop {
                 match operator.request(request.clone()).await {
-                    Ok(Reply::Transferred { leader, generation }) if leader.0 == node => break generation.0,
+                    Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) if leader.0 == node => {
+                        break generation.0;
+                    }
                     Err(Error::Refused(RequestError::NotTransferred {
                         reason: Behind | Changing | Overtaken | Unsteady,
                         ..

@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use crate::roll_call;
 use serde::Serialize;
-use tidelog::internal::request::Reply;
+use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::NodeId;
 
@@ -45,7 +45,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             (false, _) => None,
             (true, true) => Some(line.status.time_step_ms),
             (true, false) => match client.request(ClientRequest::accept_time(NodeId(node))).wait() {
-                Ok(Reply::TimeAccepted { step_ms }) => Some(step_ms),
+                Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) => Some(step_ms),
                 Err(error) if error.is_denied() => return Err(Failure::failed(error)),
                 _ => None,
             },

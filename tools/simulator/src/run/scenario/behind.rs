@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::platter::{self, Item, kind};
-use tidelog::internal::request::{Request, Until, WaitPolicy};
+use tidelog::internal::request::{Read, Request, Until, WaitPolicy};
 use tidelog_net::client::{AppendOptions, Index, Level, Start};
 
 /// The marks are those of the old log until the base is durable. The checker looked for their entries in the new one.
@@ -99,8 +99,14 @@ fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
         }
         let level = Level::Session(client.partition(P0).token(done.position).unwrap());
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let read =
-            Request::Read { partition: P0, from: Start::First, to: None, bytes_max: 1, level, wait_policy };
+        let read = Request::Read(Read::Records {
+            partition: P0,
+            from: Start::First,
+            to: None,
+            bytes_max: 1,
+            level,
+            wait_policy,
+        });
         let barrier = client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind))));
         s.pass(ms(100));
         s.heal();
@@ -147,8 +153,14 @@ fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
 
         let end = || {
             let (level, wait_policy) = (Level::Local, WaitPolicy::default());
-            let read =
-                Request::Read { partition: P0, from: Start::End, to: None, bytes_max: 1, level, wait_policy };
+            let read = Request::Read(Read::Records {
+                partition: P0,
+                from: Start::End,
+                to: None,
+                bytes_max: 1,
+                level,
+                wait_policy,
+            });
             s.wait(client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind)))))
         };
         let refusal = end().unwrap_err().to_string();

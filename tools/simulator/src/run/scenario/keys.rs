@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::key_history::{Asked, Told};
-use tidelog::internal::request::{InvalidReason, Request};
+use tidelog::internal::request::{InvalidReason, Request, Write};
 use tidelog_metadata::Command;
 use tidelog_net::Target;
 use tidelog_net::client::{Conflict, LogChange, LogOptions, Outcome};
@@ -30,7 +30,7 @@ fn clients_write_to_the_core_by_its_commands_only() {
                 ClientRequest::append_with(CORE, conditional, drain),
                 ClientRequest::open_session(CORE, SessionKey(7)),
                 ClientRequest::command(&Command::Left(NodeId(1))),
-                ClientRequest::new(Request::Command { command: "garbage".into() }),
+                ClientRequest::new(Request::Write(Write::Command { command: "garbage".into() })),
             ] {
                 // Shard 1 forwards requests for the core to shard 0.
                 for port in [PORT, PORT + 1] {

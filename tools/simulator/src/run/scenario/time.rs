@@ -44,7 +44,10 @@ impl Scenario {
     fn accept_time(&self, node: u64) {
         self.run.borrow_mut().checkers.timestamps.accepts(&self.world, node);
         let accepted = self.wait(self.client().request(ClientRequest::accept_time(NodeId(node))));
-        assert!(matches!(accepted, Ok(Reply::TimeAccepted { step_ms }) if step_ms != 0), "{accepted:?}");
+        assert!(
+            matches!(accepted, Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) if step_ms != 0),
+            "{accepted:?}"
+        );
     }
 
     fn restart_all(&self, meanwhile: impl FnOnce()) {

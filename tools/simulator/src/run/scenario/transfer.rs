@@ -113,7 +113,7 @@ fn a_drained_node_leads_nothing() {
         assert!(s.status(2).drained);
         s.until(secs(10), "the other two share the leaderships", || leads(s) == [2, 0, 2]);
         s.throughout(secs(3), "node 2 gets nothing back", || leads(s)[1] == 0);
-        assert_eq!(drain(true), Reply::Drained { leads: 0 });
+        assert_eq!(drain(true), Reply::Admin(AdminReply::Drained { leads: 0 }));
 
         drain(false);
         assert!(!s.status(2).drained);
