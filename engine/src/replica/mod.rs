@@ -20,7 +20,7 @@
 //! | File | Subject |
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
-//! | `writes`, `early` | appends and operations; those that wait for the first settings |
+//! | `writes` | appends and operations |
 //! | `reads`, `extent` | reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
@@ -43,7 +43,6 @@ mod apply_share;
 mod context;
 pub(crate) mod copies;
 pub(crate) mod core_machine;
-mod early;
 mod extent;
 mod fencing;
 mod imported_state;
@@ -88,7 +87,6 @@ use crate::services::ReadFor;
 use applier::Applier;
 use copies::Copies;
 use core_machine::CoreMachine;
-use early::EarlyRequests;
 use log_writer::{LogWriter, Source};
 use read_queue::ReadQueue;
 use repairer::Repairer;
@@ -140,7 +138,6 @@ pub(crate) struct PartitionReplica {
     replicator: Replicator,
     applier: Applier,
     reads: ReadQueue,
-    early: EarlyRequests,
     repairer: Rare<Repairer>,
     retainer: Retainer,
     copies: Rare<Copies>,
@@ -177,7 +174,6 @@ impl PartitionReplica {
             replicator: Replicator::default(),
             applier: Applier::new(machine, applied),
             reads: ReadQueue::default(),
-            early: EarlyRequests::default(),
             repairer: Rare::default(),
             retainer: Retainer::new(keep.of(id), clock.now),
             copies: Rare::default(),
@@ -208,9 +204,6 @@ impl PartitionReplica {
         }
         self.applier.abandon(cx);
         self.reads.abandon().for_each(|request| request.fail(cx, error.clone()));
-        while let Some(early) = self.early.pop() {
-            cx.respond(early.origin, Err(error.clone()));
-        }
     }
 
     /// Begins an election without waiting for a time-out. The first initial voter of a created partition does this.
@@ -243,9 +236,7 @@ impl PartitionReplica {
 
     /// Requests that are answered soon, unless something fails. Reads that wait for others are not among them.
     pub(crate) fn waiting(&self) -> usize {
-        self.applier.waiting()
-            + self.early.len()
-            + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
+        self.applier.waiting() + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
     }
 
     /// The number of messages that wait until what they assert is durable.
@@ -358,7 +349,6 @@ impl PartitionReplica {
             copies::tick_plain(self, cx);
         }
         self.end_reads(cx);
-        self.resume_early(cx);
         self.seek_repair(cx);
         self.seek_base(cx);
         // Applies entries that were already committed and durable when the WAL was opened, and retries refused reads.
@@ -375,7 +365,6 @@ impl PartitionReplica {
             self.retainer.deadline(self.view()),
             self.transfer.as_deref().map(Transfer::deadline),
             self.reads.deadline(),
-            self.early.deadline(),
             self.read_again_at,
         ])
         .unwrap_or(Monotonic(u64::MAX))
@@ -551,9 +540,6 @@ impl PartitionReplica {
             }
         }
         self.apply(cx);
-        if !self.early.is_empty() {
-            self.resume_early(cx);
-        }
     }
 
     /// Writes the steps that waited for room. Returns whether any still wait.

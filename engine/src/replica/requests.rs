@@ -1,7 +1,6 @@
 //! A replica's side of clients' requests. This file passes them on, and handles changes of the members and leadership
 //! transfers. Appends and operations are in `writes`, and reads are in `reads`.
 
-use super::early::EarlyRequest;
 use super::log_writer::Source;
 use super::stall::Stall;
 use super::transfer::{Transfer, WAITING_MAX, reason};
@@ -29,46 +28,19 @@ impl PartitionReplica {
         writes && self.replica.is_leader()
     }
 
-    /// Handles a client's request. Returns its origin if the growing batch has no room for it now. A replica that does
-    /// not lead refuses writes at once, whatever the state of its disk.
-    #[inline]
+    /// Whether this is the leader of a created partition whose log has no settings yet. It must get no write.
+    pub(crate) fn lacks_settings(&self) -> bool {
+        self.replica.lacks_settings() && self.replica.is_leader()
+    }
+
+    /// Handles a client's request. Returns its origin if the growing batch has no room for it now, which happens only to
+    /// one that [`Self::writes`]. A replica that does not lead refuses writes at once, whatever the state of its disk.
     pub(crate) fn request(
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
         request: &Request,
     ) -> Result<(), Origin> {
-        if (self.lacks_settings() || !self.early.is_empty()) && matches!(request, Request::Write(_)) {
-            if let Err(origin) = self.early.push(cx.clock.now, origin, request.clone()) {
-                cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
-            }
-            return Ok(());
-        }
-        self.carry_out(cx, origin, request)
-    }
-
-    /// Whether this is the leader of a created partition whose log has no settings yet.
-    fn lacks_settings(&self) -> bool {
-        self.replica.lacks_settings() && self.replica.is_leader()
-    }
-
-    /// Resumes the requests that came before the settings, in their order. Refuses those whose time is up.
-    pub(super) fn resume_early(&mut self, cx: &mut Context<'_>) {
-        while let Some(EarlyRequest { origin, request, until }) = self.early.pop() {
-            let left = if self.lacks_settings() { Err(origin) } else { self.carry_out(cx, origin, &request) };
-            match left {
-                Ok(()) => {}
-                Err(origin) if until <= cx.clock.now => {
-                    cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)))
-                }
-                Err(origin) => {
-                    return self.early.put_back(EarlyRequest { origin, request, until });
-                }
-            }
-        }
-    }
-
-    fn carry_out(&mut self, cx: &mut Context<'_>, origin: Origin, request: &Request) -> Result<(), Origin> {
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
         match *request {

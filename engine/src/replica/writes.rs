@@ -394,7 +394,6 @@ impl PartitionReplica {
         }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
-        self.resume_early(cx);
     }
 
     /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged alteration, and the older

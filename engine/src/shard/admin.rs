@@ -2,6 +2,7 @@
 //! the node or to a replica. Appends and reads do not pass here (`requests`).
 
 use super::open_wal::split;
+use super::write_queue::QueuedRequest;
 use super::{Shard, answer};
 use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, check_members};
 use crate::mailbox::origin::Origin;
@@ -88,7 +89,7 @@ impl Shard {
                     replicas.partitions.get_mut(partition).expect("a request without a replica is refused");
                 snapshots.exports.ask(&mut cx, replica, origin, (end, part));
             }
-            _ => replicas.give(&mut cx, origin, partition, request),
+            _ => replicas.give(&mut cx, QueuedRequest { origin, partition, request }),
         }
     }
 

@@ -193,6 +193,8 @@ impl Shard {
                 replicas.touched.insert(id);
             });
         }
+        // The writes that have waited for the settings follow them in the same batch.
+        self.with_replicas(io, |replicas, cx| replicas.resume_writes(cx));
         if let Some(report) = due.report {
             self.command_core(io, &report);
         }

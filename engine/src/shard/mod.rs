@@ -22,7 +22,8 @@
 //! | `replicas`, `arrivals` | the replicas and their pending work; records that wait for room |
 //! | `catalog`, `origins` | the progress through the catalog of logs; names and initial replicas of partitions |
 //! | `starter` | the assembly of a replica |
-//! | `early` | requests and messages that wait for a new partition |
+//! | `write_queue` | the writes that are not proposed yet |
+//! | `early` | messages that wait for a new partition |
 //! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
 //! | `machines` | the source of state machines |
 //! | `siblings` | requests that other shards of the node answer |
@@ -63,6 +64,7 @@ mod steady_clock;
 mod stop;
 #[cfg(test)]
 mod tests;
+mod write_queue;
 
 use machines::Machines;
 use open_wal::{OpenWal, split};
@@ -73,7 +75,7 @@ use state::State;
 use stop::Stop;
 
 use crate::control::{Admission, Controller, LeaderBalancer, LevelRaise, PeerDirectories, RouteCache};
-use crate::mailbox::inbox::{Command, Commands};
+use crate::mailbox::inbox::Commands;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
@@ -91,7 +93,7 @@ use crate::replica::{Context, PartitionReplica};
 use crate::request::{BusyReason, RequestError, SymptomKind};
 use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
 use small_file::SmallFile;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,10 +167,6 @@ pub struct Shard {
     report: Option<RecoveryReport>,
     completions: Vec<Completion>,
     wal_events: Vec<WalEvent>,
-    /// Commands that were taken from the inbox and are handled next.
-    commands: VecDeque<Command>,
-    /// Whether the limit of a turn left commands in the inbox.
-    commands_left: bool,
     events: Vec<Event>,
     peer_memory: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
@@ -219,8 +217,6 @@ impl Shard {
             report: None,
             completions: Vec::new(),
             wal_events: Vec::new(),
-            commands: VecDeque::new(),
-            commands_left: false,
             events: Vec::new(),
             peer_memory,
             address_file,
@@ -822,13 +818,6 @@ impl Shard {
 
     fn handle_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let mut events = std::mem::take(&mut self.events);
-        if let Some(open) = self.state.open_mut() {
-            let asked = events.iter().filter_map(|event| match event {
-                Event::Request { request, .. } => request.partition(),
-                _ => None,
-            });
-            open.replicas.expect_requests(asked);
-        }
         let mut cancelled = Vec::new();
         for event in events.drain(..) {
             match event {
@@ -893,12 +882,7 @@ impl Shard {
                         open.replicas.receive_heartbeat(from, heartbeat);
                     }
                 }
-                Event::Request { client, request } => {
-                    if let Some(open) = self.state.open_mut() {
-                        open.replicas.prefetch(&open.wal);
-                    }
-                    self.take_request(io, Origin::Client(client), request)
-                }
+                Event::Request { client, request } => self.take_request(io, Origin::Client(client), request),
                 Event::Cancelled { client } => cancelled.push(client),
                 Event::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
@@ -908,6 +892,7 @@ impl Shard {
                 }
             }
         }
+        self.pass_writes(io);
         if !cancelled.is_empty() {
             self.cancel_reads(cancelled);
         }
@@ -931,11 +916,9 @@ impl Shard {
             self.space.deadline(),
             self.machines.threads.deadline(self.clock.now),
             self.has_steps_left.then_some(self.clock.now),
-            // Commands that were left in the inbox by the bound on a turn, or for a
-            // batch that has left since.
-            ((!self.commands.is_empty() || !self.inbox.is_empty())
-                && (self.commands_left || !open.is_some_and(OpenWal::has_enough)))
-            .then_some(self.clock.now),
+            // Commands that the bound on a turn has left in the inbox, or writes that have stopped waiting since.
+            (!self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox()))
+                .then_some(self.clock.now),
         ])
         .map_or(far, |first| first.min(far))
     }

@@ -2,13 +2,12 @@
 
 use super::catalog::{CatalogFollower, Presence};
 use super::recovery::InitialPlacement;
-use super::replicas::Replicas;
+use super::replicas::{BATCH_BYTES_ENOUGH, Replicas};
 use super::state::State;
 use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
 use crate::replica::{Applying, Context, Outbox, Scratch};
-use crate::request::Request;
 use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
@@ -18,10 +17,6 @@ use tidelog_io::Io;
 use tidelog_metadata::Granted;
 use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{Wal, WalError};
-
-/// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
-/// being written. A batch that took everything would leave its writers idle meanwhile.
-const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
 pub(super) struct OpenWal {
@@ -134,17 +129,6 @@ impl OpenWal {
         (&mut self.replicas, &mut self.snapshots, cx)
     }
 
-    /// Whether the growing batch has no room for more requests of this process, or should have none.
-    pub(super) fn has_enough(&self) -> bool {
-        self.replicas.has_queued_requests() || self.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
-    }
-
-    /// Whether a request of this process must stay in the inbox because the batch is full. Requests that write nothing
-    /// need not.
-    pub(super) fn has_enough_for(&self, request: &Request) -> bool {
-        self.has_enough() && self.replicas.writes(request)
-    }
-
     /// Updates the write load, and returns the start time of the oldest write that is not durable. Steps that wait for
     /// room in an idle WAL count as a write.
     pub(super) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
@@ -184,7 +168,7 @@ impl OpenWal {
         Monotonic::earliest([
             self.wal.deadline(),
             self.snapshots.deadline(),
-            self.replicas.deadline(&self.snapshots, now),
+            self.replicas.deadline(&self.wal, &self.snapshots, now),
             self.liveness.deadline(),
             self.returning.deadline(),
             self.reads.deadline(&self.load, now),

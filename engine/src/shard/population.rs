@@ -104,7 +104,7 @@ impl Shard {
         let (campaigns, until) = (origin.prefers(self.options.node), self.end_of_wait());
         self.with_replicas(io, |replicas, cx| {
             replicas.origins.insert(id, origin);
-            replicas.early.expect(id, until);
+            replicas.writes.expect_leader(id, until);
             if campaigns {
                 replicas.campaign(cx, id);
             }

@@ -7,10 +7,11 @@
 use super::DISK_FULL;
 use super::arrivals::Arrivals;
 use super::catalog::Presence;
-use super::early::{Early, Readiness};
+use super::early::EarlyMessages;
 use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
 use super::origins::{Origins, PartitionOrigin};
+use super::write_queue::{Blocked, Lack, QueuedRequest, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
@@ -20,7 +21,7 @@ use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Disk, Free, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
@@ -37,6 +38,9 @@ const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
 /// The spacing at which quiesced leaders contact a peer that has reconnected.
 const GREET_EVERY: Duration = Duration::from_micros(20);
+/// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
+/// being written. A batch that took everything would leave its writers idle meanwhile.
+pub(super) const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 
 /// The replicas of a shard with their pending work.
 #[derive(Default)]
@@ -61,9 +65,9 @@ pub(super) struct Replicas {
     messages: Vec<(NodeId, PeerMessage)>,
     /// Shard heartbeats of this turn.
     heartbeats: Vec<(PeerShard, ShardHeartbeat)>,
-    /// Peer messages, and requests, that wait for room in the growing batch, in order.
+    /// Peer messages that wait for room in the growing batch, in order.
     arrivals: Arrivals,
-    requests: VecDeque<(Origin, PartitionId, Request)>,
+    pub(super) writes: WriteQueue,
     /// Snapshots that are due.
     due: BTreeSet<PartitionId>,
     /// Replicas that need a snapshot to catch up.
@@ -76,7 +80,7 @@ pub(super) struct Replicas {
     pub(super) origins: Origins,
     /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
     pub(super) dormant: BTreeMap<PartitionId, Restored>,
-    pub(super) early: Early,
+    pub(super) early: EarlyMessages,
     /// Peer messages of this turn whose partitions have no replica here.
     pub(super) strays: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
@@ -133,60 +137,7 @@ impl Replicas {
 
     /// Whether steps of replicas wait for room in the WAL.
     pub(super) fn waits_for_room(&self) -> bool {
-        !self.full && (!self.arrivals.is_empty() || !self.requests.is_empty())
-    }
-
-    /// Whether a request is for the log of a replica that leads here.
-    pub(super) fn writes(&self, request: &Request) -> bool {
-        let partition = request.partition().and_then(|id| self.partitions.get(id));
-        partition.is_some_and(|partition| partition.writes(request))
-    }
-
-    /// Passes a request to its replica, or queues it behind those that wait for room if it may need some too.
-    #[inline]
-    pub(super) fn give(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        partition: PartitionId,
-        request: Request,
-    ) {
-        if !self.requests.is_empty() && self.writes(&request) {
-            self.requests.push_back((origin, partition, request));
-        } else if let Err(origin) = self.offer(cx, origin, partition, &request) {
-            self.requests.push_front((origin, partition, request));
-        }
-    }
-
-    /// After a change of leadership, refuses the queued requests for partitions that this node no longer leads.
-    fn turn_away(&mut self, cx: &mut Context<'_>) {
-        for (origin, partition, request) in std::mem::take(&mut self.requests) {
-            if self.writes(&request) {
-                self.requests.push_back((origin, partition, request));
-            } else if let Some(p) = self.partitions.get_mut(partition)
-                && let Err(origin) = p.request(cx, origin, &request)
-            {
-                self.requests.push_back((origin, partition, request));
-            }
-        }
-    }
-
-    /// Passes a request to its replica. Returns its origin if there is no room for it.
-    #[inline]
-    fn offer(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        partition: PartitionId,
-        request: &Request,
-    ) -> Result<(), Origin> {
-        self.touched.insert(partition);
-        self.partitions.get_mut(partition).map_or(Ok(()), |p| p.request(cx, origin, request))
-    }
-
-    /// Whether requests wait for room in the growing batch.
-    pub(super) fn has_queued_requests(&self) -> bool {
-        !self.requests.is_empty()
+        !self.full && (!self.arrivals.is_empty() || self.writes.blocked() == Some(Blocked::NoRoom))
     }
 
     /// The number of this turn's peer messages that are not delivered yet.
@@ -201,34 +152,26 @@ impl Replicas {
 
     /// Whether no request and no peer message waits.
     pub(super) fn are_idle(&self) -> bool {
-        self.requests.is_empty()
-            && self.early.requests() == 0
+        self.writes.is_empty()
             && self.arrivals.is_empty()
             && self.partitions.iter().all(|(_, p)| p.waiting() == 0)
     }
 
     /// The time of the next tick or of the end of a wait. It is `now` if messages were released, or if the snapshots have
     /// not heard of a replica's need yet.
-    pub(super) fn deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
+    pub(super) fn deadline(&self, wal: &Wal, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
         // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
         let is_due = self.want_snapshots()
             && (self.due.iter().any(|id| !snapshots.has(*id))
                 || self.lacking.iter().any(|id| !snapshots.is_fetching(*id)));
-        match is_due || !self.messages.is_empty() {
+        // The batch that had enough has left.
+        let has_room =
+            self.writes.blocked() == Some(Blocked::Enough) && wal.growing_bytes() < BATCH_BYTES_ENOUGH;
+        match is_due || has_room || !self.messages.is_empty() {
             true => Some(now),
-            false if self.early.is_empty() => self.ticks.next(),
-            false => self.ticks.next().into_iter().chain(self.early.deadline()).min(),
+            false if !self.writes.has_holds() => self.ticks.next(),
+            false => self.ticks.next().into_iter().chain(self.writes.deadline()).min(),
         }
-    }
-
-    /// Announces the partitions of the requests that follow, so that their replicas are prefetched.
-    pub(super) fn expect_requests(&mut self, ids: impl Iterator<Item = PartitionId>) {
-        self.visits.begin(&self.partitions, ids.map(|id| (id, Visit::Append)));
-    }
-
-    /// Prefetches before the next of the announced requests.
-    pub(super) fn prefetch(&mut self, wal: &Wal) {
-        self.visits.next(&self.partitions, Some(wal));
     }
 
     /// Answers all requests that wait for the WAL.
@@ -236,13 +179,113 @@ impl Replicas {
         for wanted in cx.reads.abandon() {
             cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
         }
-        for (origin, _, _) in self.requests.drain(..) {
-            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
-        }
-        for (origin, _) in self.early.release(cx.clock.now, |_| Readiness::Ready).requests {
+        for origin in self.writes.abandon() {
             cx.respond(origin, Err(RequestError::unavailable(reason, why)));
         }
         self.partitions.iter_mut().for_each(|p| p.abandon(cx, reason, why));
+    }
+
+    // --- requests ----------------------------------------------------------------------------------------
+
+    /// Whether a write can join the line without further checks. They are made once for a run.
+    #[inline]
+    pub(super) fn may_collect(&self, id: PartitionId) -> bool {
+        let may_begin = || {
+            self.writes.blocked().is_none()
+                && !self.full
+                && !self.writes.is_held(id, Lack::Leader)
+                && self.partitions.get(id).is_some()
+        };
+        id != PartitionId::CORE && (self.writes.collects(id) || may_begin())
+    }
+
+    /// Passes a request to its replica now, or queues it if it has to wait. Collected writes must have been passed on.
+    pub(super) fn give(&mut self, cx: &mut Context<'_>, queued: QueuedRequest) {
+        let is_write = matches!(queued.request, Request::Write(_));
+        if is_write && (self.writes.blocked().is_none() || stays_in_line(&self.partitions, &queued)) {
+            self.writes.push(queued);
+            self.pass_writes(cx);
+        } else {
+            self.bypass(cx, queued);
+        }
+    }
+
+    /// Passes the collected writes to their replicas, as far as the growing batch takes them.
+    pub(super) fn pass_writes(&mut self, cx: &mut Context<'_>) {
+        if self.writes.next_run().is_some() && !self.pass_runs(cx) {
+            self.turn_away(cx);
+        }
+    }
+
+    /// Offers the writes again that have waited for room or for settings.
+    #[inline]
+    pub(super) fn resume_writes(&mut self, cx: &mut Context<'_>) {
+        if self.writes.is_empty() {
+            return;
+        }
+        self.writes.unblock();
+        let is_ready = |id| !self.partitions.get(id).is_some_and(PartitionReplica::lacks_settings);
+        let has_grown = self.writes.has_holds()
+            && self
+                .writes
+                .release_configured(cx.clock.now, is_ready, |origin, error| cx.respond(origin, Err(error)));
+        if !self.pass_runs(cx) && has_grown {
+            self.turn_away(cx);
+            // An append from before the disk filled up must not keep a trim waiting.
+            if self.full {
+                self.refuse_for_space(cx);
+            }
+        }
+    }
+
+    /// Looks the replica of each run up once, and gives it the writes. Returns `false` if the line has stopped.
+    fn pass_runs(&mut self, cx: &mut Context<'_>) -> bool {
+        self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, Visit::Append)));
+        while let Some(id) = self.writes.next_run() {
+            self.visits.next(&self.partitions, Some(cx.wal));
+            self.touched.insert(id);
+            let p = self.partitions.get_mut(id).expect("the writes of a replica are refused when it ends");
+            if p.lacks_settings() || self.writes.is_held(id, Lack::Settings) {
+                self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
+                continue;
+            }
+            self.writes.pass_run(|write| {
+                if write.is_paced()
+                    && cx.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
+                    && p.writes(&write.request)
+                {
+                    return Err(Blocked::Enough);
+                }
+                let origin = std::mem::replace(&mut write.origin, Origin::Node);
+                p.request(cx, origin, &write.request).map_err(|origin| {
+                    write.origin = origin;
+                    Blocked::NoRoom
+                })
+            });
+        }
+        self.writes.blocked().is_none()
+    }
+
+    /// Takes the requests that need no room out of a stopped line, such as writes to partitions that another node leads.
+    #[cold]
+    fn turn_away(&mut self, cx: &mut Context<'_>) {
+        for queued in self.writes.remove(|queued| !stays_in_line(&self.partitions, queued)) {
+            self.bypass(cx, queued);
+        }
+    }
+
+    /// Passes a request that needs no room to its replica.
+    fn bypass(&mut self, cx: &mut Context<'_>, QueuedRequest { origin, partition, request }: QueuedRequest) {
+        self.touched.insert(partition);
+        if let Some(p) = self.partitions.get_mut(partition) {
+            p.request(cx, origin, &request).expect("only a write to a leader's log needs room");
+        }
+    }
+
+    fn refuse_for_space(&mut self, cx: &mut Context<'_>) {
+        for write in self.writes.remove(|_| true) {
+            cx.respond(write.origin, Err(DISK_FULL));
+        }
     }
 
     // --- peers -------------------------------------------------------------------------------------------
@@ -272,11 +315,7 @@ impl Replicas {
         if !self.messages.is_empty() {
             self.deliver_messages(cx);
         }
-        while let Some((origin, partition, request)) = self.requests.pop_front() {
-            if let Err(origin) = self.offer(cx, origin, partition, &request) {
-                return self.requests.push_front((origin, partition, request));
-            }
-        }
+        self.resume_writes(cx);
     }
 
     /// Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind them.
@@ -482,9 +521,7 @@ impl Replicas {
                     );
                     self.full = true;
                     hub.publish(Event::DiskFull);
-                    for (origin, _, _) in self.requests.drain(..) {
-                        cx.respond(origin, Err(DISK_FULL));
-                    }
+                    self.refuse_for_space(cx);
                 }
                 WalEvent::Damaged { partition, first, last, generation, error } => {
                     // No replica repairs a kept log, so its segment could otherwise never be reused.
@@ -878,11 +915,8 @@ impl Replicas {
         let mut partition = self.partitions.remove(id)?;
         let why = "the partition has no replica on this node any more";
         partition.abandon(cx, UnavailableReason::Other, why);
-        for (origin, of, request) in std::mem::take(&mut self.requests) {
-            match of == id {
-                true => cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why))),
-                false => self.requests.push_back((origin, of, request)),
-            }
+        for origin in self.writes.abandon_replica(id) {
+            cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why)));
         }
         partition.end_bond(cx.liveness);
         self.candidates.remove(&id);
@@ -890,4 +924,9 @@ impl Replicas {
         cx.outbox.forget(id);
         partition.end()
     }
+}
+
+/// Whether a write must keep its place in a stopped line, because it needs room or the settings.
+fn stays_in_line(partitions: &Partitions, write: &QueuedRequest) -> bool {
+    partitions.get(write.partition).is_some_and(|p| p.writes(&write.request) || p.lacks_settings())
 }

@@ -1,12 +1,11 @@
 //! The routing of requests from clients and from this process to their replicas.
 
-use super::early::{Readiness, Released};
-use super::open_wal::{OpenWal, split};
+use super::open_wal::OpenWal;
+use super::replicas::Replicas;
+use super::write_queue::{Lack, QueuedRequest};
 use super::{DISK_FULL, Shard};
-use crate::mailbox::inbox::{Command, RETRY_AFTER};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerShard, Transport};
-use crate::replica::schedule::AHEAD;
 use crate::request::{Admin, Level, Read, Request, RequestError, UnavailableReason, Write};
 use std::collections::BTreeSet;
 use tidelog_io::Io;
@@ -21,20 +20,14 @@ impl Shard {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
         }
-        self.commands_left = true;
         for _ in 0..COMMANDS_PER_TURN {
-            let Some(command) = self.next_command() else {
-                self.commands_left = false;
-                break;
-            };
-            // A request that does not fit the growing batch stays in the inbox, whose bound is the back-pressure.
-            if self.state.open().is_some_and(|open| open.has_enough_for(&command.request)) {
-                self.commands.push_front(command);
-                self.commands_left = false;
+            if self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox()) {
                 break;
             }
+            let Some(command) = self.inbox.next() else { break };
             self.take_request(io, Origin::Local(command.asker), command.request);
         }
+        self.pass_writes(io);
     }
 
     /// Returns a request that this shard must answer itself, and forwards all others.
@@ -49,22 +42,35 @@ impl Shard {
         siblings.route(&self.options, self.clock.now, (origin, request), address, refuse)
     }
 
-    /// Returns the next command. With many partitions, a few commands are taken ahead to prefetch their replicas.
+    /// Collects a write, or dispatches any other request. [`Self::pass_writes`] must follow the last request.
     #[inline]
-    fn next_command(&mut self) -> Option<Command> {
-        let Some(open) = self.state.open().filter(|open| open.replicas.partitions.are_many()) else {
-            return if self.commands.is_empty() { self.inbox.next() } else { self.commands.pop_front() };
-        };
-        if self.commands.is_empty() {
-            self.commands.extend(std::iter::from_fn(|| self.inbox.next()).take(AHEAD));
-            let ahead = self.commands.iter().filter_map(|command| command.request.partition());
-            open.replicas.partitions.prefetch(ahead, Some(&open.wal));
+    pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+        if let Request::Write(write) = &request
+            && let Some(open) = self.state.open_mut()
+            && !self.stop.refuses_work()
+            && open.replicas.may_collect(write.partition())
+        {
+            if open.replicas.writes.push(QueuedRequest { origin, partition: write.partition(), request }) {
+                self.pass_writes(io);
+            }
+        } else {
+            // The request sees the effects of the writes that came before it.
+            self.pass_writes(io);
+            self.dispatch(io, origin, request);
         }
-        self.commands.pop_front()
     }
 
-    /// Passes an append or a read to its replica. All other requests are administration (`admin`).
-    pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+    /// Passes the collected writes to their replicas.
+    #[inline]
+    pub(super) fn pass_writes(&mut self, io: &mut dyn Io) {
+        if self.state.open().is_some_and(|open| open.replicas.writes.next_run().is_some()) {
+            self.with_replicas(io, Replicas::pass_writes);
+        }
+    }
+
+    /// Finds the way of a read, or of a write that may have to wait or to be refused. All other requests are
+    /// administration (`admin`).
+    fn dispatch(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let partition = match request {
             Request::Write(ref write) if write.partition() != PartitionId::CORE => write.partition(),
             Request::Read(Read::Records { partition, .. } | Read::Query { partition, .. }) => partition,
@@ -74,34 +80,28 @@ impl Shard {
             return drop(self.pass_on(origin, request));
         }
         let refusal = self.refusal(partition, &request);
+        let queued = QueuedRequest { origin, partition, request };
         let is_plain =
-            refusal.is_none() && self.state.open().is_some_and(|open| open.replicas.early.is_empty());
-        if !is_plain && self.is_early(partition) {
-            return self.hold(origin, partition, request);
+            refusal.is_none() && self.state.open().is_some_and(|open| !open.replicas.writes.has_holds());
+        if !is_plain
+            && self.is_early(partition)
+            && let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut())
+        {
+            let refuse = |origin, error| answer(&mut *self.transport, origin, Err(error));
+            return open.replicas.writes.await_leader(queued, until, refuse);
         }
-        self.serve(io, refusal, origin, partition, request);
+        self.serve(io, refusal, queued);
     }
 
     #[inline(always)]
-    fn serve(
-        &mut self,
-        io: &mut dyn Io,
-        refusal: Option<RequestError>,
-        origin: Origin,
-        partition: PartitionId,
-        request: Request,
-    ) {
-        if let Some(error) = refusal {
-            return answer(&mut *self.transport, origin, Err(error));
-        }
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
-            replicas.give(&mut cx, origin, partition, request);
+    fn serve(&mut self, io: &mut dyn Io, refusal: Option<RequestError>, queued: QueuedRequest) {
+        match refusal {
+            Some(error) => answer(&mut *self.transport, queued.origin, Err(error)),
+            None => self.with_replicas(io, |replicas, cx| replicas.give(cx, queued)),
         }
     }
 
-    // --- partitions that are not ready: see `early` ------------------------------------------------------
+    // --- partitions that are not ready -------------------------------------------------------------------
 
     /// Whether a request must wait for its partition.
     #[cold]
@@ -111,7 +111,7 @@ impl Shard {
         let core = self.core_replica().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unheard_of = core
             .is_some_and(|core| core.map().is_bootstrapped() && core.map().fate(partition) == Fate::Unknown);
-        open.replicas.early.waits_for(partition)
+        open.replicas.writes.is_held(partition, Lack::Leader)
             || open.awaits(partition) && !is_unheard_of && !self.stop.refuses_work()
     }
 
@@ -120,23 +120,14 @@ impl Shard {
         self.clock.now.after(self.options.election_timeout / 2)
     }
 
-    #[cold]
-    fn hold(&mut self, origin: Origin, partition: PartitionId, request: Request) {
-        let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut()) else { return };
-        open.replicas.early.expect(partition, until);
-        if let Some(origin) = open.replicas.early.hold(partition, origin, request) {
-            answer(&mut *self.transport, origin, Err(RequestError::busy(RETRY_AFTER)));
-        }
-    }
-
     /// Holds this turn's messages for partitions that may begin soon, and passes on the inputs that need not wait longer.
     #[inline]
     pub(super) fn tend_early(&mut self, io: &mut dyn Io) {
-        if self
-            .state
-            .open()
-            .is_some_and(|open| !open.replicas.early.is_empty() || !open.replicas.strays.is_empty())
-        {
+        if self.state.open().is_some_and(|open| {
+            open.replicas.writes.has_holds()
+                || !open.replicas.early.is_empty()
+                || !open.replicas.strays.is_empty()
+        }) {
             self.release_early(io);
         }
     }
@@ -144,28 +135,23 @@ impl Shard {
     #[cold]
     fn release_early(&mut self, io: &mut dyn Io) {
         let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut()) else { return };
-        let mut early = std::mem::take(&mut open.replicas.early);
         for (from, message) in std::mem::take(&mut open.replicas.strays) {
             if open.awaits(message.partition) {
-                early.expect(message.partition, until);
-                early.hold_message(from, message);
+                open.replicas.early.hold(from, message, until);
             }
         }
-        let Released { requests, messages } =
-            early.release(self.clock.now, |id| match open.replicas.partitions.get(id) {
-                Some(local) if local.replica().leader().is_none() => Readiness::Electing,
-                None if open.awaits(id) => Readiness::Unknown,
-                _ => Readiness::Ready,
-            });
-        open.replicas.early = early;
-        for (from, message) in messages {
-            if open.replicas.partitions.get(message.partition).is_some() {
-                open.replicas.receive(from, message);
-            }
+        let (now, replicas) = (self.clock.now, &mut open.replicas);
+        for (from, message) in replicas.early.release(now, |id| replicas.partitions.get(id).is_some()) {
+            replicas.receive(from, message);
         }
-        for (origin, request) in requests {
-            let Some(partition) = request.partition() else { continue };
-            self.serve(io, self.refusal(partition, &request), origin, partition, request);
+        let mut writes = std::mem::take(&mut replicas.writes);
+        let released = writes.release_led(now, |id| match open.replicas.partitions.get(id) {
+            Some(local) => local.replica().leader().is_some(),
+            None => !open.awaits(id),
+        });
+        open.replicas.writes = writes;
+        for queued in released {
+            self.serve(io, self.refusal(queued.partition, &queued.request), queued);
         }
     }
 

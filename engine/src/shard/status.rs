@@ -330,7 +330,8 @@ impl Shard {
         let mut now = self.meter.read(self.state.open());
         let free = self.state.open().and_then(|open| open.wal.free_bytes());
         now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
-        now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
+        now.requests_waiting =
+            (self.inbox.len() + self.state.open().map_or(0, |open| open.replicas.writes.paced())) as u64;
         (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
         self.inbox.metrics.publish(&now);
         self.meter.turn_ends(io.moment().since(self.clock.now), &now);
