@@ -15,7 +15,7 @@
 //! | [`RouteCache`] | the routes that clients are told |
 //!
 //! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No
-//! part does I/O, changes a replica or knows the shard. `shard/control.rs` and `shard/admin.rs` carry the decisions out.
+//! part does I/O, changes a replica or knows the shard. The shard's `ControlHost` carries the decisions out.
 
 mod admission;
 mod balancer;
@@ -43,6 +43,7 @@ pub(crate) use planner::{CoreView, sites};
 pub(crate) use routes::{RouteCache, RouteTarget};
 pub(crate) use view::{Nodes, ReplicaSet, ReplicaView};
 
+use crate::model::options::Options;
 use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_types::{Monotonic, PartitionId};
@@ -55,6 +56,32 @@ const ORDERS_EVERY: Duration = Duration::from_millis(50);
 const REPORT_AFTER: Duration = Duration::from_millis(20);
 /// Time after which a command that did not reach the core is sent again.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
+
+/// The parts of one shard's control plane. They outlast the openings of its WAL.
+pub(crate) struct ControlPlane {
+    pub(crate) controller: Controller,
+    pub(crate) balancer: LeaderBalancer,
+    pub(crate) admission: Admission,
+    pub(crate) directories: PeerDirectories,
+    pub(crate) level_raise: LevelRaise,
+    pub(crate) routes: RouteCache,
+    /// Commands for the core's log. The shard sends them right after the call that has made them.
+    pub(crate) commands: Vec<Command>,
+}
+
+impl ControlPlane {
+    pub(crate) fn new(options: &Options) -> ControlPlane {
+        ControlPlane {
+            controller: Controller::new(options.node, options.is_here(PartitionId::CORE)),
+            balancer: LeaderBalancer::new(options.node, options.balance_after),
+            admission: Admission::default(),
+            directories: PeerDirectories::default(),
+            level_raise: LevelRaise::default(),
+            routes: RouteCache::default(),
+            commands: Vec::new(),
+        }
+    }
+}
 
 /// The decisions of one check. The shard proposes the changes first, and then sends the commands.
 #[derive(Debug, Default)]

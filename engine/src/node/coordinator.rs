@@ -398,7 +398,7 @@ impl Coordinator {
             };
         }
         if self.record.identity.bootstrapped.is_some() {
-            let why = shard.space_trouble();
+            let why = shard.status().space_trouble();
             return Some(why.unwrap_or_else(|| "the WAL is being opened again after a failure".to_owned()));
         }
         if self.record.identity.joined {

@@ -139,7 +139,7 @@ impl Node {
 
     /// The state of the node and of this shard's replicas.
     pub fn status(&self) -> NodeStatus {
-        self.shard.status_of(PartitionId(0), u32::MAX)
+        self.shard.status().page(PartitionId(0), u32::MAX)
     }
 
     /// The shard, for checkers and measurements.

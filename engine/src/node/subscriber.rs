@@ -86,7 +86,7 @@ impl Subscriber {
         let trouble = if shard.is_bootstrapped() {
             None
         } else {
-            let why = shard.space_trouble().unwrap_or_else(|| "its WAL is not open".to_owned());
+            let why = shard.status().space_trouble().unwrap_or_else(|| "its WAL is not open".to_owned());
             Some(format!("shard {}: {why}", self.options.shard))
         };
         if self.trouble.as_ref() != Some(&trouble) {

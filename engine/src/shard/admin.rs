@@ -3,22 +3,23 @@
 
 use super::open_wal::split;
 use super::write_queue::QueuedRequest;
-use super::{Shard, answer};
-use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, check_members};
+use super::{Shard, answer, status};
+use crate::control::RouteTarget;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    Admin, AdminReply, InvalidReason, Operation, Read, Reply, Request, RequestError, Response, Routes, Write,
+    Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
+    UnavailableReason, Write,
 };
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Core};
-use tidelog_types::{Address, AppendOptions, NodeId, PartitionId};
+use tidelog_metadata::Command;
+use tidelog_types::{AppendOptions, PartitionId};
 
 impl Shard {
     /// Handles a request that is neither an append to a partition nor a read.
     pub(super) fn administer(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
-        if let Some(error) = self.refused_by_core(&origin, &request) {
+        if let Some(error) = self.refusals().by_core(&origin, &request) {
             return answer(&mut *self.transport, origin, Err(error));
         }
         if let Request::Read(Read::Routes { around }) = request {
@@ -28,14 +29,15 @@ impl Shard {
         let Some((origin, request)) = self.pass_on(origin, request) else { return };
         let response = match request {
             Request::Read(Read::Status { first, partitions_max }) => {
-                Ok(Reply::Status(Box::new(self.status_of(first, partitions_max))))
+                Ok(Reply::Status(Box::new(self.status().page(first, partitions_max))))
             }
             Request::Admin(ref admin) if request.partition().is_none() => self.administer_node(admin, &[]),
             Request::Write(Write::Command { command }) => {
                 if !Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
                     return self.pass_command(io, command);
                 }
-                let command = self.complete_command(io, command);
+                let command = self.control_host().complete_command(io, command);
+                self.send_commands(io);
                 let append = Request::append(PartitionId::CORE, AppendOptions::new(), command.into());
                 return self.administer_replica(io, origin, append);
             }
@@ -44,8 +46,31 @@ impl Shard {
         answer(&mut *self.transport, origin, response);
     }
 
+    /// Combines the answers of the other shards and this one into the answer of the whole node.
+    pub(super) fn put_together(
+        &mut self,
+        request: &Request,
+        parts: Vec<Response>,
+        missing: usize,
+    ) -> Response {
+        if let Request::Read(Read::Status { first, partitions_max }) = request {
+            let mut status = self.status().page(*first, *partitions_max);
+            status::merge(&mut status, parts, missing, (*first, *partitions_max));
+            return Ok(Reply::Status(Box::new(status)));
+        }
+        if missing > 0 {
+            let why = "a shard of this node does not answer: it may be opening its WAL. Try again";
+            return Err(RequestError::unavailable(UnavailableReason::Opening, why));
+        }
+        let others = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
+        match request {
+            Request::Admin(admin) => self.administer_node(admin, &others),
+            _ => Err(RequestError::Unknown),
+        }
+    }
+
     /// Carries out this shard's part of an order to the node. Shard 0 comes last, and has the answers of the `others`.
-    pub(super) fn administer_node(&mut self, admin: &Admin, others: &[Reply]) -> Response {
+    fn administer_node(&mut self, admin: &Admin, others: &[Reply]) -> Response {
         Ok(Reply::Admin(match *admin {
             Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady.accept() },
             Admin::Drain { drained } => {
@@ -53,9 +78,9 @@ impl Shard {
                     Reply::Admin(AdminReply::Drained { leads }) => *leads,
                     _ => 0,
                 });
-                AdminReply::Drained { leads: led.sum::<u64>() + self.set_drained(drained) }
+                AdminReply::Drained { leads: led.sum::<u64>() + self.control_host().set_drained(drained) }
             }
-            Admin::Raise => AdminReply::Raised { level: self.raise()? },
+            Admin::Raise => AdminReply::Raised { level: self.control_host().raise()? },
             Admin::Snapshot { .. }
             | Admin::Reconfigure { .. }
             | Admin::Admit { .. }
@@ -71,13 +96,16 @@ impl Shard {
     /// Handles a request that needs the replica of its partition.
     fn administer_replica(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let Some(partition) = request.partition() else { return };
-        if let Some(error) =
-            self.refusal(partition, &request).or_else(|| self.refused_members(partition, &request))
+        if let Some(error) = self
+            .refusals()
+            .of(partition, &request)
+            .or_else(|| self.control_host().refused_members(partition, &request))
         {
             return answer(&mut *self.transport, origin, Err(error));
         }
         if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
-            let response = self.admit(io, (*node, address, *replace));
+            let response = self.control_host().admit(io, (*node, address, *replace));
+            self.send_commands(io);
             return answer(&mut *self.transport, origin, response);
         }
         let Some(open) = self.state.open_mut() else { return };
@@ -93,44 +121,15 @@ impl Shard {
         }
     }
 
-    /// Returns the refusal of a request that must not reach the core's log. The shard that receives the request decides
-    /// this, because the core's shard cannot tell a client's forwarded request from a node's.
-    fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
-        let why = match request {
-            Request::Write(Write::Operate { operation: Operation::BeginEra(_), .. }) => return None,
-            Request::Write(
-                Write::Append { partition: PartitionId::CORE, .. }
-                | Write::Import { partition: PartitionId::CORE, .. }
-                | Write::OpenSession { partition: PartitionId::CORE, .. }
-                | Write::Operate { partition: PartitionId::CORE, .. },
-            ) => {
-                "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
-            }
-            Request::Write(Write::Command { command }) => {
-                match Command::decode_authored(command).map(|(command, _)| command) {
-                    None => "not a command that the consistent core of this version knows",
-                    Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
-                        "only nodes send this command"
-                    }
-                    Some(command) => return self.core_replica()?.refusal_of(&command),
-                }
-            }
-            _ => return None,
-        };
-        Some(RequestError::invalid(InvalidReason::NotPermitted, why))
-    }
-
-    /// Returns the refusal of a change of members that is invalid regardless of the partition's decision. Only a leader
-    /// refuses, because a follower may not have the entries yet that name the nodes.
-    fn refused_members(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
-        let leader = self.state.open()?.replicas.partitions.led(partition)?;
-        match request {
-            Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
-                let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
-                let map = self.node.map.as_deref();
-                check_members((partition, leader), (voters, learners, *force), map, nodes).err()
-            }
-            _ => None,
+    /// Appends the control plane's commands to the core's log, or has its leader do so. Each may be lost.
+    #[inline]
+    pub(super) fn send_commands(&mut self, io: &mut dyn Io) {
+        if self.control.commands.is_empty() {
+            return;
+        }
+        for command in std::mem::take(&mut self.control.commands) {
+            let command = command.encode().into();
+            self.administer(io, Origin::Node, Request::Write(Write::Command { command }));
         }
     }
 
@@ -153,54 +152,25 @@ impl Shard {
         }
     }
 
-    fn admit(&mut self, io: &mut dyn Io, asked: (NodeId, &Address, bool)) -> Response {
-        let core = self.state.open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
-        let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
-        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
-        let (core, mut action) = ((core, core.core().map(Core::map)), None);
-        let response = self.admission.admit(self.clock.now, asked, core, nodes, &mut action);
-        match action {
-            Some(AdmissionAction::Lookup(node, address)) => self.transport.seek(io, node, address),
-            Some(AdmissionAction::Record(command)) => self.command_core(io, &command),
-            None => {}
-        }
-        response
-    }
-
-    /// Drains or undrains this node. Returns how many partitions it leads now.
-    pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
-        self.balancer.set_drained(self.clock.now, drained);
-        let partitions = self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter());
-        partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
-    }
-
-    /// Asks the node to raise the feature level to the one that this program supports. Returns the level in use.
-    pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
-        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
-        let replicas = self.state.open().map(|open| &open.replicas.partitions);
-        self.level_raise.request((self.node.feature_level, self.options.feature_level), replicas, nodes)?;
-        Ok(self.node.feature_level)
-    }
-
     /// Records why the node could not make a raised feature level durable.
     pub(crate) fn raise_failed(&mut self, why: String) {
-        self.level_raise.note_failure(why);
+        self.control.level_raise.note_failure(why);
     }
 
     /// Names the leaders of this shard's replicas. For its partitions without a replica on this node, it names a node
     /// from the partition map. It says nothing about the partitions of other shards.
     fn routes(&mut self, around: PartitionId) -> Arc<Routes> {
-        let mut cache = std::mem::take(&mut self.routes);
+        let mut cache = std::mem::take(&mut self.control.routes);
         let target = |partition| {
             let open = self.state.open().filter(|_| self.options.is_here(partition))?;
             match open.replicas.partitions.get(partition) {
                 Some(local) => local.replica().leader().map(RouteTarget::Leader),
-                None => self.holder(open, partition).map(RouteTarget::Replica),
+                None => self.refusals().holder(open, partition).map(RouteTarget::Replica),
             }
         };
         let nodes = (self.options.node, &*self.node, &*self.addresses);
         let routes = cache.page(self.clock.now, around, nodes, target);
-        self.routes = cache;
+        self.control.routes = cache;
         routes
     }
 }

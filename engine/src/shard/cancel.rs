@@ -1,19 +1,18 @@
 //! The end of reads that nobody waits for any more. They would hold their places until their time is up.
 
-use super::Shard;
+use super::open_wal::OpenWal;
 use crate::mailbox::origin::Origin;
-use crate::model::transport::ClientRef;
+use crate::model::transport::{ClientRef, Transport};
 use crate::request::{RequestError, UnavailableReason};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-impl Shard {
+impl OpenWal {
     /// Removes the waiting reads of these senders, without an answer.
     pub(super) fn forget_readers(&mut self, gone: impl Fn(&Origin) -> bool) {
-        let Some(open) = self.state.open_mut() else { return };
-        open.reads.forget(&gone);
-        let partitions = &mut open.replicas.partitions;
-        open.outbox.retain_parked(|id| {
+        self.reads.forget(&gone);
+        let partitions = &mut self.replicas.partitions;
+        self.outbox.retain_parked(|id| {
             partitions.get_mut(*id).is_some_and(|partition| partition.forget_readers(&gone))
         });
     }
@@ -21,7 +20,7 @@ impl Shard {
     /// Removes the waiting reads that handles have dropped, and those that clients have cancelled. A client gets an
     /// answer, which frees its place on the connection. A read that does not wait gets its usual answer.
     #[cold]
-    pub(super) fn cancel_reads(&mut self, cancelled: Vec<ClientRef>) {
+    pub(super) fn cancel_reads(&mut self, transport: &mut dyn Transport, cancelled: Vec<ClientRef>) {
         let cancelled: BTreeMap<_, _> =
             cancelled.into_iter().map(|client| (client, Cell::new(false))).collect();
         self.forget_readers(|origin| match origin {
@@ -30,7 +29,7 @@ impl Shard {
         });
         for (client, _) in cancelled.iter().filter(|(_, was_found)| was_found.get()) {
             let error = RequestError::unavailable(UnavailableReason::Late, "the read was cancelled");
-            super::requests::answer(&mut *self.transport, Origin::Client(*client), Err(error));
+            transport.respond(*client, Err(error));
         }
     }
 }

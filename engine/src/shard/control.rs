@@ -1,76 +1,82 @@
-//! The shard as the host of the control plane (`crate::control`): it shows its replicas to the controller and to the
-//! balancer, and carries out their decisions.
+//! The host of the control plane (`crate::control`). It shows a shard's replicas to the [`ControlPlane`], and carries out the
+//! decisions. It calls nothing of the shard: commands for the core stay in [`ControlPlane::commands`], which the shard routes.
 
-use super::Shard;
 use super::open_wal::split;
-use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView, sites};
+use super::replicas::Replicas;
+use super::state::State;
+use super::stop::Stop;
+use crate::control::{
+    Actions, AdmissionAction, BalancerView, ControlPlane, CoreView, MemberChange, Nodes, ReplicaSet,
+    ReplicaView, check_members, sites,
+};
 use crate::mailbox::origin::Origin;
+use crate::model::address_book::AddressBook;
+use crate::model::options::Options;
+use crate::model::transport::{Expelled, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
-use crate::replica::{PartitionReplica, copies};
-use crate::request::{Request, Write};
+use crate::replica::{Context, PartitionReplica, copies};
+use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{ChangeRefused, Configuration, Health};
 use tidelog_io::Io;
 use tidelog_metadata::{Command, Core, Goal, Map, Members};
-use tidelog_types::{Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
+use tidelog_types::{Address, Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
 
-impl Shard {
-    /// The partition map, if the replica of the core is in this shard: for checkers.
-    pub fn partition_map(&self) -> Option<&Map> {
-        self.core_replica()?.core().map(Core::map)
-    }
+/// The control plane of a shard, with the parts that its decisions need.
+pub(super) struct ControlHost<'a> {
+    pub(super) plane: &'a mut ControlPlane,
+    pub(super) state: &'a mut State,
+    pub(super) transport: &'a mut dyn Transport,
+    pub(super) options: &'a Options,
+    pub(super) node: &'a NodeView,
+    pub(super) addresses: &'a AddressBook,
+    pub(super) stop: &'a Stop,
+    pub(super) clock: Clock,
+}
 
-    /// The reason why the core's state machine has stalled, if it has and is in this shard. For checkers.
-    pub fn core_failure(&self) -> Option<&str> {
-        Some(&self.core_replica()?.stall()?.why)
-    }
-
-    pub(super) fn core_replica(&self) -> Option<&PartitionReplica> {
-        self.state.open()?.replicas.partitions.get(CORE)
-    }
-
+impl ControlHost<'_> {
     /// Reacts to the granted tokens and the partition map in a new view of the node.
     pub(super) fn follow_core(&mut self, before: &NodeView) {
         if let Some(open) = self.state.open_mut() {
             open.granted = Arc::clone(&self.node.granted);
         }
         let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
-        if version(before) == version(&self.node) {
+        if version(before) == version(self.node) {
             return;
         }
         self.node.map.iter().for_each(|map| self.transport.follow_map(map));
-        self.controller.hasten(self.clock.now);
+        self.plane.controller.hasten(self.clock.now);
         if let Some(map) = &self.node.map {
             // In a new era the core may have lost anything.
             let known = before.map.as_deref().filter(|old| old.era() == map.era());
             for id in map.changes_since(known).into_iter().filter(|id| self.options.is_here(*id)) {
                 let local = self.state.open().and_then(|open| open.replicas.partitions.get(id));
                 if local.is_some_and(ReplicaView::is_leader) {
-                    self.controller.note_entry(id);
+                    self.plane.controller.note_entry(id);
                 }
                 if local.is_some_and(ReplicaView::has_machine)
                     || map.held(id).is_some_and(|it| it.machines.fed)
                 {
-                    self.controller.machines.watch(self.clock.now, id);
+                    self.plane.controller.machines.watch(self.clock.now, id);
                 }
             }
         }
         let own = self.options.node;
         let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
-        if drained(before) != drained(&self.node) {
-            self.balancer.set_drained(self.clock.now, drained(&self.node));
+        if drained(before) != drained(self.node) {
+            self.plane.balancer.set_drained(self.clock.now, drained(self.node));
         }
     }
 
     /// Transfers the leaderships that other nodes should have.
     pub(super) fn balance_leaders(&mut self, io: &mut dyn Io) {
         let clock = self.clock;
-        let is_due = self.balancer.deadline().is_some_and(|at| clock.now >= at);
+        let is_due = self.plane.balancer.deadline().is_some_and(|at| clock.now >= at);
         let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
         open.replicas.partitions.iter_mut().for_each(|p| p.hear_shard_heartbeats(&open.liveness, clock));
         if self.stop.has_begun() {
@@ -83,42 +89,40 @@ impl Shard {
             is_disk_steady: open.disk.health == Health::Steady,
             step: &|voters| self.addresses.step(own, voters),
         };
-        let transfers = self.balancer.check(clock, &view);
-        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, clock, &self.addresses);
+        let transfers = self.plane.balancer.check(clock, &view);
+        let (replicas, _, mut cx) = open.split(io, self.transport, clock, self.addresses);
         for (id, to) in transfers {
             let Some(partition) = replicas.partitions.get_mut(id) else { continue };
             replicas.touched.insert(id);
             if partition.begin_transfer(&mut cx, Some(to)).is_ok() {
-                self.balancer.note_begun((id, to));
+                self.plane.balancer.note_begun((id, to));
             }
         }
     }
 
-    /// Runs the controller's checks that are due. Each check sees the effects of the one before.
+    /// Runs the controller's checks that are due. Each check sees the replicas as the one before has left them.
     pub(super) fn tend_core(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if self.stop.refuses_work() {
-            return self.controller.suspend();
+            return self.plane.controller.suspend();
         }
         let now = self.clock.now;
         if self.options.is_here(CORE)
             && let Some(state) = self.state.open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
         {
-            self.controller.publish(state, shard_events);
+            self.plane.controller.publish(state, shard_events);
         }
-        if self.controller.lead_is_due(now) {
+        if self.plane.controller.lead_is_due(now) {
             self.lead_core(io);
         }
-        let Some(map) = &self.node.map else { return self.controller.await_map(now) };
-        // The shards share the map, so a clone in each turn would pass its counter from core to core.
-        if self.controller.leaders_are_due(now) {
-            self.tend_leaders(io, &Arc::clone(map));
+        let Some(map) = &self.node.map else { return self.plane.controller.await_map(now) };
+        if self.plane.controller.leaders_are_due(now) {
+            self.tend_leaders(io, map);
         }
-        let Some(map) = &self.node.map else { return };
         // A node that is alone has no other place for its replicas, and no space to waste on saying so.
         let node_full = self.node.full.filter(|full| !full || self.addresses.iter().nth(1).is_some());
-        let disks = (self.balancer.lasting_space(now), node_full);
-        if let Some(report) = self.controller.report_disk(now, map, disks, shard_events) {
-            self.command_core(io, &report);
+        let disks = (self.plane.balancer.lasting_space(now), node_full);
+        if let Some(report) = self.plane.controller.report_disk(now, map, disks, shard_events) {
+            self.plane.commands.push(report);
         }
     }
 
@@ -127,16 +131,16 @@ impl Shard {
         let now = self.clock.now;
         self.pursue_goals(io, map);
         let replicas = self.state.open().map(|open| &open.replicas.partitions);
-        if let Some(report) = self.controller.machines.check(now, self.options.node, map, replicas) {
-            self.command_core(io, &report);
+        if let Some(report) = self.plane.controller.machines.check(now, self.options.node, map, replicas) {
+            self.plane.commands.push(report);
         }
-        if self.controller.orders_are_due(now) {
+        if self.plane.controller.orders_are_due(now) {
             self.carry_out_orders(io, map);
         }
         if let Some(open) = self.state.open()
-            && let Some(report) = self.controller.report_members(now, map, &open.replicas.partitions)
+            && let Some(report) = self.plane.controller.report_members(now, map, &open.replicas.partitions)
         {
-            self.command_core(io, &report);
+            self.plane.commands.push(report);
         }
     }
 
@@ -154,7 +158,7 @@ impl Shard {
             Some(CoreView {
                 replica,
                 is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
-                nodes: Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories),
+                nodes: Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories),
                 initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
             })
@@ -167,25 +171,25 @@ impl Shard {
             spec: self.options.default_log(),
             nodes: sites(view.replica, None, view.nodes).into_keys().collect(),
         });
-        let mut actions = self.controller.lead(clock.now, view);
+        let mut actions = self.plane.controller.lead(clock.now, view);
         // It follows the statements of the nodes, so that the placement knows their zones.
         actions.commands.extend(bootstrap);
         self.perform(io, actions);
 
         let led = self.state.open().and_then(|open| open.replicas.partitions.led(CORE));
         let led = led.and_then(|core| Some((core.replica().generation(), core.core()?)));
-        for command in self.controller.check_leases(clock.now, led) {
-            self.command_core(io, &command);
+        for command in self.plane.controller.check_leases(clock.now, led) {
+            self.plane.commands.push(command);
         }
     }
 
     /// Has the leaders of this shard write the settings and the deletions that the catalog wants, and reports them.
     fn pursue_goals(&mut self, io: &mut dyn Io, map: &Map) {
-        if !self.controller.goals_are_due(self.clock.now) {
+        if !self.plane.controller.goals_are_due(self.clock.now) {
             return;
         }
         let partitions = self.state.open().map(|open| &open.replicas.partitions);
-        let due = self.controller.check_goals(self.clock.now, map, partitions);
+        let due = self.plane.controller.check_goals(self.clock.now, map, partitions);
         for (id, goal) in due.to_pursue {
             self.with_replicas(io, |replicas, cx| {
                 let Some(leader) = replicas.partitions.get_mut(id) else { return };
@@ -196,23 +200,23 @@ impl Shard {
         // The writes that have waited for the settings follow them in the same batch.
         self.with_replicas(io, |replicas, cx| replicas.resume_writes(cx));
         if let Some(report) = due.report {
-            self.command_core(io, &report);
+            self.plane.commands.push(report);
         }
     }
 
     /// Adds the nodes of the cluster to a client's command that may place partitions. In a new era, the leader first draws
     /// their ids.
     pub(super) fn complete_command(&mut self, io: &mut dyn Io, command: Bytes) -> Bytes {
-        let (Some(core), Some((mut decoded, by))) = (self.core_replica(), Command::decode_authored(&command))
+        let (Some(core), Some((mut decoded, by))) = (self.state.core(), Command::decode_authored(&command))
         else {
             return command;
         };
         let Some(known) = decoded.sites_mut() else { return command };
-        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
+        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
         *known = sites(core, self.node.map.as_deref(), nodes);
         if core.is_leader() && self.node.map.as_ref().is_some_and(|map| map.awaits_draw(core.generation())) {
             let draw = Command::Draw(io.random());
-            self.command_core(io, &draw);
+            self.plane.commands.push(draw);
         }
         Command::with_author(&decoded.encode(), by).into()
     }
@@ -225,8 +229,8 @@ impl Shard {
             let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
             led.into_iter().for_each(|local| local.hear_shard_heartbeats(&open.liveness, clock));
         }
-        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
-        let actions = self.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
+        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let actions = self.plane.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
         self.perform(io, actions);
     }
 
@@ -237,13 +241,12 @@ impl Shard {
             });
         }
         changes.into_iter().for_each(|change| self.propose_members(io, change));
-        commands.iter().for_each(|command| self.command_core(io, command));
+        self.plane.commands.extend(commands);
     }
 
     /// Proposes new members for a partition that this shard leads, or transfers its leadership first.
     fn propose_members(&mut self, io: &mut dyn Io, change: MemberChange) {
-        let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
+        let Some((replicas, mut cx)) = split(self.state, io, self.transport, self.clock, self.addresses)
         else {
             return;
         };
@@ -251,23 +254,83 @@ impl Shard {
         let Some(replica) = replicas.partitions.get_mut(partition) else { return };
         replicas.touched.insert(partition);
         replica.hear_shard_heartbeats(cx.liveness, cx.clock);
-        if let Some(to) = self.controller.transfer_before(cx.clock, &change, &*replica)
+        if let Some(to) = self.plane.controller.transfer_before(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(to)).is_ok()
         {
             return;
         }
         if let Err(refused) = replica.change_members(&mut cx, Origin::Node, &change.into_proposal()) {
-            self.controller.note_refusal(partition, refused);
+            self.plane.controller.note_refusal(partition, refused);
         }
     }
 
-    /// Appends a command of this node to the core's log, or has its leader do so. It may be lost.
-    pub(super) fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
-        self.administer(
-            io,
-            Origin::Node,
-            Request::Write(Write::Command { command: command.encode().into() }),
-        );
+    /// Returns the refusal of a change of members that is invalid regardless of the partition's decision. Only a leader
+    /// refuses, because a follower may not have the entries yet that name the nodes.
+    pub(super) fn refused_members(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
+        let leader = self.state.open()?.replicas.partitions.led(partition)?;
+        match request {
+            Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
+                let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+                let map = self.node.map.as_deref();
+                check_members((partition, leader), (voters, learners, *force), map, nodes).err()
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn admit(&mut self, io: &mut dyn Io, asked: (NodeId, &Address, bool)) -> Response {
+        let core = self.state.open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
+        let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
+        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let (core, mut action) = ((core, core.core().map(Core::map)), None);
+        let response = self.plane.admission.admit(self.clock.now, asked, core, nodes, &mut action);
+        match action {
+            Some(AdmissionAction::Lookup(node, address)) => self.transport.seek(io, node, address),
+            Some(AdmissionAction::Record(command)) => self.plane.commands.push(command),
+            None => {}
+        }
+        response
+    }
+
+    /// Drains or undrains this node. Returns how many partitions it leads now.
+    pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
+        self.plane.balancer.set_drained(self.clock.now, drained);
+        let partitions = self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter());
+        partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
+    }
+
+    /// Asks the node to raise the feature level to the one that this program supports. Returns the level in use.
+    pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
+        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let replicas = self.state.open().map(|open| &open.replicas.partitions);
+        self.plane.level_raise.request(
+            (self.node.feature_level, self.options.feature_level),
+            replicas,
+            nodes,
+        )?;
+        Ok(self.node.feature_level)
+    }
+
+    /// Handles a peer's report that this node's data directory must be excluded.
+    pub(super) fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
+        let exclusion = match verdict {
+            Expelled::Replaced => {
+                let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
+                self.plane.directories.judge_replaced(by, others)
+            }
+            Expelled::Older => {
+                self.state.open().and_then(|open| self.plane.directories.judge_older(by, open.wal.epoch()))
+            }
+        };
+        if let (Some(why), Some(open)) = (exclusion, self.state.open_mut()) {
+            open.outbox.exclude(why);
+        }
+    }
+
+    fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
+        if let Some((replicas, mut cx)) = split(self.state, io, self.transport, self.clock, self.addresses) {
+            step(replicas, &mut cx);
+        }
     }
 }
 
@@ -345,5 +408,31 @@ impl ReplicaView for PartitionReplica {
 
     fn attained(&self) -> Option<Goal> {
         PartitionReplica::attained(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::model::transport::NoTransport;
+
+    #[test]
+    fn an_accepted_raise_waits_for_the_node_and_a_drain_reaches_the_balancer() {
+        let (options, node) = (Options::from(&Config::single("/data")), NodeView::default());
+        let mut plane = ControlPlane::new(&options);
+        let mut host = ControlHost {
+            plane: &mut plane,
+            state: &mut State::Unopened,
+            transport: &mut NoTransport,
+            options: &options,
+            node: &node,
+            addresses: &node.book,
+            stop: &Stop::NotAsked,
+            clock: Clock::default(),
+        };
+        assert_eq!((host.raise(), host.set_drained(true)), (Ok(node.feature_level), 0));
+        assert_eq!(plane.level_raise.take_accepted(), Some(options.feature_level));
+        assert!(plane.balancer.is_drained());
     }
 }

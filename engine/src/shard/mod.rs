@@ -9,8 +9,6 @@
 //! | `lifecycle`, `recovery` | opening the WAL and starting replicas; failure, draining, closing |
 //! | `population` | replicas that begin and end while the WAL is open |
 //! | `requests`, `admin` | the routing of appends and reads; administrative requests |
-//! | `control` | the execution of the control plane's decisions |
-//! | `status` | reports for operators |
 //!
 //! These files connect the parts of a shard, which own their state. Further parts are in [`crate::services`] and
 //! [`crate::control`].
@@ -18,6 +16,9 @@
 //! | Part | Content |
 //! |---|---|
 //! | `state`, `open_wal` | the state of the WAL; an open WAL and everything that depends on it |
+//! | `control` | the execution of the control plane's decisions |
+//! | `status` | reports for operators |
+//! | `refusals`, `cancel` | requests that reach no replica; reads that nobody waits for |
 //! | `stop` | the steps of a clean stop |
 //! | `replicas`, `arrivals` | the replicas and their pending work; records that wait for room |
 //! | `catalog`, `origins` | the progress through the catalog of logs; names and initial replicas of partitions |
@@ -53,6 +54,7 @@ mod origins;
 pub(crate) mod peer_memory;
 mod population;
 pub(crate) mod recovery;
+mod refusals;
 mod replicas;
 mod requests;
 mod siblings;
@@ -66,15 +68,18 @@ mod stop;
 mod tests;
 mod write_queue;
 
+use control::ControlHost;
 use machines::Machines;
+use monitor::Scene;
 use open_wal::{OpenWal, split};
 use replicas::{Change, Replicas};
 use requests::answer;
 use siblings::{Gathering, Siblings};
 use state::State;
+use status::StatusView;
 use stop::Stop;
 
-use crate::control::{Admission, Controller, LeaderBalancer, LevelRaise, PeerDirectories, RouteCache};
+use crate::control::ControlPlane;
 use crate::mailbox::inbox::Commands;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
@@ -87,10 +92,10 @@ use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::{Event, Expelled, PeerShard, Transport};
+use crate::model::transport::{Event, PeerShard, Queue, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
-use crate::request::{BusyReason, RequestError, SymptomKind};
+use crate::request::{BusyReason, RequestError, ShardReport, SymptomKind};
 use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
 use small_file::SmallFile;
 use std::collections::BTreeSet;
@@ -101,7 +106,7 @@ use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Observation, Replica};
 use tidelog_io::{Completion, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
-use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
+use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs, ShardId, filled};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 
 /// The answer to a writer when the disk is full.
@@ -154,12 +159,7 @@ pub struct Shard {
     disk: DiskMonitor,
     meter: meter::Meter,
     monitor: monitor::Monitor,
-    controller: Controller,
-    balancer: LeaderBalancer,
-    admission: Admission,
-    directories: PeerDirectories,
-    level_raise: LevelRaise,
-    routes: RouteCache,
+    control: ControlPlane,
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
@@ -191,12 +191,7 @@ impl Shard {
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
-            controller: Controller::new(options.node, options.is_here(PartitionId::CORE)),
-            balancer: LeaderBalancer::new(options.node, options.balance_after),
-            admission: Admission::default(),
-            directories: PeerDirectories::default(),
-            level_raise: LevelRaise::default(),
-            routes: RouteCache::default(),
+            control: ControlPlane::new(&options),
             steady: SteadyClock::new(&options, clock),
             disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
             monitor: monitor::Monitor::new(&options, &inbox.metrics),
@@ -290,7 +285,7 @@ impl Shard {
     /// Applies a new view of the node.
     pub(crate) fn see(&mut self, node: Arc<NodeView>) {
         let before = std::mem::replace(&mut self.node, node);
-        self.follow_core(&before);
+        self.control_host().follow_core(&before);
     }
 
     /// The nodes of the cluster as this shard knows them: for checkers.
@@ -303,7 +298,7 @@ impl Shard {
         if Arc::ptr_eq(&self.addresses, &self.node.book) {
             return;
         }
-        self.admission.follow_book(&self.addresses, &self.node.book);
+        self.control.admission.follow_book(&self.addresses, &self.node.book);
         self.addresses = Arc::clone(&self.node.book);
         self.transport.follow(io, &self.addresses);
     }
@@ -406,6 +401,41 @@ impl Shard {
     /// The partitions that have a replica in this shard, for checkers.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter().map(|(id, _)| id))
+    }
+
+    /// The partition map, if the replica of the core is in this shard: for checkers.
+    pub fn partition_map(&self) -> Option<&tidelog_metadata::Map> {
+        self.state.core()?.core().map(tidelog_metadata::Core::map)
+    }
+
+    /// The reason why the core's state machine has stalled, if it has and is in this shard. For checkers.
+    pub fn core_failure(&self) -> Option<&str> {
+        Some(&self.state.core()?.stall()?.why)
+    }
+
+    /// The queues whose bounds do not depend on the configuration, for checkers.
+    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+        self.status().queues()
+    }
+
+    pub(crate) fn status(&self) -> StatusView<'_> {
+        StatusView {
+            options: &self.options,
+            node: &self.node,
+            state: &self.state,
+            connected: &self.connected,
+            steady: &self.steady,
+            disk: &self.disk,
+            space: &self.space,
+            monitor: &self.monitor,
+            control: &self.control,
+            transport: &*self.transport,
+            threads: &self.machines.threads,
+            siblings: self.siblings.as_ref(),
+            inbox_requests: self.inbox.len(),
+            started: self.started,
+            clock: self.clock,
+        }
     }
 
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
@@ -525,8 +555,10 @@ impl Shard {
         if !self.events.is_empty() {
             self.handle_events(io, shard_events);
         }
-        if self.inbox.take_dropped() {
-            self.cancel_reads(Vec::new());
+        if self.inbox.take_dropped()
+            && let Some(open) = self.state.open_mut()
+        {
+            open.cancel_reads(&mut *self.transport, Vec::new());
         }
         self.with_replicas(io, |replicas, cx| {
             replicas.deliver(cx);
@@ -552,8 +584,10 @@ impl Shard {
                 open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
             self.stop.advance(self.clock.now, self.options.heartbeat, transfer);
         }
-        self.balance_leaders(io);
-        self.tend_core(io, shard_events);
+        let mut host = self.control_host();
+        host.balance_leaders(io);
+        host.tend_core(io, shard_events);
+        self.send_commands(io);
         if let Some(open) = self.state.open_mut()
             && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
         {
@@ -586,14 +620,14 @@ impl Shard {
                     }
                     led_otherwise = true;
                 }
-                self.controller.note_change(now, id);
+                self.control.controller.note_change(now, id);
             });
             if period_ended {
                 self.events.shrink_to(QUEUE_KEPT);
                 self.wal_events.shrink_to(QUEUE_KEPT);
             }
             if led_otherwise {
-                self.balancer.note_change(now);
+                self.control.balancer.note_change(now);
                 self.inbox.life_cycle.leadership_changed();
             }
             open.send_heartbeats(&mut *self.transport, self.clock);
@@ -609,6 +643,20 @@ impl Shard {
             split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             step(replicas, &mut cx);
+        }
+    }
+
+    #[inline]
+    fn control_host(&mut self) -> ControlHost<'_> {
+        ControlHost {
+            plane: &mut self.control,
+            state: &mut self.state,
+            transport: &mut *self.transport,
+            options: &self.options,
+            node: &self.node,
+            addresses: &self.addresses,
+            stop: &self.stop,
+            clock: self.clock,
         }
     }
 
@@ -700,8 +748,8 @@ impl Shard {
             None => {}
         }
         open.disk = self.disk.disk();
-        self.balancer.note_space(now, open.wal.is_full());
-        if self.balancer.stands_back() && open.disk.health == Health::Steady {
+        self.control.balancer.note_space(now, open.wal.is_full());
+        if self.control.balancer.stands_back() && open.disk.health == Health::Steady {
             open.disk.health = Health::Behind; // so that other nodes are preferred as leaders
         }
     }
@@ -737,7 +785,7 @@ impl Shard {
         }
         if self.space.report(self.clock.now, space, self.wal().is_some_and(Wal::is_full)) {
             let need = Need::of(&self.options);
-            match need.lacks(space, self.log_bytes()) {
+            match need.lacks(space, self.status().log_bytes()) {
                 None => tracing::info!("disk space: {}", need.beside(space)),
                 Some(lacks) => tracing::warn!("disk space: {}. It is {lacks}", need.beside(space)),
             }
@@ -776,21 +824,9 @@ impl Shard {
         open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
     }
 
-    /// Handles a peer's report that this node's data directory must be excluded.
-    fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
-        let exclusion = match verdict {
-            Expelled::Replaced => {
-                let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
-                self.directories.judge_replaced(by, others)
-            }
-            Expelled::Older => self.wal().and_then(|wal| self.directories.judge_older(by, wal.epoch())),
-        };
-        exclusion.into_iter().for_each(|why| self.exclude(why));
-    }
-
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     fn heed_trouble(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        if let Some(level) = self.level_raise.take_accepted() {
+        if let Some(level) = self.control.level_raise.take_accepted() {
             shard_events.push(ShardEvent::Raise(level));
         }
         let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) else { return };
@@ -822,7 +858,7 @@ impl Shard {
         for event in events.drain(..) {
             match event {
                 Event::Hello { hello, dialled, admitted } => {
-                    self.directories.connected(hello.node, hello.incarnation, hello.feature_level);
+                    self.control.directories.connected(hello.node, hello.incarnation, hello.feature_level);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
                         shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
@@ -830,11 +866,11 @@ impl Shard {
                 }
                 Event::Remember(known) => self.peer_memory.store(io, known.encode()),
                 Event::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
-                Event::Sought { node, found } => self.admission.found(node, found),
+                Event::Sought { node, found } => self.control.admission.found(node, found),
                 Event::Up(peer) => {
                     self.connected.insert(peer);
                     if let Some(open) = self.state.open() {
-                        self.directories.note_accepted(peer.node, open.wal.epoch());
+                        self.control.directories.note_accepted(peer.node, open.wal.epoch());
                     }
                     shard_events.push(ShardEvent::Up(peer.node));
                     if let Some(open) = self.state.open_mut() {
@@ -849,7 +885,7 @@ impl Shard {
                 Event::Down(peer) => {
                     self.connected.remove(&peer);
                     if !self.connected.iter().any(|other| other.node == peer.node) {
-                        self.directories.disconnected(peer.node);
+                        self.control.directories.disconnected(peer.node);
                     }
                     if peer.shard == ShardId(0) {
                         shard_events.push(ShardEvent::Down(peer.node));
@@ -866,7 +902,9 @@ impl Shard {
                 Event::Refused { node, reason, verdict } => {
                     if self.addresses.peers().any(|peer| peer == node) {
                         shard_events.push(ShardEvent::Refused(node, reason));
-                        verdict.into_iter().for_each(|verdict| self.note_expelled(node, verdict));
+                        verdict
+                            .into_iter()
+                            .for_each(|verdict| self.control_host().note_expelled(node, verdict));
                     }
                 }
                 Event::Peer { from, message } => {
@@ -886,17 +924,64 @@ impl Shard {
                 Event::Cancelled { client } => cancelled.push(client),
                 Event::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
-                    self.forget_readers(
-                        |origin| matches!(origin, Origin::Client(of) if of.connection == connection),
-                    );
+                    if let Some(open) = self.state.open_mut() {
+                        open.forget_readers(
+                            |origin| matches!(origin, Origin::Client(of) if of.connection == connection),
+                        );
+                    }
                 }
             }
         }
         self.pass_writes(io);
-        if !cancelled.is_empty() {
-            self.cancel_reads(cancelled);
+        if !cancelled.is_empty()
+            && let Some(open) = self.state.open_mut()
+        {
+            open.cancel_reads(&mut *self.transport, cancelled);
         }
         self.events = events;
+    }
+
+    /// Publishes the counters and the current gauges at the end of a turn.
+    fn publish_metrics(&mut self, io: &dyn Io) {
+        let mut now = self.meter.read(self.state.open());
+        let free = self.state.open().and_then(|open| open.wal.free_bytes());
+        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
+        now.requests_waiting =
+            (self.inbox.len() + self.state.open().map_or(0, |open| open.replicas.writes.paced())) as u64;
+        (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
+        self.inbox.metrics.publish(&now);
+        self.meter.turn_ends(io.moment().since(self.clock.now), &now);
+        if self.monitor.is_due(self.clock.now) {
+            self.run_monitor();
+        }
+    }
+
+    /// Lets the monitor count some replicas, and gives it the figures for a report if one is due.
+    #[cold]
+    fn run_monitor(&mut self) {
+        let (now, open, map) = (self.clock.now, self.state.open(), self.node.map.as_deref());
+        if !self.monitor.count(self.clock, open, map) {
+            return;
+        }
+        let node = self.options.node;
+        let report = filled!(ShardReport {
+            shard: self.options.shard.get(),
+            uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
+            leaves: self.is_to_stop() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
+            metrics: self.inbox.metrics.load(),
+            traffic: self.transport.traffic(),
+            queues: self.status().shard_bounds(),
+            ..self.meter.report(open)
+        });
+        let scene = Scene {
+            now,
+            open,
+            steady: &self.steady,
+            delays: std::mem::take(&mut self.meter.delays),
+            is_full: self.state.lacks_space().is_some() || open.is_some_and(|open| open.wal.is_full()),
+            moves: map.into_iter().flat_map(|map| self.control.controller.waits(now, map)).collect(),
+        };
+        self.inbox.metrics.publish_report(self.monitor.complete(report, &scene));
     }
 
     fn deadline(&self) -> Monotonic {
@@ -910,9 +995,9 @@ impl Shard {
             open.and(self.disk.deadline()),
             self.state.deadline(self.clock.now),
             self.stop.deadline(),
-            open.filter(|_| !self.stop.has_begun()).and_then(|_| self.balancer.deadline()),
+            open.filter(|_| !self.stop.has_begun()).and_then(|_| self.control.balancer.deadline()),
             self.siblings.as_ref().and_then(Siblings::deadline),
-            open.and(self.controller.deadline()),
+            open.and(self.control.controller.deadline()),
             self.space.deadline(),
             self.machines.threads.deadline(self.clock.now),
             self.has_steps_left.then_some(self.clock.now),

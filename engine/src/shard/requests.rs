@@ -1,21 +1,32 @@
 //! The routing of requests from clients and from this process to their replicas.
 
-use super::open_wal::OpenWal;
+use super::Shard;
+use super::refusals::Refusals;
 use super::replicas::Replicas;
 use super::write_queue::{Lack, QueuedRequest};
-use super::{DISK_FULL, Shard};
 use crate::mailbox::origin::Origin;
-use crate::model::transport::{PeerShard, Transport};
-use crate::request::{Admin, Level, Read, Request, RequestError, UnavailableReason, Write};
-use std::collections::BTreeSet;
+use crate::model::transport::Transport;
+use crate::request::{Read, Request, RequestError};
 use tidelog_io::Io;
 use tidelog_metadata::Fate;
-use tidelog_types::{Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_types::{Monotonic, PartitionId, ShardId};
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
 
 impl Shard {
+    #[inline]
+    pub(super) fn refusals(&self) -> Refusals<'_> {
+        Refusals {
+            own: self.options.node,
+            node: &self.node,
+            addresses: &self.addresses,
+            connected: &self.connected,
+            state: &self.state,
+            is_stopping: self.stop.refuses_work(),
+        }
+    }
+
     pub(super) fn take_commands(&mut self, io: &mut dyn Io) {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
@@ -79,7 +90,7 @@ impl Shard {
         if self.siblings.is_some() && !self.options.is_here(partition) {
             return drop(self.pass_on(origin, request));
         }
-        let refusal = self.refusal(partition, &request);
+        let refusal = self.refusals().of(partition, &request);
         let queued = QueuedRequest { origin, partition, request };
         let is_plain =
             refusal.is_none() && self.state.open().is_some_and(|open| !open.replicas.writes.has_holds());
@@ -108,7 +119,7 @@ impl Shard {
     fn is_early(&self, partition: PartitionId) -> bool {
         let Some(open) = self.state.open() else { return false };
         // No client knows of a partition before the core's leader does.
-        let core = self.core_replica().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
+        let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unheard_of = core
             .is_some_and(|core| core.map().is_bootstrapped() && core.map().fate(partition) == Fate::Unknown);
         open.replicas.writes.is_held(partition, Lack::Leader)
@@ -151,123 +162,8 @@ impl Shard {
         });
         open.replicas.writes = writes;
         for queued in released {
-            self.serve(io, self.refusal(queued.partition, &queued.request), queued);
+            self.serve(io, self.refusals().of(queued.partition, &queued.request), queued);
         }
-    }
-
-    // --- refusals ----------------------------------------------------------------------------------------
-
-    /// Returns the reason why the replica of a partition cannot take a request now.
-    #[inline]
-    pub(super) fn refusal(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
-        if self.stop.refuses_work() {
-            return Some(self.refused_for_stop(partition, request));
-        }
-        let Some(open) = self.state.open() else { return Some(self.refused_without_wal(request)) };
-        let Some(local) = open.replicas.partitions.get(partition) else {
-            return Some(match request {
-                _ if open.is_deleted(partition) => RequestError::LogDeleted,
-                Request::Read(Read::Records { level: Level::Local | Level::Stale(_), .. })
-                | Request::Admin(Admin::Snapshot { .. }) => RequestError::NoSuchPartition(partition),
-                _ => self.elsewhere(open, partition),
-            });
-        };
-        // A full disk still allows reads, operations such as a trim, and the requests that move a partition away from it.
-        if open.replicas.full
-            && matches!(
-                request,
-                Request::Write(Write::Append { .. } | Write::OpenSession { .. })
-                    | Request::Admin(Admin::Snapshot { .. })
-                    | Request::Write(Write::Import { .. })
-            )
-        {
-            return Some(self.refused_for_space(request, local.replica().leader()));
-        }
-        None
-    }
-
-    /// Returns the redirect for a partition that has no replica here. It names only a connected node, because any other
-    /// may be down for good, and no election here would ever correct the hint.
-    ///
-    /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
-    /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
-    pub(super) fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
-        let is_known = partition == PartitionId::CORE
-            || open.replicas.origins.contains_key(&partition)
-            || self.node.map.as_ref().is_some_and(|map| map.held(partition).is_some());
-        if !is_known {
-            return RequestError::NoSuchPartition(partition);
-        }
-        let hint = self.holder(open, partition);
-        let address = hint.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
-        RequestError::NotLeader { hint, address }
-    }
-
-    /// A connected node that has a replica of a partition which has none here.
-    pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
-        let is_connected = |node: &NodeId| reaches(&self.connected, *node, partition);
-        let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
-        // The map has the partition's later moves.
-        let held = self.node.map.as_ref().and_then(|map| map.held(partition));
-        let mapped = held.filter(|held| held.reported).map(|held| &held.members.voters[..]);
-        let mapped = mapped.filter(|on| !on.contains(&self.options.node));
-        let voters =
-            mapped.or(former.map(|last| last.voters())).or(open.initial_placement.replicas(partition));
-        match (voters, held) {
-            (Some(voters), _) => voters.iter().copied().find(is_connected),
-            (None, Some(held)) => held.initial.iter().map(|(node, _)| *node).find(is_connected),
-            (None, None) => open.replicas.origins.get(&partition)?.nodes().find(is_connected),
-        }
-    }
-
-    /// The reply to writers while the disk is full. A follower names its leader as usual: that node may have
-    /// space, and a client that is told to wait asks here again.
-    fn refused_for_space(&self, request: &Request, leader: Option<NodeId>) -> RequestError {
-        match leader {
-            Some(leader)
-                if leader != self.options.node
-                    && !matches!(request, Request::Admin(Admin::Snapshot { .. })) =>
-            {
-                let at = request.partition().and_then(|partition| self.addresses.of(leader, partition));
-                let address = at.map(|at| at.to_string());
-                RequestError::NotLeader { hint: Some(leader), address }
-            }
-            _ => DISK_FULL,
-        }
-    }
-
-    /// Returns the refusal of a request while the node stops. Requests for a leader are redirected to the new one.
-    fn refused_for_stop(&self, partition: PartitionId, request: &Request) -> RequestError {
-        let replica = self.state.open().and_then(|open| open.replicas.partitions.get(partition));
-        let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);
-        match request {
-            Request::Read(Read::Records { level: Level::Local | Level::Stale(_), .. })
-            | Request::Admin(Admin::Snapshot { .. }) => {}
-            _ if leader.is_some() => {
-                let address =
-                    leader.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
-                return RequestError::NotLeader { hint: leader, address };
-            }
-            _ => {}
-        }
-        RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
-    }
-
-    fn refused_without_wal(&self, request: &Request) -> RequestError {
-        let (reason, why) = match (self.state.lacks_space(), request) {
-            (Some(_), Request::Read(Read::Records { .. })) => {
-                (UnavailableReason::Opening, "the WAL is not open: there is no space for its next segment")
-            }
-            (Some(_), _) => return DISK_FULL,
-            (None, _) if self.node.bootstrapped.is_some() => {
-                (UnavailableReason::Opening, "the shard's WAL is being opened again")
-            }
-            (None, _) => (
-                UnavailableReason::NotBootstrapped,
-                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time",
-            ),
-        };
-        RequestError::unavailable(reason, why)
     }
 }
 
@@ -282,9 +178,4 @@ pub(super) fn answer(transport: &mut dyn Transport, origin: Origin, response: cr
             }
         }
     }
-}
-
-/// Whether there is a channel to the shard of a node that holds the partition.
-pub(super) fn reaches(connected: &BTreeSet<PeerShard>, node: NodeId, partition: PartitionId) -> bool {
-    connected.iter().any(|peer| peer.node == node && peer.holds(partition))
 }

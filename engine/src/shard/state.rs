@@ -12,10 +12,11 @@
 
 use super::open_wal::OpenWal;
 use crate::model::error::Error;
+use crate::replica::PartitionReplica;
 use crate::snapshot::Snapshots;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoClass};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
 use tidelog_wal::Wal;
 
 /// The time after which an opening is retried even if the file system reports no space.
@@ -46,6 +47,11 @@ impl State {
             State::Open(open) => Some(open),
             _ => None,
         }
+    }
+
+    /// The replica of the consistent core, if it is in this shard.
+    pub(super) fn core(&self) -> Option<&PartitionReplica> {
+        self.open()?.replicas.partitions.get(PartitionId::CORE)
     }
 
     /// Takes the open WAL, if there is one, and leaves `Closed`.

@@ -1,25 +1,47 @@
-//! The reports of a shard for operators: its status, its queues and its metrics, and their sum over the shards of a node.
+//! The reports of a shard for operators: its status and its queues, and their sum over the shards of a node.
 
-use super::Shard;
 use super::census::{is_in_sync, wanted_voters};
-use super::monitor::Scene;
+use super::monitor::Monitor;
 use super::siblings::Siblings;
+use super::state::State;
+use super::steady_clock::SteadyClock;
+use crate::control::ControlPlane;
+use crate::model::options::Options;
 use crate::model::space::Need;
-use crate::model::transport::Queue;
+use crate::model::transport::{PeerShard, Queue, Transport};
+use crate::model::view::NodeView;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
-    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, Read, ReplicaRole, Reply, Request,
-    RequestError, Response, ScrubStatus, ShardReport, SlowStatus, SnapshotProgress, UnavailableReason,
-    WaitStatus,
+    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Response, ScrubStatus,
+    SlowStatus, SnapshotProgress, WaitStatus,
 };
-use crate::services::Liveness;
+use crate::services::{ApplyThreads, DiskMonitor, Liveness, SpaceMonitor};
 use crate::snapshot::PIECES_WAITING_MAX;
+use std::collections::BTreeSet;
 use tidelog_consensus::{Peer, Replica, Role};
-use tidelog_io::Io;
-use tidelog_types::{NodeId, PartitionId, ShardId, filled};
-use tidelog_wal::{ScrubStats, Slow, SlowCause, Wal};
+use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId, filled};
+use tidelog_wal::{ScrubStats, Slow, SlowCause};
 
-impl Shard {
+/// The parts of a shard that its status describes. It changes none of them.
+pub(crate) struct StatusView<'a> {
+    pub(super) options: &'a Options,
+    pub(super) node: &'a NodeView,
+    pub(super) state: &'a State,
+    pub(super) connected: &'a BTreeSet<PeerShard>,
+    pub(super) steady: &'a SteadyClock,
+    pub(super) disk: &'a DiskMonitor,
+    pub(super) space: &'a SpaceMonitor,
+    pub(super) monitor: &'a Monitor,
+    pub(super) control: &'a ControlPlane,
+    pub(super) transport: &'a dyn Transport,
+    pub(super) threads: &'a ApplyThreads,
+    pub(super) siblings: Option<&'a Siblings>,
+    pub(super) inbox_requests: usize,
+    pub(super) started: Monotonic,
+    pub(super) clock: Clock,
+}
+
+impl<'a> StatusView<'a> {
     /// The nodes with at least one connected shard.
     fn connected_nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.connected.iter().map(|peer| peer.node).collect();
@@ -28,7 +50,7 @@ impl Shard {
     }
 
     /// State of this node, with at most `partitions_max` of its replicas, from `first` on.
-    pub(crate) fn status_of(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
+    pub(crate) fn page(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
         let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let most = usize::try_from(partitions_max).unwrap_or(usize::MAX);
         let next_partition =
@@ -142,15 +164,21 @@ impl Shard {
             wall_ms: self.steady.wall().get(),
             time_step_ms: self.steady.step_ms(),
             stalled_ms: self.disk.stalled_ms(),
-            drained: self.balancer.is_drained(),
+            drained: self.control.balancer.is_drained(),
             ranks_behind_ms: self.disk.behind_ms(),
             stalls: self.disk.stalls(),
             waiting_bytes: self.state.open().map_or(0, |open| open.replicas.waiting_bytes() as u64),
             disk_free_bytes: self.space.reported().map(|space| space.free_bytes),
-            disk_needed_bytes: Need::of(&self.options).bytes(),
+            disk_needed_bytes: Need::of(self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
-            slow_batches: self.wal().into_iter().flat_map(Wal::slow_batches).map(slow).collect(),
+            slow_batches: self
+                .state
+                .open()
+                .into_iter()
+                .flat_map(|open| open.wal.slow_batches())
+                .map(slow)
+                .collect(),
             map_partitions: self.node.map.as_ref().map_or(0, |map| map.partitions() as u64),
             scrub: self
                 .state
@@ -182,7 +210,7 @@ impl Shard {
             return Some(format!("the WAL is not open for lack of disk space: {why}"));
         }
         let lacks =
-            self.space.reported().and_then(|space| Need::of(&self.options).lacks(space, self.log_bytes()));
+            self.space.reported().and_then(|space| Need::of(self.options).lacks(space, self.log_bytes()));
         let full = self.state.open().is_some_and(|open| open.wal.is_full());
         match (full, lacks) {
             (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),
@@ -194,7 +222,7 @@ impl Shard {
     /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
-        waits.extend(self.node.map.iter().flat_map(|map| self.controller.waits(self.clock.now, map)));
+        waits.extend(self.node.map.iter().flat_map(|map| self.control.controller.waits(self.clock.now, map)));
         let full = self.state.lacks_space_since().or(self.space.full_since());
         let full =
             full.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
@@ -212,10 +240,8 @@ impl Shard {
                 })
             }));
         }
-        waits.extend(
-            self.core_replica().and_then(|core| core.stall()).map(|stall| stall.wait(self.clock.now)),
-        );
-        waits.extend(self.machines.threads.stalled().map(|running| {
+        waits.extend(self.state.core().and_then(|core| core.stall()).map(|stall| stall.wait(self.clock.now)));
+        waits.extend(self.threads.stalled().map(|running| {
             filled!(WaitStatus {
                 kind: "state_machine".into(),
                 partition: Some(running.partition),
@@ -233,7 +259,7 @@ impl Shard {
     }
 
     /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
-    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+    pub(super) fn queues(&self) -> impl Iterator<Item = Queue> + use<'a> {
         self.state.open().into_iter().flat_map(|open| {
             let lengths = [
                 PartitionReplica::held,
@@ -262,10 +288,10 @@ impl Shard {
 
     /// The queues of the shard as a whole, and those of its transport.
     fn own_queues(&self) -> Vec<Queue> {
-        let options = &self.options;
+        let options = self.options;
         let mut queues = self.transport.queues();
-        queues.push(Queue::new("inbox_requests", self.inbox.len(), options.inbox_max));
-        queues.extend(self.siblings.as_ref().map(Siblings::queue));
+        queues.push(Queue::new("inbox_requests", self.inbox_requests, options.inbox_max));
+        queues.extend(self.siblings.map(Siblings::queue));
         if let Some(open) = self.state.open() {
             queues.extend([
                 Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.peer_bytes_max),
@@ -273,6 +299,12 @@ impl Shard {
             ]);
         }
         queues
+    }
+
+    /// The bounds that can be reported without a visit to each replica.
+    pub(super) fn shard_bounds(&self) -> Vec<BoundStatus> {
+        let reads = self.state.open().into_iter().flat_map(|open| open.reads.queues());
+        self.bounds(self.own_queues().into_iter().chain(reads))
     }
 
     /// The uncommitted entries of the leader that has the most.
@@ -296,79 +328,23 @@ impl Shard {
         };
         queues.filter_map(status).collect()
     }
+}
 
-    /// Lets the monitor count some replicas, and gives it the figures for a report if one is due.
-    #[cold]
-    fn run_monitor(&mut self) {
-        let (now, open, map) = (self.clock.now, self.state.open(), self.node.map.as_deref());
-        if !self.monitor.count(self.clock, open, map) {
-            return;
-        }
-        let (node, reads) = (self.options.node, open.into_iter().flat_map(|open| open.reads.queues()));
-        let report = filled!(ShardReport {
-            shard: self.options.shard.get(),
-            uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
-            leaves: self.is_to_stop() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
-            metrics: self.inbox.metrics.load(),
-            traffic: self.transport.traffic(),
-            queues: self.bounds(self.own_queues().into_iter().chain(reads)),
-            ..self.meter.report(open)
-        });
-        let scene = Scene {
-            now,
-            open,
-            steady: &self.steady,
-            delays: std::mem::take(&mut self.meter.delays),
-            is_full: self.state.lacks_space().is_some() || open.is_some_and(|open| open.wal.is_full()),
-            moves: map.into_iter().flat_map(|map| self.controller.waits(now, map)).collect(),
-        };
-        self.inbox.metrics.publish_report(self.monitor.complete(report, &scene));
-    }
-
-    /// Publishes the counters and the current gauges at the end of a turn.
-    pub(super) fn publish_metrics(&mut self, io: &dyn Io) {
-        let mut now = self.meter.read(self.state.open());
-        let free = self.state.open().and_then(|open| open.wal.free_bytes());
-        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
-        now.requests_waiting =
-            (self.inbox.len() + self.state.open().map_or(0, |open| open.replicas.writes.paced())) as u64;
-        (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
-        self.inbox.metrics.publish(&now);
-        self.meter.turn_ends(io.moment().since(self.clock.now), &now);
-        if self.monitor.is_due(self.clock.now) {
-            self.run_monitor();
+/// Adds the answers of the other shards to this one's page of the status. `missing` shards have not answered.
+pub(super) fn merge(
+    status: &mut NodeStatus,
+    parts: Vec<Response>,
+    missing: usize,
+    (first, partitions_max): (PartitionId, u32),
+) {
+    status.map_version.take_if(|_| missing > 0 || parts.iter().any(Result::is_err));
+    for part in parts {
+        if let Ok(Reply::Status(part)) = part {
+            add_status(status, *part);
         }
     }
-
-    /// Combines the answers of the other shards and this one into the answer of the whole node.
-    pub(super) fn put_together(
-        &mut self,
-        request: &Request,
-        parts: Vec<Response>,
-        missing: usize,
-    ) -> Response {
-        if let Request::Read(Read::Status { first, partitions_max }) = request {
-            let mut status = self.status_of(*first, *partitions_max);
-            status.map_version.take_if(|_| missing > 0 || parts.iter().any(Result::is_err));
-            for part in parts {
-                if let Ok(Reply::Status(part)) = part {
-                    add_status(&mut status, *part);
-                }
-            }
-            cut_status(&mut status, usize::try_from(*partitions_max).unwrap_or(usize::MAX));
-            status.trim_waits(*first);
-            return Ok(Reply::Status(Box::new(status)));
-        }
-        if missing > 0 {
-            let why = "a shard of this node does not answer: it may be opening its WAL. Try again";
-            return Err(RequestError::unavailable(UnavailableReason::Opening, why));
-        }
-        let others = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
-        match request {
-            Request::Admin(admin) => self.administer_node(admin, &others),
-            _ => Err(RequestError::Unknown),
-        }
-    }
+    cut_status(status, usize::try_from(partitions_max).unwrap_or(usize::MAX));
+    status.trim_waits(first);
 }
 
 fn role(replica: &Replica) -> ReplicaRole {
@@ -497,6 +473,35 @@ mod tests {
         let partitions: Vec<PartitionStatus> =
             held.by_ref().take(most).map(|partition| filled!(PartitionStatus { partition })).collect();
         filled!(NodeStatus { partitions, next_partition: held.next() })
+    }
+
+    #[test]
+    fn a_shard_without_space_reports_its_wait_and_its_inbox() {
+        let options = Options::from(&crate::config::Config::single("/data"));
+        let (started, mut state) = (Monotonic(0), State::Unopened);
+        let clock = Clock { now: started.after(std::time::Duration::from_secs(2)), ..Clock::default() };
+        state.wait_for_space(started, "no segment".into());
+        let view = StatusView {
+            options: &options,
+            node: &NodeView::default(),
+            state: &state,
+            connected: &BTreeSet::new(),
+            steady: &SteadyClock::new(&options, clock),
+            disk: &DiskMonitor::new(options.stall_timeout, options.election_timeout, started),
+            space: &SpaceMonitor::default(),
+            monitor: &Monitor::new(&options, &Default::default()),
+            control: &ControlPlane::new(&options),
+            transport: &crate::model::transport::NoTransport,
+            threads: &ApplyThreads::new(None, Default::default()),
+            siblings: None,
+            inbox_requests: 3,
+            started,
+            clock,
+        };
+        let status = view.page(PartitionId(0), 10);
+        assert!(status.disk_trouble.ends_with("no segment"));
+        assert!(status.waits.iter().any(|wait| wait.kind == "space" && wait.waited_ms == 2000));
+        assert!(status.bounds.iter().any(|bound| bound.name == "inbox_requests" && bound.used == 3));
     }
 
     #[test]
