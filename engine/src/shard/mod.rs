@@ -1001,7 +1001,7 @@ impl Shard {
             self.space.deadline(),
             self.machines.threads.deadline(self.clock.now),
             self.has_steps_left.then_some(self.clock.now),
-            // Commands that the bound on a turn has left in the inbox, or writes that have stopped waiting since.
+            // Commands stay in the inbox at the bound of a turn, and behind a line of writes that may have moved since.
             (!self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox()))
                 .then_some(self.clock.now),
         ])

@@ -16,6 +16,7 @@ use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 /// The shortest interval between two scans for dropped long polls, unless their limit is reached.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
+#[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
 pub(crate) enum Command {
     Request(ClientRequest, Responder),
     /// A caller has dropped a read.

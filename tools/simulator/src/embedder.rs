@@ -182,7 +182,6 @@ impl Embedder {
                 let (append, payload) = self.append(partition, checkers);
                 self.pending.push_back((append, handle.append(payload)));
             }
-
             39 => self.tails.begin(partition, handle, &mut self.random, checkers),
             40..=49 => {
                 // The future is dropped, so the outcome stays unknown.
