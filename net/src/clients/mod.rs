@@ -24,7 +24,7 @@ use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
 use tidelog_io::Pieces;
 use tidelog_metadata::Outcome;
-use tidelog_protocol::{Admin, Operation, Reply, Request, RequestError, Response, SessionScope, Write};
+use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope, Write};
 use tidelog_types::{Address, Monotonic};
 
 /// The owner of the clients' connections.
@@ -624,6 +624,7 @@ fn is_request(kind: FrameKind) -> bool {
 mod tests {
     use super::*;
     use crate::rig::Rig;
+    use tidelog_protocol::Admin;
     use tidelog_types::NodeId;
 
     fn connect(rig: &mut Rig, server: &mut ClientServer) -> (Key, FrameKind) {

@@ -6,13 +6,14 @@
 use super::{Admin, Nodes, names, numbers};
 use crate::consistent_core::refused;
 use crate::{
-    AdminReply, Client, ClientRequest, Error, NodeId, NodeProgress, NodeStatus, PartitionId, Pending, Reply,
+    Client, ClientRequest, Error, NodeId, NodeProgress, NodeStatus, PartitionId, Pending, Reply,
     RequestError, Target,
 };
 use core::pin::Pin;
 use core::task::Poll;
 use core::time::Duration;
 use tidelog_metadata::Command;
+use tidelog_protocol::AdminReply;
 use tidelog_protocol::ReplicaRole;
 use tidelog_types::{Address, Monotonic};
 

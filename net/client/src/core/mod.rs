@@ -165,9 +165,8 @@ impl Asked {
     /// Whether a read with a token has waited at a node that has committed only up to `high_water`, and has time left
     /// to try another node.
     fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
-        let (Request::Read(
-            Read::Records { level, wait_policy, .. } | Read::Query { level, wait_policy, .. },
-        )) = &self.request
+        let Request::Read(Read::Records { level, wait_policy, .. } | Read::Query { level, wait_policy, .. }) =
+            &self.request
         else {
             return false;
         };
