@@ -19,7 +19,6 @@ mod audit;
 mod clients;
 mod connections;
 mod descriptors;
-mod front_end;
 mod handshakes;
 mod listener;
 mod open;
@@ -34,7 +33,6 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::front_end::{FrontEnd, TagClass};
     pub use crate::open::{credentials, refusals};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::transport::NetTransport;

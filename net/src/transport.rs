@@ -1,13 +1,11 @@
 //! The transport of a shard, on the shard's own ring. It passes each completion to the owner of its connection.
 //!
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
-//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`]. A
-//! further [`FrontEnd`] has its own port and its own connections.
+//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`].
 
 use crate::access::Gate;
 use crate::clients::ClientServer;
 use crate::connections::{Connections, Context, Role};
-use crate::front_end::{FRONT_ENDS_MAX, FrontEnd, TagClass};
 use crate::handshakes::Step;
 use crate::listener::{FirstFrame, Listener, listen};
 use crate::options::NetOptions;
@@ -42,7 +40,6 @@ pub struct NetTransport {
     listener: Listener,
     peers: PeerNetwork,
     clients: ClientServer,
-    front_ends: Vec<Box<dyn FrontEnd>>,
     ticker: Ticker,
     peer_sent_bytes: u64,
     peer_received_bytes: u64,
@@ -58,22 +55,11 @@ impl NetTransport {
             connections: Connections::new(options.security.tls.clone()),
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone(), Gate::new(admins)),
-            front_ends: Vec::new(),
             peer_sent_bytes: 0,
             peer_received_bytes: 0,
             ticker: Ticker::new(options.heartbeat, options.channel_timeout),
             peers: PeerNetwork::new(options),
         }
-    }
-
-    /// Adds a server for another client protocol, before the transport starts.
-    ///
-    /// # Panics
-    /// If the transport has started, or has 15 further front ends already.
-    pub fn add_front_end(&mut self, front_end: Box<dyn FrontEnd>) {
-        assert!(self.peers.hello().is_none(), "front ends start together with the transport");
-        assert!(self.front_ends.len() < FRONT_ENDS_MAX, "each front end has a class of I/O tags");
-        self.front_ends.push(front_end);
     }
 
     /// Number of connections of any kind, closing ones included.
@@ -215,17 +201,13 @@ impl Transport for NetTransport {
     /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
     /// instead of waiting.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), EngineError> {
-        for address in
-            std::iter::once(self.address.clone()).chain(self.front_ends.iter().map(|f| f.address()))
-        {
-            let (listener, bound) = listen(io, &address)?;
-            let mut foreground = Foreground::new(io);
-            foreground.run(Op::CloseListener { listener })?;
-            drop(foreground.finish());
-            if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
-                let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
-                return Err(EngineError::Listen { address: address.to_string(), why: why.into() });
-            }
+        let (listener, bound) = listen(io, &self.address)?;
+        let mut foreground = Foreground::new(io);
+        foreground.run(Op::CloseListener { listener })?;
+        drop(foreground.finish());
+        if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
+            let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
+            return Err(EngineError::Listen { address: self.address.to_string(), why: why.into() });
         }
         Ok(())
     }
@@ -234,12 +216,6 @@ impl Transport for NetTransport {
         let key = self.connections.tls.as_ref().map(|tls| tls.layers.open_directory(&tls.data_dir));
         self.clients.gate.own_key = key.transpose().map_err(|why| EngineError::Host { why })?;
         let (socket, address) = listen(io, &self.address)?;
-        // Listening waits on the ring, so all sockets listen before the first one accepts.
-        let sockets: Vec<_> =
-            self.front_ends.iter().map(|f| listen(io, &f.address())).collect::<Result<_, _>>()?;
-        for (index, (front_end, (socket, _))) in self.front_ends.iter_mut().zip(sockets).enumerate() {
-            front_end.start(io, socket, TagClass::at(index));
-        }
         self.ticker.start(io.clock().now);
         self.connections.set_shard(hello.shard);
         self.clients.set_port(address.port());
@@ -258,9 +234,7 @@ impl Transport for NetTransport {
 
     fn queues(&self) -> Vec<Queue> {
         let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
-        let mut queues = vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes];
-        queues.extend(self.front_ends.iter().flat_map(|front_end| front_end.queues()));
-        queues
+        vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes]
     }
 
     fn traffic(&self) -> Traffic {
@@ -309,13 +283,7 @@ impl Transport for NetTransport {
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
         self.peers.take_deferred(events);
-        let Some((op, key)) = of_tag(completion.tag) else {
-            let index = TagClass::index_of(completion.tag.value);
-            if let Some(front_end) = index.and_then(|index| self.front_ends.get_mut(index)) {
-                front_end.complete(io, completion, events);
-            }
-            return;
-        };
+        let Some((op, key)) = of_tag(completion.tag) else { return };
         let cx = &mut Context { io, connections: &mut self.connections, events };
         match op {
             NetOp::Recv
@@ -342,7 +310,6 @@ impl Transport for NetTransport {
 
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
         self.peers.take_deferred(events);
-        self.front_ends.iter_mut().for_each(|front_end| front_end.tick(io, events));
         let now = io.clock().now;
         if self.connections.tls.is_some() {
             self.clients.enforce(&mut Context { io, connections: &mut self.connections, events });
@@ -375,7 +342,7 @@ impl Transport for NetTransport {
                 self.clients.deadline(),
             ])?;
         }
-        Some(self.front_ends.iter().filter_map(|front_end| front_end.deadline()).fold(own, Monotonic::min))
+        Some(own)
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
@@ -391,10 +358,7 @@ impl Transport for NetTransport {
     }
 
     fn respond(&mut self, client: ClientRef, response: Response) {
-        match TagClass::index_of(client.connection) {
-            None => self.clients.respond(&mut self.connections, client, response),
-            Some(index) => self.front_ends[index].respond(client, response),
-        }
+        self.clients.respond(&mut self.connections, client, response);
     }
 
     fn flush(&mut self, io: &mut dyn Io) {
@@ -408,7 +372,6 @@ impl Transport for NetTransport {
             Role::Client => self.clients.take_outgoing(key),
             Role::Unidentified | Role::Lingering { .. } | Role::Closed => Pieces::new(),
         });
-        self.front_ends.iter_mut().for_each(|front_end| front_end.flush(io));
     }
 }
 

@@ -4,7 +4,6 @@ mod channels;
 mod clients;
 mod common;
 mod formation;
-mod front_ends;
 mod handles;
 mod hostile;
 mod impostors;

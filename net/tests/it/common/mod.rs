@@ -17,7 +17,7 @@ use tidelog_consensus::{Append, Free, Message};
 use tidelog_io::{ConnId, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_net::client::ClientOptions;
 use tidelog_net::client::wire::{ClientCore, ClientRequest, Done};
-use tidelog_net::internal::{FrontEnd, Limits, NetOptions, NetTransport};
+use tidelog_net::internal::{Limits, NetOptions, NetTransport};
 use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::{
@@ -192,8 +192,6 @@ pub(crate) struct Cluster {
     pub(crate) strangers: BTreeMap<u64, Stranger>,
     pub(crate) limits: Limits,
     pub(crate) channel_timeout: Duration,
-    /// Further front ends for the next node that starts.
-    pub(crate) front_ends: Vec<Box<dyn FrontEnd>>,
     processes: u64,
 }
 
@@ -261,7 +259,6 @@ impl Cluster {
             strangers: BTreeMap::new(),
             limits: Limits::default(),
             channel_timeout: 10 * HEARTBEAT,
-            front_ends: Vec::new(),
             processes: 1000,
         }
     }
@@ -295,7 +292,6 @@ impl Cluster {
         let (own, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
         let mut io = self.world.node(id);
         let mut net = NetTransport::new(options);
-        self.front_ends.drain(..).for_each(|front_end| net.add_front_end(front_end));
         let address = net.start(&mut io, hello).expect("the address is free").expect("it listens");
         net.flush(&mut io);
         self.world.sleep_until(id, net.deadline());
