@@ -439,6 +439,20 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
 mod tests {
     use super::*;
 
+    /// See `docs/formats/envelope.md`.
+    #[test]
+    fn a_log_can_grow_in_answers_and_outcomes() {
+        let log = LogView::of(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
+        let released = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 3, 0, 0, 8, 0];
+        assert_eq!(postcard::to_allocvec(&log.info).unwrap(), released, "a new field belongs in the tail");
+        let answer = Answer::Logs { logs: vec![log.clone(); 2], more: true };
+        let grown = postcard::to_allocvec(&(&answer, vec![5u32, 6])).unwrap();
+        assert_eq!(Answer::decode(&grown), Some(answer));
+        let outcome = crate::Outcome::Log(log);
+        let grown = postcard::to_allocvec(&(&outcome, 5u32)).unwrap();
+        assert_eq!(crate::Outcome::decode(&grown), Some(outcome));
+    }
+
     #[test]
     fn keys_are_listed_by_their_first_bytes() {
         let mut space = Keys::default();

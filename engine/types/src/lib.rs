@@ -11,6 +11,7 @@ mod checksum;
 mod clock;
 mod conditions;
 mod coverage;
+pub mod envelope;
 mod filled;
 mod hash;
 mod ids;

@@ -151,11 +151,9 @@ fn to_bytes(answer: &impl serde::Serialize) -> Vec<u8> {
     postcard::to_allocvec(answer).expect("the answer to an operation has only numbers and names")
 }
 
+/// Ignores the fields that a later release has added at the end (`docs/formats/envelope.md`).
 fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((answer, [])) => Ok(answer),
-        _ => Err(WireError::Field("answer to an operation")),
-    }
+    postcard::from_bytes(bytes).map_err(|_| WireError::Field("answer to an operation"))
 }
 
 /// Most bytes that [`encode_answer`] appends.

@@ -585,3 +585,17 @@ fn a_reason_of_another_version_is_read_as_another() {
         assert_eq!(read, RequestError::unavailable(UnavailableReason::Other, "the node is stopping"));
     }
 }
+
+#[test]
+fn the_settings_in_a_description_can_grow() {
+    let described =
+        Ok(Reply::Described(Box::new(Description { settings_version: 9, ..Description::default() })));
+    let mut answer = Vec::new();
+    wire::encode_answer(&mut answer, 7, &described);
+    assert_eq!((answer[12], &answer[38..50]), (18, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 9, 0, 0][..]));
+    // A later node adds a setting, in the place of the padding.
+    (answer[12], answer[50]) = (19, 5);
+    assert_eq!(wire::answers(&answer).next().unwrap().unwrap().response, described);
+    (answer[12], answer[50]) = (17, 0);
+    assert!(wire::answers(&answer).next().unwrap().is_err(), "a released field is missing");
+}
