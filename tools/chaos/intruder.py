@@ -17,11 +17,12 @@ def requests(name, log, p, lease):
     def plain(kind, *fields):
         return kind, *(*fields, 0, 0, 0, 0)[:4], b''
 
-    def summed(kind, payload, *fields):
-        return kind, *(*fields, 0, 0, 0)[:3], crc(payload), payload
+    def order(*fields):
+        covered = struct.pack('<II', 1, len(encode(*fields))) + encode(*fields)
+        return 57, 0, 0, 0, 0, struct.pack('<I', crc(covered)) + covered
 
     def operate(*fields):
-        return summed(52, encode(*fields), p)
+        return 52, p, 0, 0, crc(encode(*fields)), encode(*fields)
 
     def query(*fields, partition=CORE):
         return 45, partition, 0, 0, crc(encode(*fields)), tidelog.patience() + encode(*fields)
@@ -29,8 +30,8 @@ def requests(name, log, p, lease):
     shape = 1, 0, 0, 0, 0, 1024, 0, 0
     table = {
         'admin': [
-            *(plain(36, p), plain(38, p), plain(39, 1), plain(40, p), plain(43), plain(47, p, 99, 1), plain(54, p), plain(55, p), plain(56)),
-            *(summed(37, struct.pack('<2Q', 1, 1), p, 0, 1), summed(41, b'127.1.0.66:7100', 0, 66), summed(42, struct.pack('<2Q', 99, 1), p, 1, 1)),
+            *(order(0, p), order(3, p, 0), order(5, 1), order(6, p), order(9), order(7, p, 99, 1), plain(54, p), plain(55, p), order(4)),
+            *(order(1, p, 0, 1, 1, 0, 1), order(2, 66, b'127.1.0.66:7100', 0), order(8, p, 1, 1, 99, 1, 1)),
             *(command(5, 1, 1), command(6, 1, 1), command(7, p), command(8, 1), command(9, p, 1, 2), command(23, 1)),
             *(command(28, b'nothing', 0, 1, 8, b''), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
         ],

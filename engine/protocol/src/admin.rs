@@ -1,9 +1,12 @@
 //! An operator's orders to a node or to a replica, and their answers.
+//!
+//! The order of variants and fields is the wire format (`docs/formats/wire.md`). New variants come last.
 
+use crate::{Audited, Permission, Profile};
 use tidelog_types::{Address, Generation, Index, NodeId, PartitionId, Position};
 
 /// An operator's order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Admin {
     /// Take a snapshot of a partition's state machine on the node that is asked.
     Snapshot {
@@ -82,23 +85,34 @@ pub enum Admin {
 }
 
 impl Admin {
-    /// The partition that the order is sent to; none for an order to the node.
-    pub(crate) fn partition(&self) -> Option<PartitionId> {
-        match self {
-            Admin::Snapshot { partition }
-            | Admin::Reconfigure { partition, .. }
-            | Admin::Transfer { partition, .. }
-            | Admin::Forget { partition }
-            | Admin::PrepareRecovery { partition, .. }
-            | Admin::Recover { partition, .. } => Some(*partition),
-            Admin::Admit { .. } => Some(PartitionId::CORE),
-            Admin::AcceptTime | Admin::Drain { .. } | Admin::Raise => None,
-        }
+    /// The rows of [`crate::Request::profile`] for orders.
+    #[inline]
+    pub(crate) fn profile(&self) -> Profile<'static> {
+        use Audited::{Always, Once};
+        let (verb, audited, partition) = match *self {
+            Admin::Snapshot { partition } => ("take a snapshot", Always, Some(partition)),
+            Admin::Reconfigure { partition, .. } => ("change members", Always, Some(partition)),
+            Admin::Admit { .. } => ("admit a node", Once, Some(PartitionId::CORE)),
+            Admin::Transfer { partition, .. } => ("transfer a leadership", Always, Some(partition)),
+            Admin::AcceptTime => ("accept the time", Always, None),
+            Admin::Drain { .. } => ("drain a node", Always, None),
+            Admin::Forget { partition } => ("drop a replica", Always, Some(partition)),
+            Admin::PrepareRecovery { partition, .. } | Admin::Recover { partition, .. } => {
+                ("recover a partition", Always, Some(partition))
+            }
+            Admin::Raise => ("raise the feature level", Always, None),
+        };
+        Profile { verb, permission: Permission::Admin, audited, cost_bytes: 0, partition }
+    }
+
+    /// Whether a decoded order may reach a shard. The frame bounds its lists, and the replica judges them.
+    pub(crate) fn is_valid(&self) -> bool {
+        !matches!(self, Admin::Admit { node: NodeId(0), .. })
     }
 }
 
 /// The answer to an order that was carried out.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum AdminReply {
     /// A snapshot is durable, verified, and marked in the log.

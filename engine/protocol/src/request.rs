@@ -300,16 +300,7 @@ impl Request {
     /// The partition that the request is sent to; none for a request that concerns the node.
     #[inline]
     pub fn partition(&self) -> Option<PartitionId> {
-        match self {
-            Request::Write(write) => Some(write.partition()),
-            Request::Read(
-                Read::Records { partition, .. }
-                | Read::Query { partition, .. }
-                | Read::Export { partition, .. },
-            ) => Some(*partition),
-            Request::Read(Read::Status { .. } | Read::Routes { .. }) => None,
-            Request::Admin(admin) => admin.partition(),
-        }
+        self.profile().partition
     }
 }
 

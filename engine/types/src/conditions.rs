@@ -64,6 +64,7 @@ impl ResourceId {
     }
 
     /// Whether the consistent core grants its tokens.
+    #[inline]
     pub const fn is_named(self) -> bool {
         self.get() >= ResourceId::NAMED_FROM.get()
     }

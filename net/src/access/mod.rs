@@ -10,14 +10,14 @@ mod needs;
 use crate::audit;
 use crate::wire::RefusalCode;
 use core::time::Duration;
-use needs::{Audited, Need, Subject};
+use needs::{Need, Subject};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::Proven;
 use tidelog_metadata::{Account, Command, Fate, Grant, Map, Quota, Right};
-use tidelog_protocol::{Operation, Read, Request, RequestError, UnavailableReason, Write};
+use tidelog_protocol::{Audited, Operation, Read, Request, RequestError, UnavailableReason, Write};
 use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 
 /// A client may be this far ahead of its rate. It then pauses until half of that is left.
@@ -262,7 +262,9 @@ impl Gate {
             | Request::Read(Read::Records { partition, .. }) => {
                 format!("partition {partition}")
             }
-            other => format!("{other:?}"),
+            Request::Write(write) => format!("{write:?}"),
+            Request::Read(read) => format!("{read:?}"),
+            Request::Admin(admin) => format!("{admin:?}"),
         };
         let name = self.map.as_ref().and_then(|map| name_of(&need.subject, map));
         let name = name.map_or(String::new(), |name| format!(" ({})", quoted(name)));

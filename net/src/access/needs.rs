@@ -1,13 +1,13 @@
-//! The table from every request to the right that it needs.
+//! The grants that a request needs: those of its [`Profile`], or of the core's command or query that it carries.
 //!
-//! The matches have no wildcard, so a new request, operation, command or query does not compile until it has a row.
+//! The matches have no wildcard, so a new command or query does not compile until it has a row.
 //! Bytes that are none of these are denied.
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use tidelog_metadata::Right::{self, *};
 use tidelog_metadata::{Command, Query};
-use tidelog_protocol::{Admin, Operation, Read, Request, Write};
-use tidelog_types::{Authority, LogId, PartitionId, ResourceId};
+use tidelog_protocol::{Audited, Permission, Profile, Request};
+use tidelog_types::{LogId, PartitionId};
 
 /// The thing whose name a grant must cover.
 #[derive(Debug)]
@@ -18,17 +18,6 @@ pub(super) enum Subject {
     Name(Vec<u8>),
     Partition(PartitionId),
     Log(LogId),
-}
-
-/// The audit of a request that is allowed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Audited {
-    Never,
-    Always,
-    /// The request is one of many for the same act, which is logged once for each connection.
-    Once,
-    /// The request is an administrative act only if an admin sends it.
-    ForAdmins,
 }
 
 /// A row of the table.
@@ -56,7 +45,7 @@ fn own(verb: &'static str, subject: Subject) -> Need {
 }
 
 fn admin(verb: &'static str) -> Need {
-    Need { verb, rights: &[Right::Admin], subject: Subject::Any, audited: Audited::Always }
+    Need { verb, rights: &[Admin], subject: Subject::Any, audited: Audited::Always }
 }
 
 fn nobody(verb: &'static str) -> Need {
@@ -68,54 +57,20 @@ fn named(name: impl Into<Vec<u8>>) -> Subject {
 }
 
 pub(super) fn of_request(request: &Request) -> Need {
-    let log = request.partition().map_or(Subject::Any, Subject::Partition);
-    match request {
-        Request::Write(Write::Command { command }) => {
-            Command::decode(command).map_or(nobody("send this command"), of_command)
-        }
-        Request::Read(Read::Query { partition: PartitionId::CORE, query, .. }) => {
-            Query::decode(query).map_or(nobody("send this query"), of_query)
-        }
-        Request::Read(Read::Records { partition: PartitionId::CORE, .. }) => {
-            Need { audited: Audited::Once, ..admin("read the log of the core") }
-        }
-        Request::Write(Write::Append { conditions, .. }) => {
-            match conditions.and_then(|it| it.fence).map(|it| it.resource) {
-                // Its writer chooses the token, and can shut all others out.
-                Some(own) if !own.is_named() && own != ResourceId::WRITER => {
-                    need("append under a numbered fence", &[OwnLogs], log)
-                }
-                Some(_) | None => need("append", &[AppendLogs], log),
-            }
-        }
-        Request::Write(Write::OpenSession { .. }) => need("open a session", &[AppendLogs], log),
-        Request::Read(Read::Records { .. }) => need("read", &[ReadLogs], log),
-        Request::Read(Read::Query { .. }) => need("query a state", &[ReadLogs], log),
-        Request::Write(Write::Operate { operation, .. }) => match operation {
-            Operation::Describe => need("describe a log", SEE_LOG, log),
-            Operation::SetCursor { by: Authority::Force, .. } => own("set a cursor", log),
-            Operation::SetCursor { .. } => need("set a cursor", &[OwnLogs], log),
-            Operation::DeleteCursor { .. } => own("delete a cursor", log),
-            Operation::Trim { .. } => own("trim", log),
-            Operation::Seal { .. } => own("seal", log),
-            Operation::TakeOver { .. } => own("take over", log),
-            Operation::CloseSession { .. } => need("close a session", &[AppendLogs], log),
-            Operation::BeginEra(_) => admin("begin an era"),
-        },
-        Request::Read(Read::Routes { .. }) => need("ask for routes", ANY, Subject::Any),
-        Request::Read(Read::Status { .. }) => need("ask for the status", &[Observe], Subject::Any),
-        Request::Read(Read::Export { .. }) => Need { audited: Audited::Once, ..admin("back up") },
-        Request::Write(Write::Import { .. }) => Need { audited: Audited::Once, ..admin("restore") },
-        Request::Admin(Admin::Admit { .. }) => Need { audited: Audited::Once, ..admin("admit a node") },
-        Request::Admin(Admin::Snapshot { .. }) => admin("take a snapshot"),
-        Request::Admin(Admin::Reconfigure { .. }) => admin("change members"),
-        Request::Admin(Admin::Transfer { .. }) => admin("transfer a leadership"),
-        Request::Admin(Admin::AcceptTime) => admin("accept the time"),
-        Request::Admin(Admin::Drain { .. }) => admin("drain a node"),
-        Request::Admin(Admin::Forget { .. }) => admin("drop a replica"),
-        Request::Admin(Admin::PrepareRecovery { .. } | Admin::Recover { .. }) => admin("recover a partition"),
-        Request::Admin(Admin::Raise) => admin("raise the feature level"),
-    }
+    let Profile { verb, permission, audited, partition, .. } = request.profile();
+    let log = partition.map_or(Subject::Any, Subject::Partition);
+    let (rights, subject): (&[Right], _) = match permission {
+        Permission::Any => (ANY, Subject::Any),
+        Permission::Observe => (&[Observe], Subject::Any),
+        Permission::SeeLog => (SEE_LOG, log),
+        Permission::ReadLog => (&[ReadLogs], log),
+        Permission::AppendLog => (&[AppendLogs], log),
+        Permission::OwnLog => (&[OwnLogs], log),
+        Permission::Admin => (&[Admin], Subject::Any),
+        Permission::OfCommand(command) => return Command::decode(command).map_or(nobody(verb), of_command),
+        Permission::OfQuery(query) => return Query::decode(query).map_or(nobody(verb), of_query),
+    };
+    Need { verb, rights, subject, audited }
 }
 
 /// The core also checks that a lease is the client's own.
@@ -180,6 +135,6 @@ fn of_query(query: Query) -> Need {
         Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Progress(_) | Query::Fates(_) => {
             need("see the partition map", &[Observe], Subject::Any)
         }
-        Query::Accounts(_) => need("list rights and quotas", &[Right::Admin], Subject::Any),
+        Query::Accounts(_) => need("list rights and quotas", &[Admin], Subject::Any),
     }
 }

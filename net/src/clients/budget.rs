@@ -6,12 +6,11 @@
 //! flight. A bound that is too small therefore slows clients down and never stops them. The server
 //! decides which client goes on first.
 
-use crate::wire::{FrameHeader, FrameKind, STATUS_PARTITIONS_MAX, waits_long};
+use crate::wire::{FrameHeader, FrameKind, waits_long};
+use tidelog_protocol::STATUS_CHARGE;
 use tidelog_types::Import;
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 
-/// Bytes that a status counts for while it is in flight: a KiB for each partition.
-pub(crate) const STATUS_CHARGE: usize = (STATUS_PARTITIONS_MAX as usize) << 10;
 /// Least bytes that an answer counts for.
 pub(crate) const ANSWER_BYTES: usize = 64;
 

@@ -4,7 +4,7 @@
 //! sent: the node stops reading from a client that does not read its answers. Small answers that are queued
 //! together are sent in one frame.
 
-use super::budget::{ANSWER_BYTES, Held, STATUS_CHARGE};
+use super::budget::{ANSWER_BYTES, Held};
 use crate::wire::{
     ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_status,
     records_head,
@@ -14,11 +14,9 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
 use tidelog_io::Pieces;
-use tidelog_protocol::{
-    Admin, Operation, Read, Reply, Request, RequestError, Response, UnavailableReason, Until, Write,
-};
-use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
-use tidelog_types::{Import, Monotonic, PartitionId, SessionKey};
+use tidelog_protocol::{Read, Reply, Request, RequestError, Response, UnavailableReason, Write};
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
 /// The most sessions that a connection remembers, unless the limit of one partition is higher.
 const OPENED_MAX: usize = 4096;
@@ -168,40 +166,7 @@ impl ClientConnection {
 
     /// Bytes that a request counts for until it is answered.
     fn charge(request: &Request) -> usize {
-        ANSWER_BYTES
-            + match request {
-                Request::Write(Write::Append { .. } | Write::Command { .. } | Write::Import { .. }) => {
-                    request.written_bytes()
-                }
-                Request::Read(Read::Export { .. }) => Import::PIECE_BYTES,
-                Request::Write(Write::Operate { operation: Operation::Describe, .. }) => RESULT_BYTES_MAX,
-                Request::Write(Write::OpenSession { .. } | Write::Operate { .. })
-                | Request::Admin(
-                    Admin::Snapshot { .. }
-                    | Admin::Reconfigure { .. }
-                    | Admin::Admit { .. }
-                    | Admin::Transfer { .. }
-                    | Admin::Forget { .. }
-                    | Admin::PrepareRecovery { .. }
-                    | Admin::Recover { .. }
-                    | Admin::Raise
-                    | Admin::AcceptTime
-                    | Admin::Drain { .. },
-                ) => 0,
-                // A waiting read may wait long, and holds no memory meanwhile.
-                Request::Read(Read::Records { wait_policy, .. }) if wait_policy.until != Until::Fresh => 0,
-                Request::Read(Read::Records { bytes_max, .. }) => {
-                    (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX)
-                }
-                Request::Read(Read::Query { wait_policy, query, .. })
-                    if wait_policy.until == Until::Answered =>
-                {
-                    query.len()
-                }
-                Request::Read(Read::Query { query, .. }) => query.len() + RESULT_BYTES_MAX,
-                Request::Read(Read::Status { .. }) => STATUS_CHARGE,
-                Request::Read(Read::Routes { .. }) => RESULT_BYTES_MAX,
-            }
+        ANSWER_BYTES + request.profile().cost_bytes
     }
 
     /// Accepts a request and returns its number on this node.

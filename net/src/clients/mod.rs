@@ -605,18 +605,9 @@ fn is_request(kind: FrameKind) -> bool {
             | FrameKind::Export
             | FrameKind::Import
             | FrameKind::Status
-            | FrameKind::Snapshot
-            | FrameKind::Reconfigure
-            | FrameKind::Admit
-            | FrameKind::Transfer
-            | FrameKind::Forget
-            | FrameKind::PrepareRecovery
-            | FrameKind::Recover
-            | FrameKind::Raise
+            | FrameKind::Admin
             | FrameKind::Routes
             | FrameKind::Query
-            | FrameKind::AcceptTime
-            | FrameKind::Drain
     )
 }
 
@@ -637,8 +628,7 @@ mod tests {
     fn ask(rig: &mut Rig, server: &mut ClientServer, key: Key, requests: u64) {
         let mut frames = Vec::new();
         for number in 1..=requests {
-            let (kind, fields) = wire::request_head(number, &Request::Admin(Admin::Raise));
-            wire::put_frame(&mut frames, kind, fields, &[]);
+            frames.extend(wire::encode_request(number, &Request::Admin(Admin::Raise)));
         }
         rig.receive(key, &frames);
         server.read(&mut rig.cx(), key);

@@ -73,6 +73,14 @@ fn mend_frames(data: &[u8]) -> Vec<u8> {
         let Some(body) = rest.split_off_mut(..header.frame_bytes() - head.len()) else { break };
         let (meta, payload) = body.split_at_mut(header.meta_padded());
         let mut payload = &mut payload[..header.payload_len as usize];
+        let envelope = match header.kind {
+            Hello => &mut meta[..header.meta_len as usize],
+            Admin => &mut *payload,
+            _ => &mut [],
+        };
+        if let Some((crc, covered)) = envelope.split_first_chunk_mut() {
+            *crc = crc32c::crc32c(covered).to_le_bytes();
+        }
         header.meta_crc = crc32c::crc32c(meta);
         if matches!(header.kind, Read | Query)
             && let Some(policy) = payload.split_off_mut(..64)
@@ -82,7 +90,7 @@ fn mend_frames(data: &[u8]) -> Vec<u8> {
         }
         if matches!(
             header.kind,
-            AppendRequest | AppendIf | Command | Operate | Query | Reconfigure | Admit | Recover
+            AppendRequest | AppendIf | Command | Operate | Query
         ) {
             header.fields[4] = header.fields[4] >> 32 << 32 | u64::from(crc32c::crc32c(payload));
         }

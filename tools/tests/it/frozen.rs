@@ -1,4 +1,5 @@
-//! Every build must restore the backup of version 0.1, understand its clients' frames, and refuse its directories and peers.
+//! Every build must restore the backup of version 0.1, understand its clients' frames, and refuse its directories, its peers
+//! and its operators' orders.
 //!
 //! `tools/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
 
@@ -13,7 +14,11 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use tidelog::internal::request::{Read, Reply, Request, Write};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
+use tidelog_types::u32_at;
 
+/// Version 0.1 had a kind of frame and a code of an answer for each order. They must not get another meaning.
+const RETIRED_KINDS: [u8; 10] = [36, 37, 38, 39, 40, 41, 42, 43, 47, 56];
+const RETIRED_ANSWERS: [u8; 8] = [3, 5, 6, 7, 8, 9, 12, 15];
 const NODES: [&str; 2] = ["data1", "data2"];
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -172,15 +177,21 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
             parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
         }
         FrameKind::Answers => {
-            let mut again = Vec::new();
-            for answer in wire::answers(meta) {
-                let answer = answer?;
+            let mut rest = meta;
+            while !rest.is_empty() {
+                let bytes = rest.split_off(..32 + (u32_at(rest, 12) as usize).next_multiple_of(8)).unwrap();
+                let answer = wire::answers(bytes).next().unwrap();
+                if RETIRED_ANSWERS.contains(&bytes[8]) {
+                    assert!(answer.is_err(), "{answer:?}");
+                    continue;
+                }
+                let (answer, mut again) = (answer?, Vec::new());
                 wire::encode_answer(&mut again, answer.number, &answer.response);
+                assert_eq!(again, bytes);
                 if let Ok(Reply::Appended { offsets, .. }) = answer.response {
                     parts.push(format!("appended {}..{}", offsets.start, offsets.end));
                 }
             }
-            assert_eq!(again, meta);
         }
         FrameKind::Records => {
             if let Ok(Reply::Records(read)) = wire::decode_records(header, meta, payload)?.response {
@@ -216,8 +227,8 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
 /// Kinds of frames, and content, that the lines `TALK` of the script cause.
 const TALK: &str = "Hello, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
     AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
-    Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, Snapshot, Transfer, \
-    Drain, AcceptTime, Admit, Query, Routes, Operate, Export, Import, Forget, PrepareRecovery, Recover";
+    Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, \
+    Query, Routes, Operate, Export, Import, retired";
 
 #[test]
 fn the_frames_of_each_release_are_understood() {
@@ -226,6 +237,12 @@ fn the_frames_of_each_release_are_understood() {
         for path in entries(&release.dir.path().join("frames")) {
             let mut stream = &fs::read(&path).unwrap()[..];
             while !stream.is_empty() {
+                if RETIRED_KINDS.contains(&stream[9]) {
+                    assert_eq!(FrameHeader::decode(stream), Err(WireError::Kind(stream[9])));
+                    stream = &stream[wire::HEADER_BYTES + wire::padded(u32_at(stream, 20) as usize)..];
+                    found.insert("retired".to_owned());
+                    continue;
+                }
                 let header = FrameHeader::decode(stream).unwrap().expect("a whole header");
                 let frame = stream.split_off(..header.frame_bytes()).expect("a whole frame");
                 let parts = content(&header, frame).unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));

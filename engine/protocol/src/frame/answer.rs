@@ -4,7 +4,7 @@ use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
 use super::reason::Reason;
 use super::{FrameHeader, WireError, routes};
-use crate::{AdminReply, Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
+use crate::{Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -33,7 +33,6 @@ pub struct Answer {
 pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     use RequestError as E;
     let session;
-    let size;
     let table;
     let reason_text = |why| cut(why, TEXT_BYTES_MAX as usize).as_bytes();
     let micros = |d: &Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
@@ -57,17 +56,10 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
             session = id.0.to_le_bytes();
             (2, p.index.0, p.generation.0, &session)
         }
-        Ok(Reply::Admin(AdminReply::Snapshot { covered: p, bytes })) => {
-            size = bytes.to_le_bytes();
-            (3, p.index.0, p.generation.0, &size)
+        Ok(Reply::Admin(reply)) => {
+            table = to_bytes(reply);
+            (67, 0, 0, &table)
         }
-        Ok(Reply::Admin(AdminReply::Reconfigured { position: p })) => (5, p.index.0, p.generation.0, &[]),
-        Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) => (6, leader.0, generation.0, &[]),
-        Ok(Reply::Admin(AdminReply::Drained { leads })) => (7, *leads, 0, &[]),
-        Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) => (15, step_ms.cast_unsigned(), 0, &[]),
-        Ok(Reply::Admin(AdminReply::Forgotten)) => (8, 0, 0, &[]),
-        Ok(Reply::Admin(AdminReply::Prepared)) => (12, 0, 0, &[]),
-        Ok(Reply::Admin(AdminReply::Raised { level })) => (9, u64::from(*level), 0, &[]),
         Ok(Reply::Answer { answer }) => {
             assert!(
                 answer.len() <= RESULT_BYTES_MAX,
@@ -174,14 +166,14 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
     let (words, extra_max) = match code {
         1 => (2, OFFSET_BYTES),
         4 => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
-        5 | 6 | 17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
+        17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
         33 => (2, TEXT_BYTES_MAX as usize),
         50 => (0, TEXT_BYTES_MAX as usize),
-        2 | 3 => (2, 8),
+        2 => (2, 8),
         11 => (2, RESULT_BYTES_MAX),
-        10 | 64..=66 => (0, RESULT_BYTES_MAX),
+        10 | 64..=67 => (0, RESULT_BYTES_MAX),
         16 | 28 | 29 | 34 | 48 => (1, TEXT_BYTES_MAX as usize),
-        7 | 9 | 15 | 18 | 19 | 22 | 26 | 32 | 40 | 41 | 43 | 44 | 49 => (1, 0),
+        18 | 19 | 22 | 26 | 32 | 40 | 41 | 43 | 44 | 49 => (1, 0),
         _ => (0, 0),
     };
     if (words < 1 && a != 0)
@@ -205,19 +197,10 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         64 => Ok(Reply::Bounds(from_bytes(extra)?)),
         65 => Ok(Reply::TakenOver(from_bytes(extra)?)),
         66 => Ok(Reply::Described(from_bytes(extra)?)),
+        67 => Ok(Reply::Admin(from_bytes(extra)?)),
         2 => Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position }),
-        5 => Ok(Reply::Admin(AdminReply::Reconfigured { position })),
-        6 => Ok(Reply::Admin(AdminReply::Transferred { leader: NodeId(a), generation: Generation(b) })),
-        7 => Ok(Reply::Admin(AdminReply::Drained { leads: a })),
-        15 => Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms: a.cast_signed() })),
-        8 => Ok(Reply::Admin(AdminReply::Forgotten)),
-        12 => Ok(Reply::Admin(AdminReply::Prepared)),
-        9 => Ok(Reply::Admin(AdminReply::Raised {
-            level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))?,
-        })),
         10 => Ok(Reply::Answer { answer: Bytes::copy_from_slice(extra) }),
         11 => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
-        3 => Ok(Reply::Admin(AdminReply::Snapshot { covered: position, bytes: Reader::new(extra).u64()? })),
         16 => Err(E::NotLeader {
             hint: (a != 0).then_some(NodeId(a)),
             address: if extra.is_empty() { None } else { Some(text(extra, "leader's address")?) },

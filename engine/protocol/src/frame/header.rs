@@ -55,32 +55,12 @@ pub enum FrameKind {
     Read = 34,
     /// Ask for the state of the node.
     Status = 35,
-    /// Take a snapshot.
-    Snapshot = 36,
-    /// Change the members of a partition.
-    Reconfigure = 37,
-    /// Transfer leadership.
-    Transfer = 38,
-    /// Drain a node, or end the drain.
-    Drain = 39,
-    /// Confirm the node's wall clock.
-    AcceptTime = 56,
-    /// Drop a replica that is no longer a member.
-    Forget = 40,
-    /// Make a waiting node a member.
-    Admit = 41,
-    /// Recover a partition that has lost its quorum.
-    Recover = 42,
-    /// Raise the feature level.
-    Raise = 43,
     /// Append one batch if conditions hold.
     AppendIf = 44,
     /// Query a state machine.
     Query = 45,
     /// Ask for the nodes and the leaders.
     Routes = 46,
-    /// Persist a generation in preparation for a recovery.
-    PrepareRecovery = 47,
     /// Give the consistent core a command.
     Command = 51,
     /// Change or describe the state of a partition.
@@ -91,6 +71,8 @@ pub enum FrameKind {
     Export = 54,
     /// Append entries of a backup.
     Import = 55,
+    /// Carry out an operator's order.
+    Admin = 57,
     /// Small answers.
     Answers = 48,
     /// Records that were read.
@@ -117,24 +99,15 @@ impl FrameKind {
             33 => K::OpenSession,
             34 => K::Read,
             35 => K::Status,
-            36 => K::Snapshot,
-            37 => K::Reconfigure,
-            38 => K::Transfer,
-            39 => K::Drain,
-            56 => K::AcceptTime,
-            40 => K::Forget,
-            41 => K::Admit,
-            42 => K::Recover,
-            43 => K::Raise,
             44 => K::AppendIf,
             45 => K::Query,
             46 => K::Routes,
-            47 => K::PrepareRecovery,
             51 => K::Command,
             52 => K::Operate,
             53 => K::Cancel,
             54 => K::Export,
             55 => K::Import,
+            57 => K::Admin,
             48 => K::Answers,
             49 => K::Records,
             50 => K::StatusAnswer,
@@ -150,24 +123,12 @@ impl FrameKind {
             K::Refused | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append => (META_BYTES_MAX, APPEND_BYTES_MAX as u32),
             K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
-            K::Keepalive
-            | K::Cancel
-            | K::Export
-            | K::OpenSession
-            | K::Status
-            | K::Snapshot
-            | K::Transfer
-            | K::Drain
-            | K::AcceptTime
-            | K::Forget
-            | K::Routes
-            | K::Raise
-            | K::PrepareRecovery => (0, 0),
+            K::Keepalive | K::Cancel | K::Export | K::OpenSession | K::Status | K::Routes => (0, 0),
             K::Import => (0, record_bytes(PAYLOAD_BYTES_MAX, true) as u32),
             K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (CONDITIONS_BYTES as u32, PAYLOAD_BYTES_MAX as u32),
-            K::Operate | K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
+            K::Operate | K::Admin => (0, TEXT_BYTES_MAX),
             K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::StatusAnswer => (STATUS_BYTES_MAX, 0),

@@ -7,13 +7,14 @@
 //! # Examples
 //! A request becomes a frame, and is read back:
 //! ```
-//! use tidelog_protocol::{Admin, Request};
+//! use tidelog_protocol::{Read, Request};
 //! use tidelog_protocol::frame::{FrameHeader, decode_request, encode_request};
 //! use tidelog_types::PartitionId;
-//! let bytes = encode_request(7, &Request::Admin(Admin::Snapshot { partition: PartitionId(3) }));
+//! let bytes = encode_request(7, &Request::Read(Read::Routes { around: PartitionId(3) }));
 //! let header = FrameHeader::decode(&bytes)?.expect("a whole header");
 //! let call = decode_request(&header, &[], Default::default())?;
-//! assert_eq!((call.number, call.request.partition()), (7, Some(PartitionId(3))));
+//! assert_eq!(call.number, 7);
+//! assert!(matches!(call.request, Request::Read(Read::Routes { around: PartitionId(3) })));
 //! # Ok::<(), tidelog_protocol::frame::WireError>(())
 //! ```
 
@@ -90,6 +91,9 @@ pub enum WireError {
         /// The limit.
         max: u32,
     },
+    /// The envelope in a frame is not valid.
+    #[error("envelope of a frame: {0}")]
+    Envelope(#[from] tidelog_types::envelope::EnvelopeError),
     /// A field is out of its bounds.
     #[error("{0} out of bounds")]
     Field(&'static str),

@@ -10,10 +10,12 @@ use crate::{
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
-    Address, At, Authority, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
-    PrincipalId, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    At, Authority, BatchHead, Era, Fence, Generation, Index, Offset, PartitionId, Position, PrincipalId,
+    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef, SessionTerms, envelope,
 };
 
+/// The version of the envelope of an order.
+const ADMIN_VERSION: u32 = 1;
 /// The end of a read that has none.
 const NO_END: u64 = u64::MAX;
 /// The highest count of records that a frame can name. A node refuses such a batch as too large.
@@ -67,9 +69,6 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Read(Read::Status { first, partitions_max }) => {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
         }
-        Request::Admin(Admin::Snapshot { partition }) => {
-            (FrameKind::Snapshot, [number, partition.0, 0, 0, 0])
-        }
         Request::Write(Write::Import { partition, .. }) => {
             (FrameKind::Import, [number, partition.0, 0, 0, 0])
         }
@@ -80,36 +79,12 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             };
             (FrameKind::Export, [number, partition.0, end.0, name, piece])
         }
+        Request::Admin(_) => (FrameKind::Admin, [number, 0, 0, 0, 0]),
         Request::Read(Read::Routes { around }) => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
-        Request::Admin(Admin::Forget { partition }) => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
-        Request::Admin(Admin::PrepareRecovery { partition, generation, chosen }) => {
-            (FrameKind::PrepareRecovery, [number, partition.0, generation.0, chosen.0, 0])
-        }
-        Request::Admin(Admin::Recover { partition, end, prepared, kept }) => {
-            let crc = tidelog_types::checksum(&recovery(*prepared, kept));
-            (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, u64::from(crc)])
-        }
-        Request::Admin(Admin::Raise) => (FrameKind::Raise, [number, 0, 0, 0, 0]),
         Request::Read(Read::Query { partition, level, query, wait_policy }) => {
             let crc = tidelog_types::checksum(query);
             let codes = level_code(*level) | until_code(wait_policy.until) << 8;
             (FrameKind::Query, [number, partition.0, codes, 0, u64::from(crc)])
-        }
-        Request::Admin(Admin::AcceptTime) => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
-        Request::Admin(Admin::Drain { drained }) => {
-            (FrameKind::Drain, [number, u64::from(*drained), 0, 0, 0])
-        }
-        Request::Admin(Admin::Reconfigure { partition, expect, voters, .. }) => {
-            let crc = tidelog_types::checksum(&request_payload(request));
-            (FrameKind::Reconfigure, [number, partition.0, expect.0, voters.len() as u64, u64::from(crc)])
-        }
-        Request::Admin(Admin::Admit { node, replace, .. }) => {
-            let crc = tidelog_types::checksum(&request_payload(request));
-            let fields = [number, 0, node.0, u64::from(*replace), u64::from(crc)];
-            (FrameKind::Admit, fields)
-        }
-        Request::Admin(Admin::Transfer { partition, to }) => {
-            (FrameKind::Transfer, [number, partition.0, to.map_or(0, |node| node.0), 0, 0])
         }
     }
 }
@@ -122,18 +97,14 @@ pub fn request_payload(request: &Request) -> Bytes {
         Request::Write(Write::Command { command: bytes } | Write::Import { entries: bytes, .. }) => {
             bytes.clone()
         }
-        Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
-            [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
-        }
-        Request::Admin(Admin::Recover { prepared, kept, .. }) => recovery(*prepared, kept).into(),
         Request::Read(Read::Query { level, wait_policy, query, .. }) => {
             [&wait_policy_bytes(*level, *wait_policy, None)[..], query].concat().into()
         }
-        Request::Admin(Admin::Admit { address, .. }) => address.to_string().into(),
         Request::Read(Read::Records { from, level, wait_policy, .. }) => {
             let era = if let Start::At(at) = from { at.era } else { None };
             wait_policy_bytes(*level, *wait_policy, era).into()
         }
+        Request::Admin(admin) => envelope::encode(ADMIN_VERSION, admin).into(),
         _ => Bytes::new(),
     }
 }
@@ -300,34 +271,6 @@ fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy, 
     Ok((level, WaitPolicy { time: Duration::from_micros(time), until }, era))
 }
 
-fn members(voters: &[NodeId], learners: &[NodeId]) -> Vec<u8> {
-    voters.iter().chain(learners).flat_map(|node| node.0.to_le_bytes()).collect()
-}
-
-fn recovery(prepared: Generation, kept: &[NodeId]) -> Vec<u8> {
-    [&prepared.0.to_le_bytes()[..], &members(kept, &[])].concat()
-}
-
-fn decode_members(payload: &[u8], voters: u64, crc: u64) -> Result<(Vec<NodeId>, Vec<NodeId>), WireError> {
-    let (numbers, rest) = payload.as_chunks::<8>();
-    let mut nodes: Vec<NodeId> = numbers.iter().map(|number| NodeId(u64::from_le_bytes(*number))).collect();
-    let voters = usize::try_from(voters).ok().filter(|voters| *voters <= nodes.len());
-    match voters {
-        Some(voters) if rest.is_empty() && u64::from(tidelog_types::checksum(payload)) == crc => {
-            let learners = nodes.split_off(voters);
-            Ok((nodes, learners))
-        }
-        _ => Err(WireError::Field("members")),
-    }
-}
-
-fn decode_address(payload: &[u8], crc: u64) -> Result<Address, WireError> {
-    let address = core::str::from_utf8(payload).ok().and_then(|text| text.parse().ok());
-    address
-        .filter(|_| u64::from(tidelog_types::checksum(payload)) == crc)
-        .ok_or(WireError::Field("address of a node"))
-}
-
 /// Reads a request from its frame. The payload is not checked against its checksum.
 ///
 /// # Errors
@@ -396,7 +339,6 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             let partitions_max = u32::try_from(asked).map_err(|_| WireError::Field("count of a status"))?;
             Request::Read(Read::Status { first: partition, partitions_max })
         }
-        FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Admin(Admin::Snapshot { partition }),
         FrameKind::Import if [a, b, c] == [0; 3] => {
             Request::Write(Write::Import { partition, entries: payload })
         }
@@ -405,8 +347,6 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             Request::Read(Read::Export { partition, end: Offset(a), part })
         }
         FrameKind::Routes if [a, b, c] == [0; 3] => Request::Read(Read::Routes { around: partition }),
-        FrameKind::Forget if [a, b, c] == [0; 3] => Request::Admin(Admin::Forget { partition }),
-        FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Admin(Admin::Raise),
         FrameKind::Query if b == 0 => {
             let wrong = WireError::Field("question");
             let head = payload.get(..WAIT_POLICY_BYTES).ok_or(wrong)?;
@@ -417,50 +357,20 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
             }
             Request::Read(Read::Query { partition, level, wait_policy, query })
         }
-        FrameKind::PrepareRecovery if c == 0 => {
-            Request::Admin(Admin::PrepareRecovery { partition, generation: Generation(a), chosen: NodeId(b) })
-        }
-        FrameKind::Recover => {
-            let (first, kept) = decode_members(&payload, 1, c)?;
-            let prepared = Generation(first.first().map_or(0, |number| number.0));
-            Request::Admin(Admin::Recover {
-                partition,
-                end: Position::new(Index(a), Generation(b)),
-                prepared,
-                kept,
-            })
-        }
-        FrameKind::Reconfigure => {
-            let (voters, mut learners) = decode_members(&payload, b, c)?;
-            let force = learners.pop().filter(|last| last.0 <= 1).ok_or(WireError::Field("members"))?.0 == 1;
-            Request::Admin(Admin::Reconfigure { partition, expect: Index(a), voters, learners, force })
-        }
-        FrameKind::Admit if partition.0 == 0 && a != 0 && b <= 1 => {
-            let address = decode_address(&payload, c)?;
-            Request::Admin(Admin::Admit { node: NodeId(a), address, replace: b == 1 })
-        }
-        FrameKind::AcceptTime if [partition.0, a, b, c] == [0; 4] => Request::Admin(Admin::AcceptTime),
-        FrameKind::Drain if partition.0 <= 1 && [a, b, c] == [0; 3] => {
-            Request::Admin(Admin::Drain { drained: partition.0 == 1 })
-        }
-        FrameKind::Transfer if [b, c] == [0; 2] => {
-            Request::Admin(Admin::Transfer { partition, to: (a != 0).then_some(NodeId(a)) })
+        FrameKind::Admin if [partition.0, a, b, c] == [0; 4] => {
+            match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
+                (admin, []) if admin.is_valid() => Request::Admin(admin),
+                _ => return Err(WireError::Field("order")),
+            }
         }
         FrameKind::Operate
         | FrameKind::Command
         | FrameKind::Status
-        | FrameKind::Snapshot
+        | FrameKind::Admin
         | FrameKind::Export
         | FrameKind::Import
-        | FrameKind::Forget
         | FrameKind::Routes
-        | FrameKind::PrepareRecovery
-        | FrameKind::Query
-        | FrameKind::Raise
-        | FrameKind::Transfer
-        | FrameKind::Admit
-        | FrameKind::AcceptTime
-        | FrameKind::Drain => {
+        | FrameKind::Query => {
             return Err(WireError::Field("unused fields of a request"));
         }
         other => return Err(WireError::Unexpected(other)),

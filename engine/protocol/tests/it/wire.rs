@@ -8,8 +8,8 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    Admin, Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason, Level,
-    Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start,
+    Admin, AdminReply, Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason,
+    Level, Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start,
     TakenOver, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -598,4 +598,65 @@ fn the_settings_in_a_description_can_grow() {
     assert_eq!(wire::answers(&answer).next().unwrap().unwrap().response, described);
     (answer[12], answer[50]) = (17, 0);
     assert!(wire::answers(&answer).next().unwrap().is_err(), "a released field is missing");
+}
+
+fn decode_order(body: &[u8]) -> Result<Request, WireError> {
+    let covered = [&[1, 0, 0, 0, body.len() as u8, 0, 0, 0], body].concat();
+    let payload = [&crc(&covered).to_le_bytes()[..], &covered].concat();
+    let header = FrameHeader::new(FrameKind::from_code(57).unwrap(), [7, 0, 0, 0, 0]);
+    wire::decode_request(&header, &[], payload.into()).map(|call| call.request)
+}
+
+#[test]
+fn orders_have_the_documented_bytes() {
+    let (partition, node, generation) = (PartitionId(20), NodeId(21), Generation(22));
+    let end = Position::new(Index(23), Generation(24));
+    let (voters, learners) = (vec![node], Vec::new());
+    let orders: [(Admin, &[u8]); 10] = [
+        (Admin::Snapshot { partition }, &[0, 20]),
+        (
+            Admin::Reconfigure { partition, expect: end.index, voters, learners, force: true },
+            &[1, 20, 23, 1, 21, 0, 1],
+        ),
+        (Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true }, b"\x02\x15\x03a:1\x01"),
+        (Admin::Transfer { partition, to: Some(node) }, &[3, 20, 1, 21]),
+        (Admin::AcceptTime, &[4]),
+        (Admin::Drain { drained: true }, &[5, 1]),
+        (Admin::Forget { partition }, &[6, 20]),
+        (Admin::PrepareRecovery { partition, generation, chosen: node }, &[7, 20, 22, 21]),
+        (
+            Admin::Recover { partition, end, prepared: generation, kept: vec![node] },
+            &[8, 20, 23, 24, 22, 1, 21],
+        ),
+        (Admin::Raise, &[9]),
+    ];
+    for (order, body) in orders {
+        assert_eq!(format!("{:?}", decode_order(body).unwrap()), format!("{:?}", Request::Admin(order)));
+        assert!(decode_order(&[body, &[1]].concat()).is_err(), "an order has no tail");
+    }
+    // An unknown order, a flag of 2, the node 0, an address without a port.
+    for body in [&[99][..], &[5, 2], b"\x02\x00\x03a:1\x01", b"\x02\x15\x01a\x01"] {
+        assert!(decode_order(body).is_err(), "{body:?}");
+    }
+}
+
+#[test]
+fn the_answers_to_orders_have_the_documented_bytes() {
+    let position = Position::new(Index(20), Generation(21));
+    let replies: [(AdminReply, &[u8]); 8] = [
+        (AdminReply::Snapshot { covered: position, bytes: 22 }, &[0, 20, 21, 22]),
+        (AdminReply::Reconfigured { position }, &[1, 20, 21]),
+        (AdminReply::Transferred { leader: NodeId(20), generation: Generation(21) }, &[2, 20, 21]),
+        (AdminReply::Drained { leads: 20 }, &[3, 20]),
+        (AdminReply::TimeAccepted { step_ms: -2 }, &[4, 3]),
+        (AdminReply::Forgotten, &[5]),
+        (AdminReply::Prepared, &[6]),
+        (AdminReply::Raised { level: 20 }, &[7, 20]),
+    ];
+    for (reply, extra) in replies {
+        let (response, mut answer) = (Ok(Reply::Admin(reply)), Vec::new());
+        wire::encode_answer(&mut answer, 7, &response);
+        assert_eq!((answer[8], &answer[32..][..u32_at(&answer, 12) as usize]), (67, extra));
+        assert_eq!(wire::answers(&answer).next().unwrap().unwrap().response, response);
+    }
 }
