@@ -316,7 +316,7 @@ pub enum Output {
 /// least one.
 ///
 /// The file system's own id is left out: some derive it from the device's number, which a reboot may change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Place {
     /// The inode number. A file system may reuse it after the file is removed.
     pub inode: u64,

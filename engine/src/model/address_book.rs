@@ -11,7 +11,6 @@
 
 mod file;
 
-pub use file::{put_statement, read_statement};
 pub use tidelog_metadata::{Stated, Statement};
 
 use crate::model::bootstrap::Hello;

@@ -22,7 +22,7 @@ use crate::model::openings::{Contradiction, Opening};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
 /// One voter of the cluster, as fixed at bootstrap.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Member {
     /// Configured id.
     pub node: NodeId,
@@ -31,7 +31,7 @@ pub struct Member {
 }
 
 /// The cluster's id and initial members, as fixed at bootstrap.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Bootstrapped {
     /// Random name of the cluster.
     pub cluster: ClusterId,
@@ -43,7 +43,7 @@ pub struct Bootstrapped {
 ///
 /// The handshake compares only the values that must agree permanently. Others, such as `heartbeat_ms`, are exchanged
 /// here and checked where they matter.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Hello {
     /// Name of the cluster in the configuration.
     pub cluster_name: String,
@@ -234,6 +234,14 @@ pub enum Verdict {
 }
 
 impl Bootstrapped {
+    /// The most initial members that a hello or an identity has. The configuration allows fewer.
+    pub const MEMBERS_MAX: usize = 100;
+
+    /// Whether a decoded value is within its bounds.
+    pub fn is_valid(&self) -> bool {
+        self.cluster.get() != 0 && (1..=Bootstrapped::MEMBERS_MAX).contains(&self.members.len())
+    }
+
     /// The member that is `node`.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.node == node)

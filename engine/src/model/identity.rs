@@ -7,32 +7,21 @@ mod file;
 
 pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name, wal_dir};
 
-use crate::model::bootstrap::{Bootstrapped, Member};
-use crate::model::openings::Opening;
+use crate::model::bootstrap::Bootstrapped;
+use crate::model::openings::{OPENINGS_MAX, Opening};
 use tidelog_io::Place;
+use tidelog_types::envelope::{EnvelopeError, FileFormat};
 use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
-use tidelog_types::{
-    ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, u32_at, u64_at,
-};
+use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
-const MAGIC: &[u8; 8] = b"TIDELOGI";
 /// The version of the whole data directory: it rises when any format in the directory changes.
-const VERSION: u32 = 7;
-const EXCLUDED_LACKS: u32 = 1;
-const EXCLUDED_REPLACED: u32 = 2;
-const EXCLUDED_OLDER: u32 = 3;
-const MEMBERS_AT: usize = 512;
-const MEMBER_BYTES: usize = 16;
-const MEMBERS_MAX: usize = (PAGE_BYTES - MEMBERS_AT) / MEMBER_BYTES;
-const NAME_AT: usize = 128;
-const OPENING_BYTES: usize = 24;
-const PLACE_WITH_BIRTH: u32 = 1;
-const PLACE_BY_INODE: u32 = 2;
+const VERSION: u32 = 8;
+const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGI", version: VERSION };
 /// Longest cluster name in bytes.
-pub const NAME_BYTES_MAX: usize = 368;
+pub const NAME_BYTES_MAX: usize = 256;
 
-/// The identity and recorded state of a data directory.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The identity and recorded state of a data directory. The order of the fields is the format.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     /// Name of the cluster.
     pub cluster_name: String,
@@ -66,7 +55,7 @@ pub struct Identity {
 }
 
 /// The reason why a directory is excluded from the cluster.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Excluded {
     /// The directory lacks an entry that it had confirmed.
     Lacks {
@@ -161,67 +150,10 @@ impl Identity {
     /// The page to write.
     ///
     /// # Panics
-    /// If the name or the member list is over its limit: the configuration's check comes first.
+    /// If a field is out of its bounds: the configuration's check comes first.
     pub fn encode(&self) -> [u8; PAGE_BYTES] {
-        let mut page = [0u8; PAGE_BYTES];
-        let mut put = |at: usize, bytes: &[u8]| page[at..at + bytes.len()].copy_from_slice(bytes);
-        let members = self.bootstrapped.as_ref().map_or(&[][..], |f| &f.members);
-        assert!(self.cluster_name.len() <= NAME_BYTES_MAX, "the configuration bounds the cluster's name");
-        assert!(members.len() <= MEMBERS_MAX, "the configuration bounds the number of nodes");
-        put(0, MAGIC);
-        put(12, &VERSION.to_le_bytes());
-        put(16, &self.node.get().to_le_bytes());
-        put(24, &self.incarnation.get().to_le_bytes());
-        put(32, &self.bootstrapped.as_ref().map_or(0, |f| f.cluster.get()).to_le_bytes());
-        put(52, &self.shard_count.to_le_bytes());
-        put(56, &self.key_hash.to_le_bytes());
-        put(60, &(PAYLOAD_BYTES_MAX as u32).to_le_bytes());
-        put(64, &(self.cluster_name.len() as u32).to_le_bytes());
-        put(68, &(members.len() as u32).to_le_bytes());
-        put(72, &self.wal_epoch.to_le_bytes());
-        if let Some(Place { inode, born_ns }) = self.place {
-            put(76, &(if born_ns.is_some() { PLACE_WITH_BIRTH } else { PLACE_BY_INODE }).to_le_bytes());
-            put(80, &inode.to_le_bytes());
-            put(88, &born_ns.unwrap_or(0).to_le_bytes());
-        }
-        let openings = self.listed(members.len());
-        let marks = u8::from(self.joined) | (self.skip_eras & 7) << 1;
-        put(100, &[marks, u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
-        put(102, &(openings.len() as u16).to_le_bytes());
-        match self.excluded {
-            Some(Excluded::Lacks { partition, confirmed }) => {
-                put(96, &EXCLUDED_LACKS.to_le_bytes());
-                put(104, &partition.get().to_le_bytes());
-                put(112, &confirmed.index.get().to_le_bytes());
-                put(120, &confirmed.generation.get().to_le_bytes());
-            }
-            Some(Excluded::Replaced) => put(96, &EXCLUDED_REPLACED.to_le_bytes()),
-            Some(Excluded::Older { by }) => {
-                put(96, &EXCLUDED_OLDER.to_le_bytes());
-                put(104, &by.get().to_le_bytes());
-            }
-            None => {}
-        }
-        put(NAME_AT, self.cluster_name.as_bytes());
-        for (i, m) in members.iter().enumerate() {
-            put(MEMBERS_AT + i * MEMBER_BYTES, &m.node.get().to_le_bytes());
-            put(MEMBERS_AT + i * MEMBER_BYTES + 8, &m.incarnation.get().to_le_bytes());
-        }
-        let openings_at = MEMBERS_AT + members.len() * MEMBER_BYTES;
-        for (at, opening) in (openings_at..).step_by(OPENING_BYTES).zip(openings) {
-            put(at, &u64::from(opening.epoch).to_le_bytes());
-            put(at + 8, &opening.name.to_le_bytes());
-            put(at + 16, &opening.taken.to_le_bytes());
-        }
-        let crc = crc32c::crc32c(&page[12..]);
-        page[8..12].copy_from_slice(&crc.to_le_bytes());
-        page
-    }
-
-    /// Returns the newest openings that fit into the page after `members` members.
-    fn listed(&self, members: usize) -> &[Opening] {
-        let room = (PAGE_BYTES - MEMBERS_AT - members * MEMBER_BYTES) / OPENING_BYTES;
-        &self.openings[self.openings.len().saturating_sub(room)..]
+        assert_eq!(self.check_bounds(), Ok(()), "the page could not be read again");
+        FORMAT.encode(&(PAYLOAD_BYTES_MAX, self)).try_into().expect("a bounded identity fits a page")
     }
 
     /// Decodes a page from untrusted bytes.
@@ -229,109 +161,40 @@ impl Identity {
     /// # Errors
     /// The reason why the bytes are not an identity.
     pub fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-        let page: &[u8; PAGE_BYTES] = bytes.try_into().map_err(|_| IdentityError::Size(bytes.len()))?;
-        if !page.starts_with(MAGIC) {
-            return Err(IdentityError::Magic);
+        if bytes.len() != PAGE_BYTES {
+            return Err(IdentityError::Size(bytes.len()));
         }
-        let (found, computed) = (u32_at(page, 8), crc32c::crc32c(&page[12..]));
-        if found != computed {
-            return Err(IdentityError::Checksum { found, computed });
-        }
-        let version = u32_at(page, 12);
-        if version != VERSION {
-            return Err(IdentityError::Version(version));
-        }
-        if u32_at(page, 60) as usize != PAYLOAD_BYTES_MAX {
-            return Err(IdentityError::Field("payload limit"));
-        }
-        let name_len = u32_at(page, 64) as usize;
-        let name = page
-            .get(NAME_AT..NAME_AT + NAME_BYTES_MAX)
-            .and_then(|area| area.get(..name_len))
-            .and_then(|name| core::str::from_utf8(name).ok())
-            .ok_or(IdentityError::Field("cluster name"))?;
-        let member_count = u32_at(page, 68) as usize;
-        if member_count > MEMBERS_MAX {
-            return Err(IdentityError::Field("member count"));
-        }
-        let members: Vec<Member> = (0..member_count)
-            .map(|i| MEMBERS_AT + i * MEMBER_BYTES)
-            .map(|at| Member {
-                node: NodeId(u64_at(page, at)),
-                incarnation: Incarnation(u64_at(page, at + 8)),
-            })
-            .collect();
-        let cluster = ClusterId(u64_at(page, 32));
-        let bootstrapped = match (cluster.get(), members.is_empty()) {
-            (0, true) => None,
-            (1.., false) => Some(Bootstrapped { cluster, members }),
-            _ => return Err(IdentityError::Field("cluster id")),
-        };
-        let wal_epoch = match (u32_at(page, 72), bootstrapped.is_some()) {
-            (0, _) => 0,
-            (epoch, true) => epoch,
-            _ => return Err(IdentityError::Field("WAL epoch")),
-        };
-        let (place, excluded) = (place(page)?, excluded(page)?);
-        let openings = openings(page, MEMBERS_AT + member_count * MEMBER_BYTES)?;
-        let identity = Identity {
-            cluster_name: name.to_owned(),
-            node: NodeId(u64_at(page, 16)),
-            incarnation: Incarnation(u64_at(page, 24)),
-            shard_count: u32_at(page, 52),
-            key_hash: u32_at(page, 56),
-            bootstrapped,
-            wal_epoch,
-            openings,
-            place,
-            excluded,
-            joined: page[100] & 1 != 0,
-            skip_eras: page[100] >> 1 & 7,
-            feature_level: u32::from(page[101]),
-        };
-        if identity.node.get() == 0 || identity.incarnation.get() == 0 {
-            return Err(IdentityError::Field("node id or incarnation"));
-        }
+        let (payload_limit, identity): (usize, Identity) =
+            FORMAT.decode(bytes).map_err(|error| match error {
+                EnvelopeError::Magic => IdentityError::Magic,
+                EnvelopeError::Checksum { found, computed } => IdentityError::Checksum { found, computed },
+                EnvelopeError::Version(version) => IdentityError::Version(version),
+                EnvelopeError::Short | EnvelopeError::Content => IdentityError::Field("content"),
+            })?;
+        identity.check_bounds()?;
+        require(payload_limit == PAYLOAD_BYTES_MAX, "payload limit")?;
+        require(identity.wal_epoch == 0 || identity.bootstrapped.is_some(), "WAL epoch")?;
+        require(identity.node.get() != 0 && identity.incarnation.get() != 0, "node id or incarnation")?;
         Ok(identity)
     }
-}
 
-fn place(page: &[u8; PAGE_BYTES]) -> Result<Option<Place>, IdentityError> {
-    let (inode, born) = (u64_at(page, 80), u64_at(page, 88));
-    match u32_at(page, 76) {
-        0 => Ok(None),
-        PLACE_WITH_BIRTH => Ok(Some(Place { inode, born_ns: Some(born) })),
-        PLACE_BY_INODE => Ok(Some(Place { inode, born_ns: None })),
-        _ => Err(IdentityError::Field("kind of place")),
+    fn check_bounds(&self) -> Result<(), IdentityError> {
+        require(self.cluster_name.len() <= NAME_BYTES_MAX, "cluster name")?;
+        require(self.bootstrapped.as_ref().is_none_or(Bootstrapped::is_valid), "cluster id or member count")?;
+        require(self.openings.len() <= OPENINGS_MAX, "number of openings")?;
+        require(self.skip_eras <= 7, "number of eras to skip")
     }
 }
 
-fn openings(page: &[u8; PAGE_BYTES], at: usize) -> Result<Vec<Opening>, IdentityError> {
-    let count = (u32_at(page, 100) >> 16) as usize;
-    let listed =
-        page.get(at..at + count * OPENING_BYTES).ok_or(IdentityError::Field("number of openings"))?;
-    let epoch =
-        |opening: &[u8]| u32::try_from(u64_at(opening, 0)).map_err(|_| IdentityError::Field("opening"));
-    let opening = |of: &[u8]| Ok(Opening { epoch: epoch(of)?, name: u64_at(of, 8), taken: u64_at(of, 16) });
-    listed.chunks_exact(OPENING_BYTES).map(opening).collect()
-}
-
-fn excluded(page: &[u8; PAGE_BYTES]) -> Result<Option<Excluded>, IdentityError> {
-    match u32_at(page, 96) {
-        0 => Ok(None),
-        EXCLUDED_LACKS => Ok(Some(Excluded::Lacks {
-            partition: PartitionId(u64_at(page, 104)),
-            confirmed: Position::new(Index(u64_at(page, 112)), Generation(u64_at(page, 120))),
-        })),
-        EXCLUDED_REPLACED => Ok(Some(Excluded::Replaced)),
-        EXCLUDED_OLDER => Ok(Some(Excluded::Older { by: NodeId(u64_at(page, 104)) })),
-        _ => Err(IdentityError::Field("exclusion")),
-    }
+fn require(holds: bool, field: &'static str) -> Result<(), IdentityError> {
+    holds.then_some(()).ok_or(IdentityError::Field(field))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::model::bootstrap::Member;
+    use tidelog_types::{ClusterId, Generation, Index};
 
     pub(super) fn sample() -> Identity {
         Identity {
@@ -377,15 +240,40 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_newest_openings_are_kept_that_find_room() {
-        let openings: Vec<Opening> = (1..=64).map(|epoch| Opening { epoch, name: 9, taken: 9 }).collect();
-        let member = |n| Member { node: NodeId(n), incarnation: Incarnation(n) };
-        for (members, kept) in [(3, 64), (128, 64), (200, 16), (224, 0)] {
-            let bootstrapped =
-                Some(Bootstrapped { cluster: ClusterId(5), members: (1..=members).map(member).collect() });
-            let read =
-                Identity::decode(&Identity { bootstrapped, openings: openings.clone(), ..sample() }.encode());
-            assert_eq!(read.unwrap().openings, openings[64 - kept..], "{members} members");
+    fn the_largest_identity_fits_a_page_and_a_larger_one_is_refused() {
+        let (long, short) = (u64::MAX, u32::MAX);
+        let (node, incarnation) = (NodeId(long), Incarnation(long));
+        let members = vec![Member { node, incarnation }; Bootstrapped::MEMBERS_MAX];
+        let confirmed = Position::new(Index(long), Generation(long));
+        let largest = Identity {
+            cluster_name: "n".repeat(NAME_BYTES_MAX),
+            node,
+            incarnation,
+            shard_count: short,
+            key_hash: short,
+            bootstrapped: Some(Bootstrapped { cluster: ClusterId(long), members }),
+            wal_epoch: short,
+            openings: vec![Opening { epoch: short, name: long, taken: long }; OPENINGS_MAX],
+            place: Some(Place { inode: long, born_ns: Some(long) }),
+            excluded: Some(Excluded::Lacks { partition: PartitionId(long), confirmed }),
+            joined: true,
+            skip_eras: 7,
+            feature_level: short,
+        };
+        assert_eq!(Identity::decode(&largest.encode()), Ok(largest.clone()));
+        let spoils: [fn(&mut Identity); 6] = [
+            |it| it.cluster_name.push('n'),
+            |it| it.openings.extend_from_within(..1),
+            |it| it.bootstrapped.as_mut().unwrap().members.extend_from_within(..1),
+            |it| it.bootstrapped = None,
+            |it| it.incarnation = Incarnation(0),
+            |it| it.skip_eras = 8,
+        ];
+        for spoil in spoils {
+            let mut bad = largest.clone();
+            spoil(&mut bad);
+            let read = Identity::decode(&FORMAT.encode(&(PAYLOAD_BYTES_MAX, bad)));
+            assert!(matches!(read, Err(IdentityError::Field(_))), "{read:?}");
         }
     }
 

@@ -13,20 +13,17 @@
 //! write of the file, so that a hanging disk does not block a peer's connection.
 
 use std::collections::BTreeMap;
-use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Incarnation, NodeId, ShardId, u32_at, u64_at};
+use tidelog_types::envelope::FileFormat;
+use tidelog_types::{Incarnation, NodeId, ShardId};
 
 /// The maximum number of openings that a node lists.
 pub const OPENINGS_MAX: usize = 64;
 /// The maximum number of peers' WALs that are remembered.
 const PEERS_MAX: usize = 4096;
-const MAGIC: &[u8; 8] = b"TIDELOGP";
-const VERSION: u32 = 1;
-const PEERS_AT: usize = 32;
-const PEER_BYTES: usize = 32;
+const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGP", version: 2 };
 
 /// An opening of a node's WAL.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Opening {
     /// The number of the opening. Numbers rise, and may have gaps.
     pub epoch: u32,
@@ -82,12 +79,13 @@ pub type Log = (NodeId, ShardId);
 /// A WAL and the incarnation of its data directory.
 pub type Directory = (Log, Incarnation);
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 struct Known {
     incarnation: Incarnation,
     epoch: u32,
     name: u64,
     /// The last batch that this process has heard to be durable. It is not stored.
+    #[serde(skip)]
     durable: u64,
 }
 
@@ -143,46 +141,20 @@ impl PeerOpenings {
 
     /// The bytes of the file `peers`: whole pages.
     pub fn encode(&self) -> Vec<u8> {
-        let mut file = vec![0; (PEERS_AT + self.known.len() * PEER_BYTES).next_multiple_of(PAGE_BYTES)];
-        let mut put = |at: usize, bytes: &[u8]| file[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, MAGIC);
-        put(12, &VERSION.to_le_bytes());
-        put(16, &(self.known.len() as u64).to_le_bytes());
-        for (at, ((node, shard), known)) in (PEERS_AT..).step_by(PEER_BYTES).zip(&self.known) {
-            put(at, &node.get().to_le_bytes());
-            put(at + 8, &known.incarnation.get().to_le_bytes());
-            put(at + 16, &known.name.to_le_bytes());
-            put(at + 24, &known.epoch.to_le_bytes());
-            put(at + 28, &shard.get().to_le_bytes());
-        }
-        let crc = crc32c::crc32c(&file[12..]);
-        file[8..12].copy_from_slice(&crc.to_le_bytes());
-        file
+        FORMAT.encode(&self.known)
     }
 
     /// Decodes the file. Returns `None` if it is damaged or has an unknown version.
     pub fn decode(file: &[u8]) -> Option<PeerOpenings> {
-        if file.len() < PAGE_BYTES
-            || !file.starts_with(MAGIC)
-            || u32_at(file, 8) != crc32c::crc32c(&file[12..])
-        {
-            return None;
-        }
-        let peers = usize::try_from(u64_at(file, 16)).ok().filter(|peers| *peers <= PEERS_MAX)?;
-        let peers = file.get(PEERS_AT..PEERS_AT + peers * PEER_BYTES)?;
-        let known = peers.chunks_exact(PEER_BYTES).map(|peer| {
-            let (incarnation, name, epoch) =
-                (Incarnation(u64_at(peer, 8)), u64_at(peer, 16), u32_at(peer, 24));
-            let log = (NodeId(u64_at(peer, 0)), ShardId(u32_at(peer, 28)));
-            (log, Known { incarnation, epoch, name, durable: 0 })
-        });
-        (u32_at(file, 12) == VERSION).then(|| PeerOpenings { known: known.collect() })
+        let known: BTreeMap<Log, Known> = FORMAT.decode(file).ok()?;
+        (known.len() <= PEERS_MAX).then_some(PeerOpenings { known })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidelog_types::limits::PAGE_BYTES;
 
     const LOG: Log = (NodeId(2), ShardId(0));
     const OWN: Directory = (LOG, Incarnation(102));
@@ -248,9 +220,20 @@ mod tests {
     }
 
     #[test]
+    fn the_file_has_the_documented_bytes_and_bound() {
+        let mut peers = PeerOpenings::default();
+        peers.note(OWN, &started(5));
+        peers.note_durable(LOG, 5, 50);
+        assert_eq!(peers.encode()[12..26], [2, 0, 0, 0, 6, 0, 0, 0, 1, 2, 0, 102, 5, 105]);
+        let known = peers.known[&LOG];
+        peers.known.extend((0..PEERS_MAX as u64).map(|node| ((NodeId(node), ShardId(1)), known)));
+        assert_eq!(PeerOpenings::decode(&peers.encode()), None);
+    }
+
+    #[test]
     fn a_damaged_file_is_nobodys_memory() {
         let mut peers = PeerOpenings::default();
-        for node in 1..=200 {
+        for node in 1..=1000 {
             peers.note(((NodeId(node / 2), ShardId(node as u32 % 2)), Incarnation(1)), &started(3));
         }
         let file = peers.encode();

@@ -16,13 +16,11 @@ use crate::model::options::Options;
 use crate::request::WaitStatus;
 use std::time::Duration;
 use tidelog_io::{Io, IoError, IoTag, Output};
-use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::envelope::FileFormat;
 use tidelog_types::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs, filled};
 
 const FILE: &str = "time";
-/// The first bytes of the file. A checksum, the version and the time follow.
-const MAGIC: &[u8; 8] = b"TIDELOGT";
-const VERSION: u32 = 1;
+const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGT", version: 2 };
 
 /// The minimum time between two comparisons with the wall clock.
 const COMPARE_EVERY: Duration = Duration::from_millis(200);
@@ -195,15 +193,10 @@ fn signed(ms: u64) -> i64 {
 }
 
 fn encode(time: WallMs) -> Vec<u8> {
-    let mut file = [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &time.0.to_le_bytes()].concat();
-    file.resize(PAGE_BYTES, 0);
-    let crc = crc32c::crc32c(&file[12..]);
-    file[8..12].copy_from_slice(&crc.to_le_bytes());
-    file
+    FORMAT.encode(&time)
 }
 
 /// Returns `None` if the file is damaged, or of another version.
 fn decode(file: &[u8]) -> Option<WallMs> {
-    let time = WallMs(u64::from_le_bytes(*file.get(16..)?.first_chunk()?));
-    (encode(time) == file).then_some(time)
+    FORMAT.decode(file).ok()
 }

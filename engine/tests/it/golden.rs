@@ -5,8 +5,10 @@
 #[path = "../../wal/tests/it/worked/mod.rs"]
 mod worked;
 
-use tidelog::internal::identity::{Found, Identity};
-use tidelog_types::{Incarnation, NodeId};
+use tidelog::internal::bootstrap::{Bootstrapped, Member};
+use tidelog::internal::identity::{Excluded, Found, Identity};
+use tidelog::internal::openings::Opening;
+use tidelog_types::{ClusterId, Incarnation, NodeId};
 use worked::{crc, example, number, pinned};
 
 const IDENTITY: &str = include_str!("../../../docs/formats/identity.md");
@@ -19,13 +21,16 @@ fn identity() {
         incarnation: Incarnation(0x4d),
         shard_count: 1,
         key_hash: 0x1_0001,
-        bootstrapped: None,
-        wal_epoch: 0,
-        openings: Vec::new(),
+        bootstrapped: Some(Bootstrapped {
+            cluster: ClusterId(5),
+            members: vec![Member { node: NodeId(2), incarnation: Incarnation(0x4d) }],
+        }),
+        wal_epoch: 3,
+        openings: vec![Opening { epoch: 3, name: 6, taken: 0 }],
         place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),
-        excluded: None,
+        excluded: Some(Excluded::Older { by: NodeId(9) }),
         joined: false,
-        skip_eras: 0,
+        skip_eras: 4,
         feature_level: 1,
     };
     pinned(IDENTITY, 0, &identity.encode_file());
@@ -35,22 +40,16 @@ fn identity() {
     for page in [&file[..4096], &file[4096..]] {
         assert_eq!(&page[..8], b"TIDELOGI");
         assert_eq!(number(page, 8, 4), u64::from(crc(&page[12..])));
-        let long: Vec<_> = [16, 24, 32].iter().map(|at| number(page, *at, 8)).collect();
-        assert_eq!(long, [2, 0x4d, 0], "node, incarnation, cluster");
-        let short: Vec<_> = [12, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
-        assert_eq!(
-            short,
-            [7, 1, 0x1_0001, 2 << 20, 4, 0, 0],
-            "version, shards, hash, limit, name, members, log"
-        );
-        assert_eq!(&page[128..132], b"demo");
-        assert_eq!(
-            (number(page, 76, 4), number(page, 80, 8), number(page, 88, 8)),
-            (1, 0x2a, 0x1234),
-            "place"
-        );
-        assert_eq!(page[101], 1, "feature level");
-        assert!([40..52, 96..101, 102..128, 132..4096].into_iter().flatten().all(|at| page[at] == 0));
+        assert_eq!(number(page, 12, 4), 8, "version");
+        let (body, padding) = page[20..].split_at(number(page, 16, 4) as usize);
+        let varint = |bytes: &[u8]| bytes.iter().rev().fold(0, |sum, byte| sum << 7 | u64::from(byte & 127));
+        let numbers: Vec<u64> = body.split_inclusive(|byte| *byte < 128).map(varint).collect();
+        assert_eq!((&numbers[..2], &body[5..9]), (&[2 << 20, 4][..], &b"demo"[..]), "limit, name");
+        assert_eq!(numbers[6..10], [2, 0x4d, 1, 0x1_0001], "node, incarnation, shards, hash");
+        assert_eq!(numbers[10..20], [1, 5, 1, 2, 0x4d, 3, 1, 3, 6, 0], "cluster, epoch, openings");
+        assert_eq!(numbers[20..27], [1, 0x2a, 1, 0x1234, 1, 2, 9], "place, excluded");
+        assert_eq!(numbers[27..], [0, 4, 1], "joined, eras, feature level");
+        assert!(padding.iter().all(|byte| *byte == 0));
     }
     assert_eq!(Found::decode(&file), Ok(Found { identity, flaw: None }));
 }

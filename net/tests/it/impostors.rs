@@ -115,6 +115,8 @@ fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
         let text = String::from_utf8_lossy(heard).to_lowercase();
         for secret in [CLUSTER.0, directory(1).0, directory(2).0, directory(3).0] {
             assert!(!heard.windows(8).any(|bytes| bytes == secret.to_le_bytes()), "connection {n}");
+            let derived = postcard::to_allocvec(&secret).unwrap();
+            assert!(!heard.windows(derived.len()).any(|bytes| bytes == derived));
             assert!(!text.contains(&format!("{secret:x}")), "connection {n}: {text}");
             assert!(!text.contains(&secret.to_string()), "connection {n}: {text}");
         }
@@ -151,6 +153,8 @@ fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() 
     let openings = identity.openings.iter().map(|opening| opening.name);
     for secret in openings.chain([cluster.0, identity.incarnation.0]) {
         assert!(!heard.windows(8).any(|b| b == secret.to_le_bytes() || b == secret.to_be_bytes()));
+        let derived = postcard::to_allocvec(&secret).unwrap();
+        assert!(!heard.windows(derived.len()).any(|bytes| bytes == derived));
         for said in [secret.to_string(), format!("{secret:x}"), format!("{secret:X}")] {
             assert!(!text.contains(&said), "{said} in {text}");
         }

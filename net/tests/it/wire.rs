@@ -79,6 +79,43 @@ fn the_documented_fetch() {
     header.check_meta(&bytes[64..]).unwrap();
 }
 
+fn received(hello: &PeerHello) -> Result<PeerHello, WireError> {
+    let header = FrameHeader::new(FrameKind::Hello, [0, 0, 0, 0, 2 << 32]);
+    PeerHello::decode(&header, &tidelog_types::envelope::encode(2, hello))
+}
+
+#[test]
+fn the_documented_hello_and_its_bounds() {
+    let bytes = documented("A hello of node 2");
+    let (header, meta) = frame(&bytes);
+    let said = PeerHello::decode(&header, meta).unwrap();
+    let PeerHello { hello: h, roster, .. } = &said;
+    assert_eq!((&*h.cluster_name, h.node.0, h.incarnation.0, h.process), ("demo", 2, 3, 4));
+    assert_eq!((h.shard, h.shard_count, h.ports[1], h.key_hash, h.payload_bytes_max), (1, 2, 6, 7, 8));
+    assert_eq!((h.feature_level, h.feature_level_used, h.heartbeat_ms), (10, 9, 11));
+    assert_eq!([h.excluded, h.joined, said.admitted, said.introduces], [false, true, true, false]);
+    assert_eq!((said.attempt, said.to_shard, said.to_process, said.holds), (19, 20, 21, 22));
+    assert_eq!((roster.version, roster.access_version), (25, 24));
+    let mut again = Vec::new();
+    said.put(&mut again);
+    assert_eq!(again, bytes);
+    let spoils: [fn(&mut PeerHello); 8] = [
+        |it| it.hello.node = NodeId::NOBODY,
+        |it| it.hello.shard = 2,
+        |it| it.hello.ports.push(7),
+        |it| it.hello.feature_level_used = 1 << 16,
+        |it| it.hello.openings = it.hello.openings.repeat(65),
+        |it| it.hello.bootstrapped.as_mut().unwrap().members.clear(),
+        |it| it.hello.statement.as_mut().unwrap().zone = "z".repeat(65),
+        |it| it.known = vec![it.known[0].clone(); 161],
+    ];
+    for spoil in spoils {
+        let mut bad = said.clone();
+        spoil(&mut bad);
+        assert!(matches!(received(&bad), Err(WireError::Field(_))), "{bad:?}");
+    }
+}
+
 prop_compose! {
     fn position()(index in any::<u64>(), generation in any::<u64>()) -> Position {
         Position::new(Index(index), Generation(generation))
@@ -294,7 +331,8 @@ proptest! {
         hello.put(&mut out);
         let (header, meta) = frame(&out);
         prop_assert_eq!(PeerHello::decode(&header, meta), Ok(hello.clone()));
-        prop_assert_eq!(PeerHello::decode(&header, &[meta, &more].concat()), Ok(hello), "of a later version");
+        let grown = tidelog_types::envelope::encode(2, &(&hello, more));
+        prop_assert_eq!(PeerHello::decode(&header, &grown), Ok(hello), "of a later version");
         for len in 0..meta.len() {
             prop_assert!(PeerHello::decode(&header, &meta[..len]).is_err());
         }
@@ -328,13 +366,10 @@ proptest! {
         let hello = said.hello.introduction();
         let waits = said.hello.joined && said.hello.bootstrapped.is_none();
         prop_assert_eq!((hello.joined, hello.incarnation.0 != 0, &hello.bootstrapped), (waits, waits, &None));
-        let said = PeerHello { hello, introduces: true, ..said };
-        let mut out = Vec::new();
-        said.put(&mut out);
-        let (mut header, meta) = frame(&out);
-        prop_assert_eq!(PeerHello::decode(&header, meta), Ok(said));
-        header.fields[4] ^= 1; // a directory without the joined flag, or the flag without a directory
-        prop_assert!(PeerHello::decode(&header, meta).is_err());
+        let mut said = PeerHello { hello, introduces: true, ..said };
+        prop_assert_eq!(received(&said), Ok(said.clone()));
+        said.hello.joined ^= true; // a directory without the joined flag, or the flag without a directory
+        prop_assert!(received(&said).is_err());
     }
 
     #[test]

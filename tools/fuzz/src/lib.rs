@@ -10,14 +10,13 @@ pub use connection::peer_hello;
 
 use bytes::Bytes;
 use tidelog::config::Config;
-use tidelog::internal::address_book::{put_statement, read_statement};
+use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::identity::{Found, Identity};
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::roster::Roster;
 use tidelog::internal::snapshot::{CHUNK_HEAD_BYTES, Piece, Walk};
 use tidelog_consensus::{Base, Reconfiguration, Restored};
 use tidelog_metadata::{ANSWER_BYTES_MAX, Answer, Command, Core, Outcome, Query};
-use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, Reader};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::{Control, HEADER_BYTES};
 use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId, RecordHeader, u32_at};
@@ -252,19 +251,17 @@ pub fn snapshot(data: &[u8]) {
     }
 }
 
-/// The file `peers`, and the parts of the file `addresses`: a statement and a roster.
+/// The files `peers` and `addresses`.
 pub fn peer_files(data: &[u8]) {
     let file = [data, &[0; PAGE_BYTES]].concat();
     both(&file, 8, 12..file.len(), |file| {
         let Some(peers) = PeerOpenings::decode(file) else { return };
         assert_eq!(PeerOpenings::decode(&peers.encode()), Some(peers));
     });
-    let read = |mut r: Reader<'_>| read_statement(&mut r).ok().zip(Roster::read(&mut r).ok());
-    let Some((statement, roster)) = read(Reader::new(data)) else { return };
-    let mut again = Vec::new();
-    put_statement(&mut again, &statement);
-    roster.put(&mut again);
-    assert_eq!(read(Reader::new(&again)), Some((statement, roster)));
+    both(&file, 8, 12..file.len(), |file| {
+        let Some(book) = AddressBook::default().with_file(file) else { return };
+        assert_eq!(AddressBook::default().with_file(&book.encode()), Some(book));
+    });
 }
 
 /// Applies a log of the consistent core. Each entry has an event byte, a length byte and a payload, which also serves

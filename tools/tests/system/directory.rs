@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{PROGRAM, Said, run, tidelog, tidelog_with};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use tidelog::internal::identity::Identity;
 
 /// Returns the bytes of each file in a directory. The lock file names its last holder, and is left out.
 fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -327,7 +328,8 @@ fn an_identity_with_one_good_copy() {
     let path = cluster.place(1).data.join("identity");
     // Ignore the fields that each start rewrites: the WAL's opening, the file's location, and the checksums.
     let content = |file: &[u8]| {
-        let pages = file.chunks(4096).map(|page| [&page[12..72], &page[96..100], &page[128..528]].concat());
+        let pages = file.chunks(4096).map(|page| Identity::decode(page).expect("a whole page"));
+        let pages = pages.map(|page| Identity { wal_epoch: 0, openings: Vec::new(), place: None, ..page });
         pages.collect::<Vec<_>>()
     };
     let struck = |mut bytes: Vec<u8>, at: usize| {

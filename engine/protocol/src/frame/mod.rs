@@ -37,7 +37,7 @@ pub use header::{
 pub use hello::{
     NODES_MAX, Refusal, RefusalCode, ServerHello, decode_client_hello, put_client_hello, put_refusal,
 };
-pub use reader::{Reader, put_address};
+pub use reader::Reader;
 pub use request::{
     ClientCall, decode_request, encode_request, is_patient, request_head, request_meta, request_payload,
     waits_long,

@@ -93,7 +93,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the bytes end, or are not the text of an address in its usual form.
-    pub fn address(&mut self) -> Result<Address, WireError> {
+    pub(super) fn address(&mut self) -> Result<Address, WireError> {
         let len = u16::from_le_bytes(self.chunk()?);
         let text = self.text(usize::from(len), "address")?;
         text.parse().ok().filter(|read: &Address| read.to_string() == text).ok_or(WireError::Field("address"))
@@ -120,7 +120,7 @@ pub(super) fn cut(text: &str, max: usize) -> &str {
 }
 
 /// Appends an address: the length of its text in two bytes, and the text.
-pub fn put_address(out: &mut Vec<u8>, address: &Address) {
+pub(super) fn put_address(out: &mut Vec<u8>, address: &Address) {
     let text = address.to_string();
     out.extend(u16::try_from(text.len()).expect("an address is short").to_le_bytes());
     out.extend(text.as_bytes());

@@ -1,6 +1,7 @@
 //! The bytes of [`Routes`] in an answer.
 
-use super::{Reader, WireError, put_address};
+use super::WireError;
+use super::reader::{Reader, put_address};
 use crate::{Host, Routes, Way};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId};

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 use std::path::Path;
-use tidelog::internal::address_book::put_statement;
+use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::{Opening, PeerOpenings};
@@ -171,10 +171,9 @@ fn peers(write: impl Fn(String, &[u8])) {
     let statement = Statement { number: 1, address, zone: "a".into(), key };
     let roster =
         Roster { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
-    let (mut hello, mut stored, mut sent) = (tidelog_fuzz::peer_hello(2), Vec::new(), Vec::new());
-    put_statement(&mut stored, &statement);
-    roster.put(&mut stored);
-    write("peer_files/addresses".into(), &stored);
+    let (mut hello, mut book, mut sent) = (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
+    book.state((Incarnation(2), false), statement.address.clone(), &statement.zone, key);
+    write("peer_files/addresses".into(), &book.encode()[..128]);
     write("peer_files/peers".into(), &PeerOpenings::default().encode()[..64]);
     (hello.hello.statement, hello.roster) = (Some(statement), roster);
     hello.put(&mut sent);
@@ -185,7 +184,7 @@ fn peers(write: impl Fn(String, &[u8])) {
         vec![1, 100],
         message(FrameKind::Messages, 4, 0),
         message(FrameKind::Append, 3, 64),
-        message(FrameKind::Fetched, 11, 64),
+        frame(FrameKind::Fetched, &[&[1][..], &[0; 15], &[1, 1], &[0; 46]].concat(), 64),
         message(FrameKind::ShardHeartbeat, 0, 0),
         sent,
     ];
