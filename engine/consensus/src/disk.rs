@@ -1,7 +1,9 @@
 //! The state of the disk under a WAL. The shard measures it, and heartbeats report it to other nodes.
 
 /// The health of a disk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
+)]
 pub enum Health {
     /// The disk keeps up with its writes.
     #[default]
@@ -13,7 +15,7 @@ pub enum Health {
 }
 
 /// The state of a WAL's disk, as measured by its shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Disk {
     /// Age of the oldest write that is not durable, in milliseconds.
     pub oldest_ms: u64,

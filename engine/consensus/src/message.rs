@@ -3,6 +3,8 @@
 //! Messages for the replica have two types, so that the compiler enforces the protocol's most important rule: [`Free`]
 //! messages may be sent at once, and [`Asserting`] messages only when a ticket is durable locally. [`Repair`] messages
 //! request and return the bytes of damaged entries. The shard handles them, because it has the bytes.
+//!
+//! The order of variants and fields is part of the wire format (`docs/formats/wire.md`). New variants come last.
 
 use crate::disk::Disk;
 use crate::membership::Reconfiguration;
@@ -10,7 +12,7 @@ use crate::state::base::Base;
 use tidelog_types::{EntryMeta, Generation, Index, Position, WallMs};
 
 /// A message that may be sent at once, because it asserts nothing that is not durable already.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Free {
     /// Asks whether the receiver would vote for the sender in `generation`. Changes no state on either side.
     PreVote {
@@ -95,7 +97,7 @@ pub enum Free {
 }
 
 /// A message that is sent only when its ticket is durable locally.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Asserting {
     /// A vote request. It is sent once the candidate's hard state is durable.
     Vote {
@@ -157,7 +159,7 @@ pub enum Asserting {
 
 /// Requests for the bytes of damaged entries, and the answers. They assert nothing about leadership, need no leader,
 /// and may be sent at once: index and generation determine an entry's bytes on every replica (invariant 3).
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Repair {
     /// Requests the bytes of entries that are damaged at the sender.
     Fetch {
@@ -202,7 +204,7 @@ pub enum Repair {
 }
 
 /// A message for the replica.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Message {
     /// See [`Free`].
     Free(Free),
@@ -211,7 +213,7 @@ pub enum Message {
 }
 
 /// The entries after `prev`, or none for a probe. Their bytes are attached, and are the same on every replica.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Append {
     /// The leader's generation.
     pub generation: Generation,

@@ -52,8 +52,8 @@ impl Queue {
     }
 }
 
-/// A message between two nodes about a partition, without its address.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A message between two nodes about a partition, without its address. The order of variants is part of the wire format.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum PeerBody {
     /// A message between the replicas, for [`tidelog_consensus::Replica::step`].
     Raft(Message),
@@ -73,7 +73,7 @@ pub enum PeerBody {
 }
 
 /// A replica's statement about its copy of the state machine's state.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum StateCopy {
     /// Its node runs no state machine for the partition.
     Plain,
@@ -86,7 +86,7 @@ pub enum StateCopy {
 }
 
 /// A message about the file of a snapshot. The node that needs the file asks for one piece after the other.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum SnapshotMessage {
     /// A request for the next piece, or for the first piece of another snapshot if the receiver no longer has this one.
     Fetch {

@@ -7,7 +7,9 @@ use core::time::Duration;
 pub const SLEW_PART: u32 = 20;
 
 /// Nanoseconds on this machine's boot clock (it goes on during suspend). Orders events within one boot.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, serde::Serialize, serde::Deserialize,
+)]
 pub struct Monotonic(pub u64);
 
 impl Monotonic {

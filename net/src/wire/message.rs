@@ -1,158 +1,101 @@
 //! Messages between replicas: 64 bytes each, in *Messages* frames and as metadata of *Append* frames.
 //!
+//! Appends, heartbeats, read indexes and their answers have fixed layouts. Rare messages are in postcard.
+//!
 //! An extra 64-byte slot before a message names its two replicas, unless both are initial replicas of the partition.
 //!
 //! Appends of several partitions can share one frame. Each but the last states its *share*: how many bytes of the
 //! payload are its records. The last one has the rest.
 
 use bytes::Bytes;
-use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage, StateCopy};
+use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_protocol::frame::{Reader, WireError};
-use tidelog_types::{Generation, Incarnation, Index, Monotonic, PartitionId, Position, WallMs};
+use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
 
 /// Length of a message.
 pub const SLOT_BYTES: usize = 64;
 /// The place of the share in a message.
 const SHARE: std::ops::Range<usize> = 4..8;
+/// The place of a rare message's body. It has room for four numbers of any size, and eight tags or flags.
+const BODY_AT: usize = 16;
 
-const PRE_VOTE: u8 = 1;
-const PRE_VOTE_REPLY: u8 = 2;
+const RARE: u8 = 1;
 const APPEND: u8 = 3;
 const HEARTBEAT: u8 = 4;
-const VOTE: u8 = 5;
-const VOTE_REPLY: u8 = 6;
 const APPEND_REPLY: u8 = 7;
 const APPEND_REFUSED: u8 = 8;
 const HEARTBEAT_REPLY: u8 = 9;
-const FETCH: u8 = 10;
-const FETCHED: u8 = 11;
-const MISSING: u8 = 12;
-const TRANSFER_LEADERSHIP: u8 = 13;
-const LOST: u8 = 14;
-const REMOVED: u8 = 15;
 const ENDS: u8 = 16;
-const TRANSFER_REFUSED: u8 = 17;
-const BASE: u8 = 18;
-const FETCH_BASE: u8 = 19;
-const GIVEN_BASE: u8 = 20;
 const FETCH_SNAPSHOT: u8 = 21;
-const SNAPSHOT_PIECE: u8 = 22;
-const NO_SNAPSHOT: u8 = 23;
 const READ_INDEX: u8 = 24;
 const READ_INDEX_REPLY: u8 = 25;
-const COMMAND: u8 = 26;
-const COPY: u8 = 27;
 
 /// A message's code, its flag, its generation and its words.
 type Fields = (u8, bool, Generation, [u64; 5]);
 
-fn raft_fields(message: &Message) -> Fields {
-    match message {
-        Message::Free(Free::PreVote { generation, last }) => {
-            (PRE_VOTE, false, *generation, [last.index.0, last.generation.0, 0, 0, 0])
-        }
-        Message::Free(Free::PreVoteReply { generation, granted }) => {
-            (PRE_VOTE_REPLY, *granted, *generation, [0; 5])
-        }
-        Message::Free(Free::Append(a)) => (
-            APPEND,
-            a.frees,
-            a.generation,
-            [a.prev.index.0, a.prev.generation.0, a.count, a.high_water.0, a.round],
-        ),
-        Message::Free(Free::Lost { generation, confirmed }) => {
-            (LOST, false, *generation, [confirmed.index.0, confirmed.generation.0, 0, 0, 0])
-        }
-        Message::Free(Free::Heartbeat { generation, high_water, round }) => {
-            (HEARTBEAT, false, *generation, [high_water.0, *round, 0, 0, 0])
-        }
-        Message::Free(Free::Base { generation, round }) => (BASE, false, *generation, [*round, 0, 0, 0, 0]),
-        Message::Free(Free::Removed { by }) => (REMOVED, false, by.generation, [by.index.0, 0, 0, 0, 0]),
-        Message::Free(Free::TransferLeadership { generation, transfer }) => {
-            (TRANSFER_LEADERSHIP, false, *generation, [*transfer, 0, 0, 0, 0])
-        }
-        Message::Free(Free::TransferRefused { generation, transfer }) => {
-            (TRANSFER_REFUSED, false, *generation, [*transfer, 0, 0, 0, 0])
-        }
-        Message::Free(Free::ReadIndex { life, number }) => {
-            (READ_INDEX, false, Generation::ZERO, [*life, *number, 0, 0, 0])
-        }
-        Message::Free(Free::ReadIndexReply { generation, life, number, index }) => {
-            (READ_INDEX_REPLY, false, *generation, [*life, *number, index.0, 0, 0])
-        }
-        Message::Asserting(Asserting::Vote { generation, last, by_transfer }) => {
-            (VOTE, false, *generation, [last.index.0, last.generation.0, u64::from(*by_transfer), 0, 0])
-        }
-        Message::Asserting(Asserting::VoteReply { generation, granted, wall }) => {
-            (VOTE_REPLY, *granted, *generation, [wall.0, 0, 0, 0, 0])
-        }
-        Message::Asserting(Asserting::AppendReply { generation, matched, round }) => {
-            (APPEND_REPLY, false, *generation, [matched.0, *round, 0, 0, 0])
-        }
-        Message::Asserting(Asserting::AppendRefused { generation, prev, hint, round, damaged }) => {
-            (APPEND_REFUSED, *damaged, *generation, [prev.0, hint.index.0, hint.generation.0, *round, 0])
-        }
-        Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk }) => {
-            let words = [*round, matched.0, wall.0, disk.oldest_ms, health_code(disk.health)];
-            (HEARTBEAT_REPLY, false, *generation, words)
-        }
-    }
-}
-
-fn repair_fields(repair: &Repair) -> Fields {
-    match repair {
-        Repair::Fetch { generation, first, last } => (FETCH, false, *generation, [first.0, last.0, 0, 0, 0]),
-        Repair::Fetched { generation, first, count } => {
-            (FETCHED, false, *generation, [first.0, *count, 0, 0, 0])
-        }
-        Repair::FetchBase { removed } => (FETCH_BASE, false, Generation::ZERO, [removed.0, 0, 0, 0, 0]),
-        Repair::Base => (GIVEN_BASE, false, Generation::ZERO, [0; 5]),
-        Repair::Missing { generation, first, damaged, promised } => {
-            (MISSING, *damaged, *generation, [first.0, promised.0, 0, 0, 0])
-        }
-    }
-}
-
 /// Encodes a message into its 64 bytes. The records of an append or a repair travel separately.
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
-    encode(
-        partition,
-        match message {
-            PeerBody::Raft(message) => raft_fields(message),
-            PeerBody::Repair(repair) => repair_fields(repair),
-            PeerBody::Snapshot(message) => snapshot_fields(message),
-            PeerBody::Command => (COMMAND, false, Generation::ZERO, [0; 5]),
-            PeerBody::Copy { asked, copy } => {
-                let (code, reach) = match copy {
-                    None => (0, 0),
-                    Some(StateCopy::Plain) => (1, 0),
-                    Some(StateCopy::Stopped) => (2, 0),
-                    Some(StateCopy::Incomplete) => (3, 0),
-                    Some(StateCopy::Usable(reach)) => (4, reach.0),
-                };
-                (COPY, false, Generation::ZERO, [asked.0, code, reach, 0, 0])
+    let fields = match message {
+        PeerBody::Raft(raft) => match raft {
+            Message::Free(Free::Append(a)) => (
+                APPEND,
+                a.frees,
+                a.generation,
+                [a.prev.index.0, a.prev.generation.0, a.count, a.high_water.0, a.round],
+            ),
+            Message::Free(Free::Heartbeat { generation, high_water, round }) => {
+                (HEARTBEAT, false, *generation, [high_water.0, *round, 0, 0, 0])
             }
+            Message::Free(Free::ReadIndex { life, number }) => {
+                (READ_INDEX, false, Generation::ZERO, [*life, *number, 0, 0, 0])
+            }
+            Message::Free(Free::ReadIndexReply { generation, life, number, index }) => {
+                (READ_INDEX_REPLY, false, *generation, [*life, *number, index.0, 0, 0])
+            }
+            Message::Asserting(Asserting::AppendReply { generation, matched, round }) => {
+                (APPEND_REPLY, false, *generation, [matched.0, *round, 0, 0, 0])
+            }
+            Message::Asserting(Asserting::AppendRefused { generation, prev, hint, round, damaged }) => {
+                (APPEND_REFUSED, *damaged, *generation, [prev.0, hint.index.0, hint.generation.0, *round, 0])
+            }
+            Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk }) => {
+                let words = [*round, matched.0, wall.0, disk.oldest_ms, health_code(disk.health)];
+                (HEARTBEAT_REPLY, false, *generation, words)
+            }
+            _ => return encode_rare(partition, message),
         },
-    )
+        // It is rare, but its six numbers may not fit in postcard.
+        PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at, above, committed }) => {
+            let numbers = [covered.index.0, *at, above.0, committed.index.0, committed.generation.0];
+            (FETCH_SNAPSHOT, false, covered.generation, numbers)
+        }
+        _ => return encode_rare(partition, message),
+    };
+    encode(partition, fields)
+}
+
+#[cold]
+fn encode_rare(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
+    let mut slot = encode(partition, (RARE, false, Generation::ZERO, [0; 5]));
+    postcard::to_slice(message, &mut slot[BODY_AT..]).expect("a rare message has at most four numbers");
+    slot
+}
+
+/// Accepts only the bytes that the encoder writes, so that each message has one encoding.
+#[cold]
+fn decode_rare(partition: PartitionId, slot: &[u8]) -> Result<PeerBody, WireError> {
+    let body = slot.get(BODY_AT..).ok_or(WireError::Short)?;
+    let is_canonical = |message: &PeerBody| {
+        let again = encode_message(partition, message);
+        again.starts_with(&[RARE]) && again.ends_with(body)
+    };
+    postcard::from_bytes(body).ok().filter(is_canonical).ok_or(WireError::Field("rare message"))
 }
 
 /// States in an encoded append that `bytes` bytes of the frame's payload are its records, and that another append follows.
 pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
     message[SHARE].copy_from_slice(&bytes.to_le_bytes());
-}
-
-fn snapshot_fields(message: &SnapshotMessage) -> Fields {
-    match message {
-        SnapshotMessage::Fetch { covered, at, above, committed } => {
-            let numbers = [covered.index.0, *at, above.0, committed.index.0, committed.generation.0];
-            (FETCH_SNAPSHOT, false, covered.generation, numbers)
-        }
-        SnapshotMessage::Piece { covered, at, file_bytes } => {
-            (SNAPSHOT_PIECE, false, covered.generation, [covered.index.0, *at, *file_bytes, 0, 0])
-        }
-        SnapshotMessage::Lacking => (NO_SNAPSHOT, false, Generation::ZERO, [0; 5]),
-    }
 }
 
 /// Encodes the slot that precedes a message and names its two replicas. Returns `None` if both are initial replicas.
@@ -226,7 +169,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     let code = r.u8()?;
     let granted = match r.u8()? {
         0 => false,
-        1 if matches!(code, PRE_VOTE_REPLY | VOTE_REPLY | APPEND | APPEND_REFUSED | MISSING) => true,
+        1 if matches!(code, APPEND | APPEND_REFUSED) => true,
         _ => return Err(WireError::Field("granted")),
     };
     r.zeros(2, "reserved bytes of a message")?;
@@ -245,38 +188,11 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         return Ok((partition, Slot::Ends(ends)));
     }
     let (message, unused) = match code {
-        FETCH => (PeerBody::Repair(Repair::Fetch { generation, first: Index(a), last: Index(b) }), c | d | e),
-        FETCHED => (PeerBody::Repair(Repair::Fetched { generation, first: Index(a), count: b }), c | d | e),
-        FETCH_BASE => {
-            (PeerBody::Repair(Repair::FetchBase { removed: Index(a) }), generation.0 | b | c | d | e)
-        }
-        GIVEN_BASE => (PeerBody::Repair(Repair::Base), generation.0 | a | b | c | d | e),
+        RARE => (decode_rare(partition, slot)?, 0),
         FETCH_SNAPSHOT => {
             let covered = Position::new(Index(a), generation);
             let committed = Position::new(Index(d), Generation(e));
             (PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at: b, above: Index(c), committed }), 0)
-        }
-        SNAPSHOT_PIECE => {
-            let covered = Position::new(Index(a), generation);
-            (PeerBody::Snapshot(SnapshotMessage::Piece { covered, at: b, file_bytes: c }), d | e)
-        }
-        NO_SNAPSHOT => (PeerBody::Snapshot(SnapshotMessage::Lacking), generation.0 | a | b | c | d | e),
-        COMMAND => (PeerBody::Command, generation.0 | a | b | c | d | e),
-        COPY => {
-            let copy = match (b, c) {
-                (0, 0) => None,
-                (1, 0) => Some(StateCopy::Plain),
-                (2, 0) => Some(StateCopy::Stopped),
-                (3, 0) => Some(StateCopy::Incomplete),
-                (4, _) => Some(StateCopy::Usable(Index(c))),
-                _ => return Err(WireError::Field("copy of a state")),
-            };
-            (PeerBody::Copy { asked: Monotonic(a), copy }, generation.0 | d | e)
-        }
-        MISSING => {
-            let promised = Generation(b);
-            let missing = Repair::Missing { generation, first: Index(a), damaged: granted, promised };
-            (PeerBody::Repair(missing), c | d | e)
         }
         _ => {
             let (message, unused) = raft_message((code, granted, generation, words))?;
@@ -289,15 +205,10 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     Ok((partition, Slot::Message(message, share)))
 }
 
-/// Decodes a Raft message. Also returns the bitwise OR of the words that it does not use.
+/// Decodes a Raft message with a fixed layout. Also returns the bitwise OR of the words that it does not use.
 fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, u64), WireError> {
     let [a, b, c, d, e] = words;
     Ok(match code {
-        PRE_VOTE => {
-            let last = Position::new(Index(a), Generation(b));
-            (Message::Free(Free::PreVote { generation, last }), c | d | e)
-        }
-        PRE_VOTE_REPLY => (Message::Free(Free::PreVoteReply { generation, granted }), a | b | c | d | e),
         APPEND => {
             let prev = Position::new(Index(a), Generation(b));
             let append =
@@ -306,18 +217,6 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
         }
         HEARTBEAT => {
             (Message::Free(Free::Heartbeat { generation, high_water: Index(a), round: b }), c | d | e)
-        }
-        VOTE => {
-            let last = Position::new(Index(a), Generation(b));
-            let by_transfer = match c {
-                0 => false,
-                1 => true,
-                _ => return Err(WireError::Field("transfer flag of a vote request")),
-            };
-            (Message::Asserting(Asserting::Vote { generation, last, by_transfer }), d | e)
-        }
-        VOTE_REPLY => {
-            (Message::Asserting(Asserting::VoteReply { generation, granted, wall: WallMs(a) }), b | c | d | e)
         }
         APPEND_REPLY => {
             let reply = Asserting::AppendReply { generation, matched: Index(a), round: b };
@@ -334,16 +233,6 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
             let (matched, wall) = (Index(b), WallMs(c));
             (Message::Asserting(Asserting::HeartbeatReply { generation, round: a, matched, wall, disk }), 0)
         }
-        BASE => (Message::Free(Free::Base { generation, round: a }), b | c | d | e),
-        LOST => {
-            let confirmed = Position::new(Index(a), Generation(b));
-            (Message::Free(Free::Lost { generation, confirmed }), c | d | e)
-        }
-        REMOVED => (Message::Free(Free::Removed { by: Position::new(Index(a), generation) }), b | c | d | e),
-        TRANSFER_LEADERSHIP => {
-            (Message::Free(Free::TransferLeadership { generation, transfer: a }), b | c | d | e)
-        }
-        TRANSFER_REFUSED => (Message::Free(Free::TransferRefused { generation, transfer: a }), b | c | d | e),
         READ_INDEX => (Message::Free(Free::ReadIndex { life: a, number: b }), generation.0 | c | d | e),
         READ_INDEX_REPLY => {
             let reply = Free::ReadIndexReply { generation, life: a, number: b, index: Index(c) };

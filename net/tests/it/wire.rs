@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
-use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
+use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage, StateCopy};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
@@ -48,9 +48,8 @@ fn the_documented_vote() {
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!((bytes[8], bytes[9]), (2, 4));
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (64, crc(&bytes[64..]), 0));
-    assert_eq!((bytes[64], bytes[65]), (5, 0));
-    let words: Vec<u64> = (0..7).map(|i| u64_at(&bytes, 72 + 8 * i)).collect();
-    assert_eq!(words, [2, 9, 40, 8, 0, 0, 0], "partition, generation, last index and generation");
+    assert_eq!((u64_at(&bytes, 64), u64_at(&bytes, 72)), (1, 2), "type, partition");
+    assert_eq!(bytes[80..87], [0, 1, 0, 9, 40, 8, 0], "tags, generation, last entry, no transfer");
 
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
@@ -69,14 +68,54 @@ fn the_documented_vote() {
 fn the_documented_fetch() {
     let bytes = documented("A node asks for the entries 12 to 15");
     assert_eq!(bytes.len(), 128);
-    assert_eq!((bytes[9], bytes[64], bytes[65]), (4, 10, 0));
-    let words: Vec<u64> = (0..7).map(|i| u64_at(&bytes, 72 + 8 * i)).collect();
-    assert_eq!(words, [3, 6, 12, 15, 0, 0, 0], "partition, generation, first and last index");
+    assert_eq!((bytes[9], u64_at(&bytes, 64), u64_at(&bytes, 72)), (4, 1, 3), "kind, type, partition");
+    assert_eq!(bytes[80..85], [1, 0, 6, 12, 15], "tags, generation, first and last index");
     let fetch = Repair::Fetch { generation: Generation(6), first: Index(12), last: Index(15) };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
     assert_eq!(decoded, [(PartitionId(3), Ends::default(), PeerBody::Repair(fetch))]);
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
+}
+
+#[test]
+fn rare_messages_have_the_documented_bytes() {
+    let decode = |body: &[u8]| {
+        let mut slot = [&[1][..], &[0; 15], body].concat();
+        slot.resize(64, 0);
+        wire::decode_messages(&slot).next().unwrap().map(|(_, _, message)| message)
+    };
+    let (free, repair) = (|it| PeerBody::Raft(Message::Free(it)), PeerBody::Repair);
+    let (generation, first, promised) = (Generation(20), Index(21), Generation(22));
+    let (last, asked) = (Position::new(first, promised), tidelog_types::Monotonic(20));
+    let vote_reply = Asserting::VoteReply { generation, granted: true, wall: WallMs(23) };
+    let messages: [(PeerBody, &[u8]); 16] = [
+        (free(Free::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
+        (free(Free::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
+        (free(Free::Base { generation, round: 23 }), &[0, 0, 3, 20, 23]),
+        (free(Free::Lost { generation, confirmed: last }), &[0, 0, 4, 20, 21, 22]),
+        (free(Free::Removed { by: last }), &[0, 0, 6, 21, 22]),
+        (free(Free::TransferLeadership { generation, transfer: 23 }), &[0, 0, 9, 20, 23]),
+        (free(Free::TransferRefused { generation, transfer: 23 }), &[0, 0, 10, 20, 23]),
+        (PeerBody::Raft(Message::Asserting(vote_reply)), &[0, 1, 1, 20, 1, 23]),
+        (repair(Repair::Fetched { generation, first, count: 23 }), &[1, 1, 20, 21, 23]),
+        (repair(Repair::FetchBase { removed: first }), &[1, 2, 21]),
+        (repair(Repair::Base), &[1, 3]),
+        (repair(Repair::Missing { generation, first, damaged: true, promised }), &[1, 4, 20, 21, 1, 22]),
+        (
+            PeerBody::Snapshot(SnapshotMessage::Piece { covered: last, at: 23, file_bytes: 24 }),
+            &[2, 1, 21, 22, 23, 24],
+        ),
+        (PeerBody::Snapshot(SnapshotMessage::Lacking), &[2, 2]),
+        (PeerBody::Command, &[3]),
+        (PeerBody::Copy { asked, copy: Some(StateCopy::Usable(first)) }, &[4, 20, 1, 3, 21]),
+    ];
+    for (message, body) in messages {
+        assert_eq!(decode(body), Ok(message));
+    }
+    // A heartbeat, a tail, a number with a needless byte, an unknown message.
+    for body in [&[0, 0, 5][..], &[3, 1], &[1, 2, 0x81, 0], &[99]] {
+        assert!(decode(body).is_err(), "{body:?}");
+    }
 }
 
 fn received(hello: &PeerHello) -> Result<PeerHello, WireError> {
@@ -124,7 +163,7 @@ prop_compose! {
 
 fn message() -> impl Strategy<Value = PeerBody> {
     let generation = any::<u64>().prop_map(Generation);
-    (0..25, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
+    (0..26, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
         |(kind, generation, last, [a, b, c, round], granted)| {
             PeerBody::Raft(match kind {
                 0 => Message::Free(Free::PreVote { generation, last }),
@@ -176,6 +215,7 @@ fn message() -> impl Strategy<Value = PeerBody> {
                     return PeerBody::Snapshot(piece);
                 }
                 19 => return PeerBody::Snapshot(SnapshotMessage::Lacking),
+                24 => Message::Free(Free::Lost { generation, confirmed: last }),
                 20 => return PeerBody::Command,
                 23 => {
                     use tidelog::internal::transport::StateCopy::{Incomplete, Plain, Stopped, Usable};
