@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
-use tidelog::internal::request::{Request, Read, RequestError};
+use tidelog::internal::request::{Read, Request, RequestError};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog_connection::{ByteLayer, LayerFactory};
@@ -140,7 +140,8 @@ pub fn client_connection(data: &[u8]) {
     world.kill(8);
     let mut rig = Rig::dial(world.node(9), &mut turn, None);
     rig.greet();
-    let status = wire::encode_request(1, &Request::Read(Read::Status { first: PartitionId(0), partitions_max: 1 }));
+    let status =
+        wire::encode_request(1, &Request::Read(Read::Status { first: PartitionId(0), partitions_max: 1 }));
     assert!(rig.say(&status, 0).iter().any(|(header, _)| header.kind == FrameKind::StatusAnswer));
 }
 

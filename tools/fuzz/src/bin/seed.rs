@@ -6,7 +6,9 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::{Opening, PeerOpenings};
-use tidelog::internal::request::{Batch, Level, Operation, Request, Write, Read, Admin, RequestError, Start, UnavailableReason};
+use tidelog::internal::request::{
+    Admin, Batch, Level, Operation, Read, Request, RequestError, Start, UnavailableReason, Write,
+};
 use tidelog::internal::roster::Roster;
 use tidelog_metadata::{AccountChange, Command, Core, Grant, LogSpec, Query, Quota, Right, Statement};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
@@ -64,7 +66,10 @@ fn main() {
     for (name, request) in [
         ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
-        ("frame/read", Request::Read(Read::Records { partition, from, to, bytes_max: 4096, level, wait_policy })),
+        (
+            "frame/read",
+            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, level, wait_policy }),
+        ),
         ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
         ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
         (
@@ -99,7 +104,11 @@ fn main() {
                 force: true,
             }),
             Request::Admin(Admin::Admit { node: NodeId(2), address, replace: false }),
-            Request::Admin(Admin::PrepareRecovery { partition, generation: Generation(9), chosen: NodeId(1) }),
+            Request::Admin(Admin::PrepareRecovery {
+                partition,
+                generation: Generation(9),
+                chosen: NodeId(1),
+            }),
         ],
     );
     let member = |node| Member { node: NodeId(node), incarnation: Incarnation(70 + node) };
@@ -154,7 +163,10 @@ fn main() {
         (68, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
         (0, account(AccountChange::Revoke)),
     ];
-    connection("core", &authored.each_ref().map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })));
+    connection(
+        "core",
+        &authored.each_ref().map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })),
+    );
     let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
     for (index, (_, command)) in (1..).zip(&authored[..4]) {
         core.apply(Position::new(Index(index), Generation(1)), &command.encode());
