@@ -156,7 +156,7 @@ pub struct Effects {
     /// resolved now.
     pub role_changed: bool,
     /// Whether a read waits for the next shard heartbeats. The shard must send them now and report the answers to the
-    /// replica ([`crate::Replica::read_by_shard_heartbeats`]).
+    /// replica ([`crate::Input::HeartbeatsAnswered`]).
     pub shard_heartbeat_wanted: bool,
     /// The generation of a leadership that was lost in this turn.
     pub deposed: Option<Generation>,

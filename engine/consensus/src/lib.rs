@@ -6,8 +6,17 @@
 //! by message.
 //!
 //! # Start reading here
-//! `replica/mod.rs` has the state of a replica and takes every input; `effects.rs` has every output,
-//! `message.rs` the messages, and `replica/observation.rs` the facts that the shard reports. Then:
+//! | Verb | Input |
+//! |---|---|
+//! | [`Replica::step`] | a [`Message`] of a peer |
+//! | [`Replica::propose`] | a [`Proposal`] of a client |
+//! | [`Replica::durable`], [`Replica::tick`] | a ticket of the WAL; the time |
+//! | [`Replica::handle`] | any other [`Input`] that has effects and no answer |
+//! | [`Replica::observe`] | an [`Observation`], which has neither |
+//!
+//! A request with an answer of its own type, such as [`Replica::transfer`], is a method. [`Replica::status`] shows the state.
+//!
+//! `replica/mod.rs` has the state of a replica, and `effects.rs` has every output. Then:
 //!
 //! - `replica/` has the rules, a file for each part of the protocol: `election`, `leader`, `admission`, `follower`,
 //!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
@@ -132,8 +141,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery,
-    Observation, Peer, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
+    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Marks,
+    NoRecovery, Observation, Peer, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -6,14 +6,14 @@ use super::{Asked, Outbox, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
-use crate::model::transport::Transport;
+use crate::model::transport::{Ends, PeerBody, PeerMessage, SnapshotMessage, Transport};
 use crate::request::{AdminReply, Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
 use bytes::Bytes;
-use tidelog_consensus::{Disk, Effects, Reconfiguration};
-use tidelog_io::Io;
+use tidelog_consensus::{Disk, Effects, Member, Reconfiguration, Replica};
+use tidelog_io::{Io, Pieces};
 use tidelog_metadata::{Granted, Map};
-use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
+use tidelog_types::{Clock, EntryMeta, Incarnation, Index, Monotonic, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
 /// Buffers that the replicas of a shard use during one call, so that a call allocates nothing.
@@ -74,6 +74,28 @@ impl Context<'_> {
             self.respond(other, response.clone());
         }
         self.respond(wanted.origin, response);
+    }
+
+    /// Sends a message of `replica` to another replica of its partition. Returns `false` if it was dropped.
+    pub(super) fn send(&mut self, replica: &Replica, to: Member, message: PeerBody, records: Pieces) -> bool {
+        // A partition's initial replicas are on the original directories of the initial members.
+        let joined_node = || replica.configuration().joined_node(to.node);
+        let joined_node = if to.added == Position::ZERO { None } else { joined_node() };
+        let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);
+        let ends = Ends { from: replica.member().added, to: to.added, directory };
+        let message = PeerMessage { partition: replica.status().partition, ends, message, records };
+        self.transport.send(to.node, message)
+    }
+
+    /// Sends a message about a snapshot. The peer repeats its request if that is dropped.
+    pub(crate) fn send_snapshot(
+        &mut self,
+        replica: &Replica,
+        to: Member,
+        message: SnapshotMessage,
+        bytes: Vec<Bytes>,
+    ) {
+        self.send(replica, to, PeerBody::Snapshot(message), bytes.into());
     }
 
     pub(crate) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {

@@ -102,7 +102,7 @@ pub(crate) fn ask(local: &mut PartitionReplica, cx: &mut Context<'_>) {
     local.copies.ask_at = asked.after(ASK_EVERY);
     let (members, own) = (local.replica.configuration(), local.replica.member().node);
     for to in members.members().into_iter().filter(|it| *it != own).filter_map(|it| members.member(it)) {
-        local.send(cx, to, PeerBody::Copy { asked, copy: None }, Default::default());
+        cx.send(&local.replica, to, PeerBody::Copy { asked, copy: None }, Default::default());
     }
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn ask(local: &mut PartitionReplica, cx: &mut Context<'_>) {
 #[cold]
 pub(super) fn tick_plain(local: &mut PartitionReplica, cx: &mut Context<'_>) {
     let kept = local.copies.needed().max(local.replica.marks().low_water);
-    if local.replica.is_leader() || kept < local.replica.log_start() {
+    if local.replica.is_leader() || kept < local.replica.status().log_start {
         ask(local, cx);
     }
 }
@@ -124,14 +124,19 @@ pub(super) fn hear(
 ) {
     let now = cx.clock.now;
     let Some(copy) = copy else {
-        local.send(cx, from, PeerBody::Copy { asked, copy: Some(own(local, now)) }, Default::default());
+        cx.send(
+            &local.replica,
+            from,
+            PeerBody::Copy { asked, copy: Some(own(local, now)) },
+            Default::default(),
+        );
         return;
     };
     if asked > now || !local.replica.configuration().names(from) {
         return;
     }
     local.copies.note((from, asked, copy), local.replica.log().base().index);
-    local.hear_shard_heartbeats(cx.liveness, cx.clock);
+    local.heartbeats().hear(cx.liveness, cx.clock);
     if local.replica.environment().is_plain
         && matches!(copy, StateCopy::Usable(_))
         && now >= local.copies.transfer_at

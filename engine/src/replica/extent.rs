@@ -28,7 +28,7 @@ pub(super) enum Verdict {
 /// Where a snapshot has removed entries above the log start, `start` is a lower bound, and the WAL has the exact value.
 pub(super) fn bounds(replica: &Replica, low_water: Index) -> Bounds {
     let state = replica.state();
-    let kept = if low_water > replica.log_start() {
+    let kept = if low_water > replica.status().log_start {
         replica.log().end_at_least(low_water.prev())
     } else {
         Offset::ZERO

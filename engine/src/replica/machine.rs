@@ -451,7 +451,7 @@ impl Machine {
             None => {}
         }
         let lags = self.applied < floor.max(mark.index) || !is_sound;
-        if !lags || self.unchecked.is_some() || self.is_halted() || replica.is_marking() {
+        if !lags || self.unchecked.is_some() || self.is_halted() || replica.status().marking {
             return;
         }
         // Only entries without records may lie between a state on disk and the beginning of the log.

@@ -11,6 +11,7 @@
 //! | [`Applier`] | the state machine, and the appends that wait for their answers |
 //! | [`ReadQueue`] | reads that wait for a proof, an entry or the state machine |
 //! | [`Repairer`] | requests for damaged entries, and the peers' denials |
+//! | [`HeartbeatState`] | the role on which peers rely through shard heartbeats |
 //! | [`Copies`] | the other members' answers about their copies of the state |
 //! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
 //!
@@ -29,7 +30,7 @@
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
 //! | `imported_state` | the snapshot that a restore has written into the log |
 //! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
-//! | `snapshots`, `snapshot_files` | the values that a replica exchanges with the shard's snapshots; the reading of their files |
+//! | `snapshots`, `snapshot_files` | the [`Snapshotter`], which begins, offers and installs snapshots; the reading of their files |
 //! | `waits` | the waits without a time limit, for the status |
 //!
 //! - **Promises.** No message in `send_when_durable` leaves before its ticket is durable (R10). Every waiting
@@ -45,6 +46,7 @@ pub(crate) mod copies;
 pub(crate) mod core_machine;
 mod extent;
 mod fencing;
+mod heartbeats;
 mod imported_state;
 mod log_writer;
 mod machine;
@@ -70,16 +72,15 @@ mod writes;
 
 pub(crate) use apply_share::Applying;
 pub(crate) use context::{Context, Scratch};
-use machine::Purpose;
 pub(crate) use machine::{Captured, Machine};
 pub(crate) use outbox::{Measures, Outbox};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
+pub(crate) use repairer::give_run;
 pub(crate) use snapshots::{Beginning, Begun, Heard, Offer};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
 use crate::mailbox::origin::Origin;
-use crate::model::identity::Excluded;
 use crate::model::keep::{HeldBy, Keep};
 use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
@@ -87,24 +88,26 @@ use crate::services::ReadFor;
 use applier::Applier;
 use copies::Copies;
 use core_machine::CoreMachine;
+use heartbeats::HeartbeatState;
 use log_writer::{LogWriter, Source};
 use read_queue::ReadQueue;
-use repairer::Repairer;
+use repairer::{Repairer, Step};
 use replicator::Replicator;
 use retainer::{Retainer, View};
+use snapshots::{Installation, Snapshotter};
 use stall::Stall;
 use std::any::Any;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{
-    Common, DamagedRange, LogOpKind, Message, Observation, Replica, SnapshotMeta, Trouble,
+    Common, DamagedRange, Input, LogOpKind, Message, Observation, Replica, SnapshotMeta,
 };
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
 use tidelog_types::memory::{Prefetch, Rare, Visit};
 use tidelog_types::{
-    Clock, Generation, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
+    Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
 use tidelog_wal::{ReadError, Run, Wal};
 use transfer::Transfer;
@@ -150,10 +153,7 @@ pub(crate) struct PartitionReplica {
     transfer: Option<Box<Transfer>>,
     /// The entry of the newest configuration at the last check.
     configured: Option<Position>,
-    /// The leader and generation after the replica's last step.
-    bond: (Option<NodeId>, Generation),
-    /// [`Liveness::version`](crate::services::Liveness::version) at the last check of the shard heartbeats.
-    heartbeats_heard: u64,
+    heartbeats: HeartbeatState,
 }
 
 impl PartitionReplica {
@@ -182,8 +182,7 @@ impl PartitionReplica {
             shown: None,
             transfer: None,
             configured: None,
-            bond: (None, Generation::ZERO),
-            heartbeats_heard: 0,
+            heartbeats: HeartbeatState::default(),
         };
         new.applier.start(&new.replica, clock.now);
         new.note_machine();
@@ -194,14 +193,7 @@ impl PartitionReplica {
     /// reads get *unavailable*.
     pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
         self.forget_transfer(cx, TransferReason::Other, why);
-        self.abandon_with(cx, &RequestError::unavailable(reason, why));
-    }
-
-    /// Like [`Self::abandon`], with this error for the requests that have had no effect.
-    pub(crate) fn abandon_with(&mut self, cx: &mut Context<'_>, error: &RequestError) {
-        if self.transfer.is_some() {
-            self.forget_transfer(cx, TransferReason::Other, &error.to_string());
-        }
+        let error = RequestError::unavailable(reason, why);
         self.applier.abandon(cx);
         self.reads.abandon().for_each(|request| request.fail(cx, error.clone()));
     }
@@ -209,8 +201,7 @@ impl PartitionReplica {
     /// Begins an election without waiting for a time-out. The first initial voter of a created partition does this.
     pub(crate) fn campaign_now(&mut self, cx: &mut Context<'_>) {
         self.replica.environment_mut().disk = cx.disk;
-        self.replica.campaign_now(cx.clock, &mut cx.scratch.effects);
-        self.settle(cx, Source::None);
+        self.handle(cx, Input::FirstCampaign);
     }
 
     /// Ends a replica that has left this node, and clears the leadership that the handles see. Returns its state machine.
@@ -239,24 +230,15 @@ impl PartitionReplica {
         self.applier.waiting() + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
     }
 
-    /// The number of messages that wait until what they assert is durable.
-    pub(crate) fn held(&self) -> usize {
-        self.writer.held()
-    }
-
-    /// The number of heartbeat rounds that reads wait for.
-    pub(crate) fn rounds(&self) -> usize {
-        self.reads.rounds()
+    /// The numbers of held messages, of read rounds, of parked reads, and of requests that wait for a transfer.
+    pub(crate) fn queue_lengths(&self) -> [usize; 4] {
+        let transfers = self.transfer.as_ref().map_or(0, |transfer| transfer.waiting());
+        [self.writer.held(), self.reads.rounds(), self.reads.parked(), transfers]
     }
 
     /// The number of reads that wait for an entry or for the state machine.
     pub(crate) fn parked(&self) -> usize {
         self.reads.parked()
-    }
-
-    /// The number of requests that wait for the end of the transfer.
-    pub(crate) fn asked_transfers(&self) -> usize {
-        self.transfer.as_ref().map_or(0, |transfer| transfer.waiting())
     }
 
     /// The applied index of the state machine, if there is one.
@@ -273,7 +255,7 @@ impl PartitionReplica {
         let m = self.replica.marks();
         let applied = self.applier.applied(&self.replica);
         // A committed log start counts for readers also where entries below it are still held.
-        let first_readable = self.replica.log_start().max(m.low_water);
+        let first_readable = self.replica.status().log_start.max(m.low_water);
         let (low_water, flushed) = (m.low_water, self.applier.flushed(&self.replica));
         Marks { low_water, first_readable, flushed, applied, durable: m.durable, high_water: m.high_water }
     }
@@ -314,7 +296,7 @@ impl PartitionReplica {
 
     pub(crate) fn leadership(&self) -> Leadership {
         let replica = &self.replica;
-        Leadership { generation: replica.generation(), leader: replica.leader(), role: replica.role() }
+        Leadership { generation: replica.generation(), leader: replica.leader(), role: replica.status().role }
     }
 
     /// Whether the partition's configuration has changed since the last call.
@@ -333,7 +315,7 @@ impl PartitionReplica {
         self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.disk;
-        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.heartbeats().hear(cx.liveness, cx.clock);
         self.note_machine();
         let before = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
@@ -350,7 +332,9 @@ impl PartitionReplica {
         }
         self.end_reads(cx);
         self.seek_repair(cx);
-        self.seek_base(cx);
+        if self.repairer.is_base_due(&self.replica, cx.clock.now) {
+            self.repairer.fetch_base(cx, &self.replica);
+        }
         // Applies entries that were already committed and durable when the WAL was opened, and retries refused reads.
         self.apply(cx);
         self.shorten(cx);
@@ -370,14 +354,25 @@ impl PartitionReplica {
         .unwrap_or(Monotonic(u64::MAX))
     }
 
-    /// See [`Replica::observe`]. Changes of a channel go through `peer_up` and `peer_down`.
+    /// See [`Replica::observe`].
+    #[inline(always)] // callers name the variant
     pub(crate) fn observe(&mut self, now: Monotonic, observation: Observation<'_>) {
+        if let Observation::ChannelUp(node) | Observation::ChannelDown(node) = observation {
+            self.replicator.forget(node);
+        }
         self.replica.observe(now, observation);
+    }
+
+    /// Gives the protocol an input, and carries out its effects.
+    #[inline(always)] // callers name the variant
+    pub(crate) fn handle(&mut self, cx: &mut Context<'_>, input: Input<'_>) {
+        self.replica.handle(cx.clock, input, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
     }
 
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
-        self.follow_bond(cx.liveness);
+        self.heartbeats().follow_role(cx.liveness);
         // Most steps have one or two kinds of effects, so a list leaves the context only if it has any.
         if !cx.scratch.effects.append.is_empty() {
             let mut steps = take(&mut cx.scratch.effects.append);
@@ -404,7 +399,12 @@ impl PartitionReplica {
         if !cx.scratch.effects.send_now.is_empty() {
             let mut send_now = take(&mut cx.scratch.effects.send_now);
             for out in send_now.drain(..) {
-                self.send(cx, out.to, PeerBody::Raft(Message::Free(out.message)), Default::default());
+                cx.send(
+                    &self.replica,
+                    out.to,
+                    PeerBody::Raft(Message::Free(out.message)),
+                    Default::default(),
+                );
             }
             cx.scratch.effects.send_now = send_now;
         }
@@ -455,7 +455,7 @@ impl PartitionReplica {
         let (troubles, aborted) = (take(&mut effects.trouble), effects.transfer_aborted.take());
         let (deposed, role_changed) = (effects.deposed.take(), take(&mut effects.role_changed));
         for trouble in troubles {
-            self.tell(cx.outbox, &trouble);
+            cx.outbox.report(self.id, &trouble);
         }
         if let Some(why) = aborted {
             self.transfer_aborted(cx, why);
@@ -469,38 +469,13 @@ impl PartitionReplica {
         if role_changed {
             tracing::info!(
                 partition = %self.id,
-                role = ?self.replica.role(),
+                role = ?self.replica.status().role,
                 generation = %self.replica.generation(),
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
             self.advance_machine(cx);
             self.look_after_transfer(cx);
-        }
-    }
-
-    /// Logs a problem that the protocol reports, and records what the shard must do about it.
-    fn tell(&self, outbox: &mut Outbox, trouble: &Trouble) {
-        let partition = self.id;
-        match *trouble {
-            Trouble::Contradicted { leader, generation, index, high_water } => tracing::error!(
-                %partition, %leader, %generation, %index, %high_water,
-                "the leader sent another entry for an index at which this node has a committed one. This node does not follow that leader, and keeps its records. A node that voted for the leader has lost records that it had confirmed"
-            ),
-            Trouble::PeerLost { node, confirmed, end } => tracing::error!(
-                %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
-                "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
-            ),
-            Trouble::Excluded { confirmed } => {
-                outbox.exclude(Excluded::Lacks { partition, confirmed });
-            }
-            Trouble::Removed { by } => {
-                tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
-                outbox.removed(partition);
-            }
-            Trouble::Jump { from, generation } => tracing::debug!(
-                %partition, %from, %generation, "a generation that no election explains; refused"
-            ),
         }
     }
 
@@ -554,49 +529,27 @@ impl PartitionReplica {
             self.read_again_at = Some(cx.clock.now.after(READ_AGAIN));
         }
         let ReadError::Damaged { index, through, .. } = error else { return };
-        self.note_damage(&error.to_string());
-        if let Some(generation) = self.replica.log().generation_at(*index) {
-            self.found_damaged(cx, DamagedRange { first: *index, last: *through, generation });
+        let (first, last, place) = (*index, *through, error.to_string());
+        match self.replica.log().generation_at(first) {
+            Some(generation) => self.found_damaged(cx, DamagedRange { first, last, generation }, &place),
+            None => self.repairer.note_damage(&place),
         }
     }
 
-    /// Records a description of where damage was found, unless there already is one.
-    pub(crate) fn note_damage(&mut self, place: &str) {
+    /// Marks a range of entries as damaged. `place` describes where the damage was found.
+    pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange, place: &str) {
         self.repairer.note_damage(place);
-    }
-
-    /// Marks a range of entries as damaged.
-    pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange) {
-        let before = self.replica.log().damaged_entries();
-        self.replica.damaged(cx.clock, range, &mut cx.scratch.effects);
-        let damaged = self.replica.log().damaged_entries();
-        if damaged > 0 {
+        self.repairer.found(Step::of(&mut self.replica, cx), range);
+        if self.is_damaged() {
             cx.outbox.damaged(self.id);
-        }
-        if damaged > before {
-            self.repairer.forget_denials();
-            tracing::error!(
-                partition = %self.id, first = %range.first, last = %range.last, generation = %range.generation, damaged,
-                "damage found; it is not served{}",
-                if self.replica.is_alone() { ", and there is no other replica to fetch it from" } else { ", and fetched from the other replicas" }
-            );
         }
         self.settle(cx, Source::None);
     }
 
-    /// Reports the damage found when the WAL was opened, and lets repair start at once.
+    /// See [`Repairer::start`].
     pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
-        if self.replica.log().is_damaged() {
-            self.note_damage(place);
-            self.repairer.start_at(clock.now);
-            tracing::error!(
-                partition = %self.id,
-                damaged = self.replica.log().damaged_entries(),
-                suspect = self.replica.status().suspect_entries,
-                first = ?self.replica.log().damaged_from(Index(1)),
-                place,
-                "the log has damage"
-            );
+        if self.is_damaged() {
+            self.repairer.start(&self.replica, clock.now, place);
         }
     }
 
@@ -700,7 +653,7 @@ impl PartitionReplica {
 
     /// Tells the protocol whether there is a state machine, and whether it lacks a snapshot.
     fn note_machine(&mut self) {
-        if !self.replica.is_marking() {
+        if !self.replica.status().marking {
             self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
         }
         self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
@@ -708,25 +661,14 @@ impl PartitionReplica {
 
     // --- snapshots and retention ----------------------------------------------------------------------------
 
-    fn view(&self) -> View<'_> {
-        View {
-            replica: &self.replica,
-            applier: &self.applier,
-            repairer: &self.repairer,
-            copies: &self.copies,
-        }
+    pub(crate) fn view(&self) -> View<'_> {
+        let PartitionReplica { replica, applier, repairer, copies, .. } = self;
+        View { replica, applier, repairer, copies }
     }
 
-    fn retainer_and_view(&mut self) -> (&mut Retainer, View<'_>) {
-        (
-            &mut self.retainer,
-            View {
-                replica: &self.replica,
-                applier: &self.applier,
-                repairer: &self.repairer,
-                copies: &self.copies,
-            },
-        )
+    pub(crate) fn snapshots(&mut self) -> Snapshotter<'_> {
+        let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
+        Snapshotter { replica, applier, retainer, repairer, copies }
     }
 
     /// Whether a snapshot is due, by bytes or by time.
@@ -735,148 +677,14 @@ impl PartitionReplica {
         self.retainer.wants_snapshot(self.view(), now)
     }
 
-    /// Begins a snapshot for this node's disk, of what is applied now. A state on disk is only flushed.
-    pub(crate) fn begin_snapshot(&mut self, now: Monotonic) -> Beginning {
-        let Some(machine) = self.applier.machine() else { return Beginning::Never };
-        let (is_on_disk, last) = (machine.is_on_disk(), self.replica.log().snapshot());
-        let covered = machine.covers(Purpose::Restart);
-        if let Some(why) = self.applier.trouble(&self.replica) {
-            return Beginning::Failed(format!("the state machine {why}"));
-        } else if covered <= last.index && !self.applier.is_away() {
-            return Beginning::Same(last);
-        }
-        // The current snapshot stays while a peer fetches it.
-        let is_fetched = !is_on_disk && self.retainer.is_fetched(self.view(), now);
-        if is_fetched || self.lacks_snapshot().is_some() || self.replica.is_marking() {
-            return Beginning::Later;
-        }
-        let Some(begun) = self.capture(Purpose::Restart) else { return Beginning::Later };
-        self.retainer.snapshot_begun(now);
-        Beginning::From(begun)
-    }
-
-    /// Begins a snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn begin_stream(&mut self, above: Index) -> Option<Begun> {
-        self.applier.machine().filter(|machine| machine.covers(Purpose::Peer) >= above)?;
-        self.capture(Purpose::Peer)
-    }
-
-    /// Returns the input of a snapshot, or `None` if there can be none now.
-    fn capture(&mut self, purpose: Purpose) -> Option<Begun> {
-        // A mark would release entries whose effect the state machine does not have yet.
-        self.applier.machine().filter(|machine| machine.awaited(&self.replica).is_none())?;
-        let covered = self.applier.machine()?.covers(purpose);
-        let applicable = self.replica.applicable_behind(covered);
-        // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.
-        if self.applier.is_away() || covered > applicable {
-            return None;
-        }
-        // The sessions of an entry far behind are no longer known. The snapshot then waits for a later entry.
-        let base = [covered, applicable].into_iter().find_map(|at| self.replica.snapshot_meta_at(at))?;
-        let (covered, machine) = (base.position(), self.applier.machine_mut()?);
-        let (state, lane) = (machine.order(covered.index, purpose)?, machine.slot().lane().for_snapshots());
-        Some(Begun { covered, base: base.encode(), state, lane })
-    }
-
-    /// Writes the mark of a snapshot whose file is durable and verified. Returns `false` if the snapshot is obsolete.
-    pub(crate) fn snapshot_taken(&mut self, cx: &mut Context<'_>, covered: Position) -> bool {
-        let is_overtaken = covered <= self.replica.log().snapshot() || self.replica.is_marking();
-        if is_overtaken || !self.replica.takes_snapshot(covered) {
-            return false;
-        }
-        self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
-        self.settle(cx, Source::None);
-        true
-    }
-
-    /// Returns the snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn offer(&mut self, now: Monotonic, to: NodeId, above: Index) -> Offer {
-        if self.applier.machine().is_some_and(Machine::is_on_disk) {
-            return Offer::Stream;
-        }
-        let (retainer, view) = self.retainer_and_view();
-        retainer.snapshot_for(view, now, to, above).map_or(Offer::Nothing, Offer::File)
-    }
-
-    /// See [`Retainer::note_fetcher`].
-    pub(crate) fn note_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
-        self.retainer.note_fetcher(now, to, covered);
-    }
-
-    /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
-    #[inline]
-    pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
-        if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() && !self.lacks_state() {
-            return None;
-        }
-        if self.applier.machine().is_some_and(|machine| machine.is_opening() || machine.has_unmarked()) {
-            return None;
-        }
-        if self.replica.needs_snapshot() {
-            return Some(self.replica.marks().high_water.next());
-        }
-        if self.lacks_state() {
-            // A state in memory outlasts a restart only by a marked snapshot, and the mark never goes back.
-            let is_on_disk = self.applier.machine().is_some_and(Machine::is_on_disk);
-            let mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
-            return Some(self.applier.reached().max(mark).max(Index(1)));
-        }
-        if let Some(stall) = self.stall() {
-            return Some(stall.index());
-        }
-        // No replica has the entries that the state machine needs next.
-        let machine = self.applier.machine().filter(|_| self.is_damaged())?;
-        self.repairer
-            .hopeless(&self.replica)
-            .filter(|lost| machine.applied() < lost.last)
-            .map(|lost| lost.last)
-    }
-
-    /// Whether a fetched snapshot must wait until the log has its entries, which are under way.
-    pub(crate) fn awaits_entries(&self, covered: Index) -> bool {
-        let marks = self.replica.marks();
-        self.lacks_state() && !self.replica.needs_snapshot() && covered > marks.high_water.min(marks.durable)
-    }
-
-    /// Installs a snapshot from `from` that is complete on the disk. The log then begins after it, unless it has
-    /// restarted after a base. The state machine is restored when that is durable. Returns `false` if the snapshot is
-    /// obsolete.
+    /// See [`Snapshotter::install`]. Returns `false` if the snapshot is obsolete.
     pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
-        let (covered, mark) = (meta.position(), self.replica.log().snapshot());
-        if self.lacks_snapshot().is_none() || self.awaits_entries(covered.index) {
-            return false;
+        match self.snapshots().install(cx.clock, meta, from, &mut cx.scratch.effects) {
+            Installation::Obsolete => return false,
+            Installation::StateOnly => self.apply(cx),
+            Installation::Marked => self.settle(cx, Source::None),
         }
-        if self.lacks_state() && !self.replica.needs_snapshot() {
-            if self.lacks_snapshot().is_some_and(|above| covered.index < above)
-                || !self.replica.takes_snapshot(covered)
-            {
-                return false;
-            } else if covered <= mark {
-                self.applier.machine_mut().into_iter().for_each(|machine| machine.fetched(covered, mark));
-                self.apply(cx);
-                return true;
-            }
-            self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
-        } else if self.awaits_base(meta)
-            || !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects)
-        {
-            return false;
-        }
-        // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
-        self.replica.environment_mut().lacks_state = false;
-        self.applier.pass_over(covered.index);
-        self.settle(cx, Source::None);
         true
-    }
-
-    /// Whether a base will drop the damaged entries, or a leader may still truncate them. Installing the snapshot would
-    /// also drop records that the log keeps.
-    fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
-        let lost = self.repairer.hopeless(&self.replica).filter(|_| !self.replica.needs_snapshot());
-        let Some(lost) = lost.filter(|_| meta.state().keeps_entries()) else { return false };
-        let is_committed =
-            lost.first <= self.replica.marks().high_water || self.replica.takes_snapshot(meta.position());
-        !is_committed || lost.last < self.replica.log_start().max(meta.log_start())
     }
 
     /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
@@ -884,7 +692,8 @@ impl PartitionReplica {
         let (id, now) = (self.id, cx.clock.now);
         // A full disk is no reason to wait: a later log start makes room.
         let may_write = !self.writer.is_blocked() && (cx.wal.is_full() || cx.wal.room() > 0);
-        let (retainer, view) = self.retainer_and_view();
+        let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
+        let view = View { replica, applier, repairer, copies };
         retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
         retainer.forget_fetchers(view, now);
         if may_write
@@ -895,16 +704,11 @@ impl PartitionReplica {
             tracing::info!(partition = %id, start = ?entry.control, "a later log start is proposed");
             self.settle(cx, Source::None);
         }
-        let view = View {
-            replica: &self.replica,
-            applier: &self.applier,
-            repairer: &self.repairer,
-            copies: &self.copies,
-        };
+        let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
+        let view = View { replica, applier, repairer, copies };
         let reader = || cx.reads.first_for_clients(id);
-        if let Some(first) = self.retainer.next_low_water(view, now, reader) {
-            self.replica.raise_low_water(first, &mut cx.scratch.effects);
-            self.settle(cx, Source::None);
+        if let Some(first) = retainer.next_low_water(view, now, reader) {
+            self.handle(cx, Input::RaiseLowWater(first));
         }
     }
 

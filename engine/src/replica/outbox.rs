@@ -9,6 +9,7 @@ use crate::model::identity::Excluded;
 use crate::request::Histogram;
 use std::collections::BTreeSet;
 use std::mem::take;
+use tidelog_consensus::Trouble;
 use tidelog_types::{NodeId, PartitionId, Position};
 
 /// The notices of all replicas on one open WAL.
@@ -96,6 +97,30 @@ impl Outbox {
     /// Visits the partitions at which reads may wait, and forgets those for which `waits` returns `false`.
     pub(crate) fn retain_parked(&mut self, waits: impl FnMut(&PartitionId) -> bool) {
         self.parked.retain(waits);
+    }
+
+    /// Logs a problem that the protocol reports, and records what the shard must do about it.
+    pub(super) fn report(&mut self, partition: PartitionId, trouble: &Trouble) {
+        match *trouble {
+            Trouble::Contradicted { leader, generation, index, high_water } => tracing::error!(
+                %partition, %leader, %generation, %index, %high_water,
+                "the leader sent another entry for an index at which this node has a committed one. This node does not follow that leader, and keeps its records. A node that voted for the leader has lost records that it had confirmed"
+            ),
+            Trouble::PeerLost { node, confirmed, end } => tracing::error!(
+                %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
+                "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
+            ),
+            Trouble::Excluded { confirmed } => {
+                self.exclude(Excluded::Lacks { partition, confirmed });
+            }
+            Trouble::Removed { by } => {
+                tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
+                self.removed(partition);
+            }
+            Trouble::Jump { from, generation } => tracing::debug!(
+                %partition, %from, %generation, "a generation that no election explains; refused"
+            ),
+        }
     }
 
     /// Reports that a peer has violated the protocol.

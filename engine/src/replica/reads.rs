@@ -20,7 +20,7 @@ use crate::request::{
 use crate::services::{PendingRead, STALLS_AFTER, Search};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{ReadOutcome, Refused};
+use tidelog_consensus::{Observation, ReadOutcome, Refused};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{At, Index, Offset, Offsets, Position, filled};
 use tidelog_wal::{ReadError, Run, Seek};
@@ -60,7 +60,7 @@ impl PartitionReplica {
                 }
             }
             Level::Lease => {
-                self.hear_shard_heartbeats(cx.liveness, cx.clock);
+                self.heartbeats().hear(cx.liveness, cx.clock);
                 match self.replica.leased(cx.io.moment()) {
                     Some(index) => self.proven(cx, wanted, index),
                     None => self.read_round(cx, wanted),
@@ -309,7 +309,7 @@ impl PartitionReplica {
     pub(super) fn end_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(((condition, number, round), wanted)) = self.reads.pop_expired(cx.clock.now) {
             if condition == Condition::Round {
-                self.replica.forget_read(round);
+                self.replica.observe(cx.clock.now, Observation::ReadCancelled(round));
             }
             self.answer_late(cx, condition, number, wanted);
         }

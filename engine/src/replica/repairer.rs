@@ -14,13 +14,19 @@
 //! - **Promises.** No damaged entry is given to anyone. Of a peer's answer, only verified records count.
 //! - **Not known here.** The leader: repair does not need one.
 
+use super::Context;
+use super::replicator::base_record;
+use crate::model::transport::PeerBody;
 use crate::request::{DamageStatus, RequestError, UnavailableReason};
-use crate::services::ReadScheduler;
+use crate::services::{ReadFor, ReadScheduler};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_consensus::{DamagedRange, Member, Replica};
+use tidelog_consensus::{Base, DamagedRange, Effects, Entries, Input, Member, Repair, Replica};
+use tidelog_io::Pieces;
+use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::Unused;
-use tidelog_types::{Generation, Index, Monotonic, NodeId, PartitionId, filled};
+use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, filled};
+use tidelog_wal::Run;
 
 /// The timeout of a fetch request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -32,6 +38,22 @@ const LACKING_FOR: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(200);
 /// A peer gets no more than one base in this time.
 const GIVE_EVERY: Duration = Duration::from_millis(100);
+
+/// The means of a repair that changes the log. The caller carries out the effects afterwards.
+pub(super) struct Step<'a> {
+    id: PartitionId,
+    replica: &'a mut Replica,
+    clock: Clock,
+    effects: &'a mut Effects,
+    reads: &'a mut ReadScheduler,
+}
+
+impl<'a> Step<'a> {
+    pub(super) fn of(replica: &'a mut Replica, cx: &'a mut Context<'_>) -> Step<'a> {
+        let id = replica.status().partition;
+        Step { id, replica, clock: cx.clock, effects: &mut cx.scratch.effects, reads: cx.reads }
+    }
+}
 
 /// The repair state of a partition.
 #[derive(Debug, Default)]
@@ -88,14 +110,34 @@ impl Repairer {
         }
     }
 
-    /// Forgets the peers' denials after further damage was found, because they may have covered a smaller range.
-    pub(super) fn forget_denials(&mut self) {
-        self.denied = Default::default();
+    /// Marks a range of entries as damaged.
+    pub(super) fn found(&mut self, Step { id, replica, clock, effects, .. }: Step<'_>, range: DamagedRange) {
+        let before = replica.log().damaged_entries();
+        replica.handle(clock, Input::Damaged(range), effects);
+        let damaged = replica.log().damaged_entries();
+        if damaged > before {
+            // The peers' denials may have covered a smaller range.
+            self.denied = Default::default();
+            tracing::error!(
+                partition = %id, first = %range.first, last = %range.last, generation = %range.generation, damaged,
+                "damage found; it is not served{}",
+                if replica.is_alone() { ", and there is no other replica to fetch it from" } else { ", and fetched from the other replicas" }
+            );
+        }
     }
 
-    /// Lets the repair of damage that the opening of the WAL has found start at once.
-    pub(super) fn start_at(&mut self, now: Monotonic) {
+    /// Reports the damage found when the WAL was opened, and lets its repair start at once.
+    pub(super) fn start(&mut self, replica: &Replica, now: Monotonic, place: &str) {
+        self.note_damage(place);
         self.not_before = now;
+        tracing::error!(
+            partition = %replica.status().partition,
+            damaged = replica.log().damaged_entries(),
+            suspect = replica.log().suspect_entries(),
+            first = ?replica.log().damaged_from(Index(1)),
+            place,
+            "the log has damage"
+        );
     }
 
     /// Returns the error for a request that needs the damaged entry at `index`.
@@ -143,8 +185,44 @@ impl Repairer {
         self.known == 0 && !replica.log().is_damaged()
     }
 
+    /// Truncates the torn last write of the only voter, if no other replica has it. Returns whether it did.
+    #[cold]
+    pub(super) fn truncate_torn_write(&self, Step { id, replica, clock, effects, .. }: Step<'_>) -> bool {
+        if replica.log().is_damaged()
+            && (replica.peers().is_empty() || self.hopeless(replica).is_some())
+            && let Some(first) = replica.truncate_torn_write(clock, effects)
+        {
+            tracing::warn!(partition = %id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
+            return true;
+        }
+        false
+    }
+
+    /// Asks for the current damaged range, unless a request is outstanding.
+    #[cold]
+    pub(super) fn fetch(&mut self, cx: &mut Context<'_>, replica: &Replica) {
+        let id = replica.status().partition;
+        let now = cx.clock.now;
+        let Some((range, helpers)) = self.next_fetch(id, replica, now, cx.reads) else {
+            return;
+        };
+        let DamagedRange { first, last, generation } = range;
+        let mut sent = false;
+        for helper in helpers {
+            sent |= cx.send(
+                replica,
+                helper,
+                PeerBody::Repair(Repair::Fetch { generation, first, last }),
+                Pieces::new(),
+            );
+        }
+        if !sent {
+            self.end_fetch(cx.reads, now, false);
+        }
+    }
+
     /// Returns the damaged range to ask for now, and the replicas to ask. The request counts in `reads` until it ends.
-    pub(super) fn next_fetch(
+    fn next_fetch(
         &mut self,
         id: PartitionId,
         replica: &Replica,
@@ -220,13 +298,78 @@ impl Repairer {
         Some(range)
     }
 
-    /// The range of the outstanding request.
-    pub(super) fn asked(&self) -> Option<DamagedRange> {
-        self.asked.map(|(range, _)| range)
+    /// Handles the answer that `from` cannot supply `entry`. If its log does not have the entry, `denial` is its durable
+    /// generation.
+    pub(super) fn take_missing(
+        &mut self,
+        step: Step<'_>,
+        from: Member,
+        entry: Position,
+        denial: Option<Generation>,
+    ) {
+        let Step { id, replica, clock, effects, reads } = step;
+        let Position { index: first, generation } = entry;
+        tracing::debug!(partition = %id, %from, %first, damaged = denial.is_none(), "a peer cannot give a damaged entry back");
+        self.note_lacked(replica, from.node, first);
+        let before = replica.log().damaged_entries();
+        if let Some(promised) = denial {
+            if replica.status().deciding && promised < replica.generation() {
+                // The peer's hard state is still being written, so its denial will count in a moment.
+                self.asked = self.asked.map(|(asked, until)| (asked, until.min(clock.now.after(PAUSE))));
+            }
+            replica.handle(clock, Input::Denied(from, entry, promised), effects);
+        }
+        if replica.log().damaged_entries() < before {
+            tracing::warn!(
+                partition = %id, %first, %generation,
+                "no majority can ever have had this damaged entry, so it was never committed: the log is truncated before it"
+            );
+            self.end_fetch(reads, clock.now, true);
+        } else if self.asked.is_some_and(|(asked, _)| asked.first == first) && !replica.status().deciding {
+            self.end_fetch(reads, clock.now, false);
+        }
+    }
+
+    /// Whether an answer has the `count` entries from `first` on that it names, and may be of use.
+    pub(super) fn accepts(
+        &self,
+        replica: &Replica,
+        first: Position,
+        count: u64,
+        metas: &[EntryMeta],
+    ) -> bool {
+        let known = metas.first().is_some_and(|meta| meta.position.index == first.index)
+            && metas.len() as u64 == count
+            && metas.iter().all(|meta| meta.position.generation == first.generation);
+        // A late answer is still valid, because only the wanted entries are taken.
+        known && (self.asked_for(first).is_some() || replica.log().is_damaged())
+    }
+
+    /// Repairs the log with the entries of an [accepted](Self::accepts) answer.
+    pub(super) fn take_entries(&mut self, step: Step<'_>, from: Member, first: Position, came: Entries<'_>) {
+        let Step { id, replica, clock, effects, reads } = step;
+        let asked = self.asked_for(first);
+        if let Some(asked) = asked.filter(|asked| asked.first < first.index) {
+            self.note_lacked(replica, from.node, asked.first);
+        }
+        let taken = replica.repair(clock, came, effects);
+        if taken > 0 {
+            tracing::info!(partition = %id, %from, first = %first.index, taken, "damaged entries came back");
+        }
+        if asked.is_some() {
+            self.end_fetch(reads, clock.now, taken > 0);
+        }
+    }
+
+    /// The range of the outstanding request, if it has this entry.
+    fn asked_for(&self, entry: Position) -> Option<DamagedRange> {
+        let (asked, _) = self.asked?;
+        (asked.generation == entry.generation && (asked.first..=asked.last).contains(&entry.index))
+            .then_some(asked)
     }
 
     /// Ends the outstanding request. The next one follows at once after `progress`, and otherwise after a pause.
-    pub(super) fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, progress: bool) {
+    fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, progress: bool) {
         self.stop_asking(reads, if progress { now } else { now.after(PAUSE) });
     }
 
@@ -235,11 +378,6 @@ impl Repairer {
             reads.end_fetch();
         }
         self.not_before = not_before;
-    }
-
-    /// Shortens the wait for the outstanding request, because a peer will have a better answer in a moment.
-    pub(super) fn ask_again_soon(&mut self, now: Monotonic) {
-        self.asked = self.asked.map(|(asked, until)| (asked, until.min(now.after(PAUSE))));
     }
 
     /// Records that a peer cannot supply the entry at `first`, if that is the first damaged one. Later damage is asked
@@ -262,12 +400,36 @@ impl Repairer {
         (lost.first == *first && replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
     }
 
-    /// Records a peer's request for lost entries. `from` is the first one that this replica can supply.
-    pub(super) fn note_request(&mut self, peer: NodeId, from: Option<Index>, now: Monotonic) {
-        match from {
-            Some(from) => self.lacking.insert(peer, (from, now)),
-            None => self.lacking.remove(&peer),
+    /// Sends a peer the entries that it lost, as far as they are intact here.
+    pub(super) fn give(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, lost: DamagedRange) {
+        let (id, DamagedRange { first, last, generation }) = (replica.status().partition, lost);
+        let Some((from, last)) = replica.can_give_of(first, last, generation) else {
+            self.lacking.remove(&to.node);
+            let damaged = !replica.log().denies(Position::new(first, generation));
+            let promised = replica.status().durable_generation;
+            cx.send(
+                replica,
+                to,
+                PeerBody::Repair(Repair::Missing { generation, first, damaged, promised }),
+                Pieces::new(),
+            );
+            return;
         };
+        // Retain the entries, because the peer may not take all of them at once, or may need more.
+        self.lacking.insert(to.node, (from, cx.clock.now));
+        // If there is no room now, the peer asks again, here or elsewhere.
+        let bytes_max = APPEND_BYTES_MAX.min(cx.transport.room(to.node, id));
+        if bytes_max == 0 {
+            return;
+        }
+        match cx.wal.cached(id, from, last, bytes_max) {
+            Some(run) => give_run(cx, replica, to, run),
+            None => {
+                if let Some(read) = cx.reads.start(ReadFor::Repair { partition: id, peer: to }) {
+                    cx.wal.read(cx.io, read, id, from, last, bytes_max);
+                }
+            }
+        }
     }
 
     /// Returns the peers that recently asked for lost entries, each with the first such index.
@@ -289,17 +451,34 @@ impl Repairer {
         now >= self.base_at && self.wants_base(replica)
     }
 
-    /// Returns the replica to ask for a base now, and schedules the next request.
-    pub(super) fn next_base_source(&mut self, replica: &Replica, now: Monotonic) -> Option<Member> {
-        self.base_at = now.after(ASK_EVERY);
+    /// Asks the next peer for a base, and schedules the next request.
+    #[cold]
+    pub(super) fn fetch_base(&mut self, cx: &mut Context<'_>, replica: &Replica) {
+        self.base_at = cx.clock.now.after(ASK_EVERY);
         let helpers = replica.helpers();
         let turn = self.base_turn.checked_rem(helpers.len()).unwrap_or(0);
         self.base_turn = self.base_turn.wrapping_add(1);
-        helpers.get(turn).copied()
+        if let Some(&helper) = helpers.get(turn) {
+            let removed = replica.base_wanted().unwrap_or(Index::ZERO);
+            cx.send(replica, helper, PeerBody::Repair(Repair::FetchBase { removed }), Pieces::new());
+        }
+    }
+
+    /// Answers a peer's request for a base. A peer that gets none asks again.
+    pub(super) fn give_base(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, removed: Index) {
+        let id = replica.status().partition;
+
+        if cx.transport.room(to.node, id) == 0 || !self.allow_base(to.node, cx.clock.now) {
+            return;
+        }
+        if let Some(base) = replica.base(removed) {
+            let record = base_record(cx.cluster, id, &base);
+            cx.send(replica, to, PeerBody::Repair(Repair::Base), [record].into());
+        }
     }
 
     /// Returns whether a peer may get a base now. If so, records that it does.
-    pub(super) fn allow_base(&mut self, peer: NodeId, now: Monotonic) -> bool {
+    fn allow_base(&mut self, peer: NodeId, now: Monotonic) -> bool {
         let allowed = self.bases_given.get(&peer).is_none_or(|at| now.since(*at) >= GIVE_EVERY);
         if allowed {
             self.bases_given.insert(peer, now);
@@ -308,20 +487,74 @@ impl Repairer {
     }
 }
 
+/// Sends a run of entries to a peer that lost them.
+pub(crate) fn give_run(cx: &mut Context<'_>, replica: &Replica, to: Member, run: Run) {
+    if let Some(generation) = replica.log().generation_at(run.first) {
+        // The receiver checks that these are the right entries by comparing each one.
+        let count = run.last.0 - run.first.0 + 1;
+        cx.send(
+            replica,
+            to,
+            PeerBody::Repair(Repair::Fetched { generation, first: run.first, count }),
+            run.pieces,
+        );
+    }
+}
+
+/// Handles a base from a peer.
+pub(super) fn take_base(Step { id, replica, clock, effects, .. }: Step<'_>, from: Member, base: &Base) {
+    let damaged = replica.log().damaged_entries();
+    if replica.recover(clock, base, effects) {
+        tracing::warn!(
+            partition = %id, from = %from.node, first = %base.start().index.next(), damaged,
+            "the log begins later: no replica has the damaged entries before that any more, and readers do not see them"
+        );
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, ID, follower};
-    use tidelog_consensus::Effects;
+    use crate::replica::testing::{CLOCK, ID, follower, header};
+    use tidelog_consensus::LogOpKind;
 
     /// A follower of ten entries, of which those at the given indexes are damaged.
     fn damaged(indexes: &[u64]) -> Replica {
         let mut replica = follower(|_| {});
         for &index in indexes {
             let range = DamagedRange { first: Index(index), last: Index(index), generation: Generation(1) };
-            replica.damaged(CLOCK, range, &mut Effects::default());
+            replica.handle(CLOCK, Input::Damaged(range), &mut Effects::default());
         }
         replica
+    }
+
+    /// Returns the log steps that `repair` has ordered.
+    fn step(
+        replica: &mut Replica,
+        reads: &mut ReadScheduler,
+        repair: impl FnOnce(Step<'_>),
+    ) -> Vec<LogOpKind> {
+        let mut effects = Effects::default();
+        repair(Step { id: ID, replica, clock: CLOCK, effects: &mut effects, reads });
+        effects.append.into_iter().map(|op| op.kind).collect()
+    }
+
+    #[test]
+    fn the_next_request_follows_a_refusal_after_a_pause_and_a_repair_at_once() {
+        let (mut replica, mut repairer, mut reads) =
+            (damaged(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
+        let (lost, later) = (header(3).position(), CLOCK.now.after(PAUSE));
+        let (_, asked) = repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap();
+        step(&mut replica, &mut reads, |step| repairer.take_missing(step, asked[0], lost, None));
+        assert_eq!(repairer.deadline(&replica), Some(later));
+
+        let (_, asked) = repairer.next_fetch(ID, &replica, later, &mut reads).unwrap();
+        let came = Entries { metas: &[header(3).meta()], changes: &[], base: None };
+        assert_eq!([1, 2].map(|count| repairer.accepts(&replica, lost, count, came.metas)), [true, false]);
+        let written =
+            step(&mut replica, &mut reads, |step| repairer.take_entries(step, asked[0], lost, came));
+        assert!(matches!(written[..], [LogOpKind::Repair { first: Index(3), last: Index(3) }]));
+        assert_eq!(repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap().0.first, Index(7));
     }
 
     #[test]
@@ -340,13 +573,14 @@ mod tests {
 
     #[test]
     fn an_entry_is_hopeless_only_when_every_peer_lacks_it() {
-        let (replica, mut repairer) = (damaged(&[3, 7]), Repairer::default());
+        let (mut replica, mut repairer) = (damaged(&[3, 7]), Repairer::default());
         repairer.note_lacked(&replica, NodeId(2), Index(3));
         repairer.note_lacked(&replica, NodeId(3), Index(7));
         assert!(repairer.hopeless(&replica).is_none());
         repairer.note_lacked(&replica, NodeId(3), Index(3));
         assert_eq!(repairer.hopeless(&replica).map(|lost| lost.first), Some(Index(3)));
-        repairer.forget_denials();
+        let further = DamagedRange { first: Index(9), last: Index(9), generation: Generation(1) };
+        step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.found(step, further));
         assert!(repairer.hopeless(&replica).is_none());
     }
 

@@ -3,10 +3,14 @@
 //!
 //! The protocol decides which entries a peer gets. At most one read for each peer is in flight.
 
+use super::Context;
+use crate::model::transport::PeerBody;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog_consensus::{Base, Message, Observation, Replica};
 use tidelog_types::memory::Rare;
-use tidelog_types::{Index, Monotonic, NodeId};
+use tidelog_types::{Index, Monotonic, NodeId, PartitionId, RecordHeader, RecordKind};
 use tidelog_wal::Run;
 
 /// A partition that has a majority commits its entries within this time.
@@ -107,6 +111,48 @@ impl Replicator {
     pub(super) fn shrink(&mut self) {
         self.fetches.shrink_if(BTreeMap::is_empty);
     }
+}
+
+/// Sends a peer the base of this log, if it needs one.
+#[cold]
+pub(super) fn send_base(cx: &mut Context<'_>, replica: &mut Replica, peer: NodeId) {
+    let id = replica.status().partition;
+
+    if cx.transport.room(peer, id) == 0 {
+        return;
+    }
+    let Some((message, base)) = replica.take_base(cx.clock, peer) else { return };
+    let Some(to) = replica.configuration().member(peer) else { return };
+    match &base {
+        Some(base) => tracing::info!(
+            partition = %id, %peer, first = %base.start().index.next(),
+            "a follower needs entries that this log has removed: it is to begin behind them"
+        ),
+        None => tracing::debug!(partition = %id, %peer, "a follower needs a snapshot"),
+    }
+    let records = base.iter().map(|base| base_record(cx.cluster, id, base)).collect();
+    if !cx.send(replica, to, PeerBody::Raft(Message::Free(message)), records) {
+        replica.observe(cx.clock.now, Observation::ChannelDown(peer));
+        replica.observe(cx.clock.now, Observation::ChannelUp(peer));
+    }
+}
+
+/// Encodes a base as the record that carries it to a peer.
+pub(super) fn base_record(cluster: u32, id: PartitionId, base: &Base) -> Bytes {
+    let (payload, start) = (base.encode(), base.start());
+    let header = RecordHeader {
+        index: start.index,
+        generation: start.generation,
+        cluster,
+        payload_len: u32::try_from(payload.len()).expect("it was made to fit"),
+        payload_crc: tidelog_types::checksum(&payload),
+        ..RecordHeader::new(RecordKind::Base, id)
+    };
+    let mut record = vec![0; header.record_bytes()];
+    header.encode(&mut record);
+    let from = header.head_bytes();
+    record[from..from + payload.len()].copy_from_slice(&payload);
+    Bytes::from(record)
 }
 
 #[cfg(test)]

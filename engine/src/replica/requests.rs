@@ -41,7 +41,7 @@ impl PartitionReplica {
         origin: Origin,
         request: &Request,
     ) -> Result<(), Origin> {
-        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.heartbeats().hear(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
         match *request {
             Request::Write(Write::Append { ref batch, .. }) if batch.payload().len() > PAYLOAD_BYTES_MAX => {
@@ -169,7 +169,7 @@ impl PartitionReplica {
         change: &Change,
     ) -> Result<(), ChangeRefused> {
         // The peers of a quiesced partition are heard only through shard heartbeats.
-        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.heartbeats().hear(cx.liveness, cx.clock);
         let (members, connected) =
             ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
         let copies = copies::check(self, cx.clock.now, members, cx.catalog, &connected);
@@ -310,7 +310,7 @@ impl PartitionReplica {
     ) -> Result<(), NoTransfer> {
         let before = self.replica.status().transferring_to;
         self.replica.environment_mut().disk = cx.disk;
-        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.heartbeats().hear(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {
             self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");

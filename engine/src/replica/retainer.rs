@@ -66,9 +66,9 @@ pub(super) struct Retainer {
     fetchers: Rare<BTreeMap<NodeId, Fetcher>>,
 }
 
-/// The other parts of a replica, as the retainer reads them.
+/// The other parts of a replica, as retention and snapshots read them.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(crate) struct View<'a> {
     pub(super) replica: &'a Replica,
     pub(super) applier: &'a Applier,
     pub(super) repairer: &'a Repairer,
@@ -113,7 +113,7 @@ impl Retainer {
             return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }
         // A state on disk is flushed for a log start, and a periodic snapshot is due at its time.
-        let lets_go = view.may_expire() || view.replica.log_start() > low_water;
+        let lets_go = view.may_expire() || view.replica.status().log_start > low_water;
         let interval =
             self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.log().snapshot().index);
         [lets_go.then(|| self.upkeep_at.after(RAISE_EVERY)), interval.map(|max| self.snapshot_at.after(max))]
@@ -134,7 +134,7 @@ impl Retainer {
         }
         let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
         let holds_log = machine.is_on_disk()
-            && view.replica.log_start() > mark.next()
+            && view.replica.status().log_start > mark.next()
             && now.since(self.snapshot_at) >= RAISE_EVERY;
         news && (machine.bytes() >= self.keep.snapshot_every || old || holds_log || outgrows_core(machine))
     }
@@ -176,7 +176,7 @@ impl Retainer {
         now: Monotonic,
         reader: impl FnOnce() -> Option<Index>,
     ) -> Option<Index> {
-        if view.replica.is_raising() {
+        if view.replica.status().raising {
             return None;
         }
         let low = view.replica.marks().low_water;
@@ -256,9 +256,9 @@ impl Retainer {
         }
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
-            if peer.stuck && next < view.replica.log_start() {
+            if peer.stuck && next < view.replica.status().log_start {
                 // A peer with a full disk cannot take the entries up to the log start. A base makes room there.
-                hold(view.replica.log_start(), HeldBy::Follower(peer.node));
+                hold(view.replica.status().log_start, HeldBy::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has confirmed nothing yet.
                 if !shortage.short || now.since(peer.moved) < PATIENCE {
@@ -418,17 +418,17 @@ impl View<'_> {
         self.machine().map_or(mark, |machine| machine.flushed(mark))
     }
 
-    fn is_damaged(&self) -> bool {
+    pub(super) fn is_damaged(&self) -> bool {
         self.replica.log().is_damaged()
     }
 
-    fn hopeless(&self) -> Option<DamagedRange> {
+    pub(super) fn hopeless(&self) -> Option<DamagedRange> {
         self.repairer.hopeless(self.replica)
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
     fn may_go(&self) -> Index {
-        self.may_go_with(self.replica.log_start())
+        self.may_go_with(self.replica.status().log_start)
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
@@ -526,22 +526,14 @@ fn outgrows_core(machine: &Machine) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, follower, header};
+    use crate::replica::testing::{CLOCK, follower, header, keep};
+    use tidelog_consensus::Input;
     use tidelog_types::{BatchHead, Generation, Offset};
 
     const NOW: Monotonic = CLOCK.now;
 
     /// Calls `test` for a follower that has applied ten entries, of which a snapshot covers eight.
     fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, View<'_>)) {
-        let hour = Duration::from_secs(3600);
-        let keep = Keep {
-            snapshot_every: u64::MAX,
-            snapshot_interval: None,
-            follower_bytes,
-            follower_age: hour,
-            fetcher_bytes: 1 << 20,
-            removed_age: hour,
-        };
         let replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
         let view = View {
             replica: &replica,
@@ -549,7 +541,7 @@ mod tests {
             repairer: &Repairer::default(),
             copies: &Rare::NONE,
         };
-        test(Retainer::new(keep, NOW), view);
+        test(Retainer::new(keep(follower_bytes), NOW), view);
     }
 
     #[test]
@@ -621,7 +613,7 @@ mod tests {
             });
             let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
             let range = DamagedRange { first, last, generation: Generation(1) };
-            replica.damaged(CLOCK, range, &mut Default::default());
+            replica.handle(CLOCK, Input::Damaged(range), &mut Default::default());
             (2..=3).for_each(|peer| repairer.note_lacked(&replica, NodeId(peer), first));
             View {
                 replica: &replica,

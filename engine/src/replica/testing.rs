@@ -1,5 +1,6 @@
 //! Logs and records for the unit tests of a replica's parts.
 
+use crate::model::keep::Keep;
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, Restored};
 use tidelog_types::{
@@ -63,4 +64,17 @@ pub(super) fn follower(more: impl FnOnce(&mut Restored)) -> Replica {
         seed: 1,
     };
     Replica::new(config, log, CLOCK)
+}
+
+/// Settings with which no snapshot is ever due.
+pub(super) fn keep(follower_bytes: u64) -> Keep {
+    let hour = Duration::from_secs(3600);
+    Keep {
+        snapshot_every: u64::MAX,
+        snapshot_interval: None,
+        follower_bytes,
+        follower_age: hour,
+        fetcher_bytes: 1 << 20,
+        removed_age: hour,
+    }
 }

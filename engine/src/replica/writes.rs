@@ -381,7 +381,7 @@ impl PartitionReplica {
             Goal { version, .. } if *version <= state.settings_version().unwrap_or(0) => return,
             &Goal { version, settings, .. } => Proposal::Settings { version, settings },
         };
-        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.heartbeats().hear(cx.liveness, cx.clock);
         let cursors = cursors.filter(|_| self.replica.lacks_settings() && !goal.deleted);
         for (&name, &expiry_ms) in cursors.into_iter().flatten() {
             let cursor =

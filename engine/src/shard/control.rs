@@ -78,7 +78,7 @@ impl ControlHost<'_> {
         let clock = self.clock;
         let is_due = self.plane.balancer.deadline().is_some_and(|at| clock.now >= at);
         let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
-        open.replicas.partitions.iter_mut().for_each(|p| p.hear_shard_heartbeats(&open.liveness, clock));
+        open.replicas.partitions.iter_mut().for_each(|p| p.heartbeats().hear(&open.liveness, clock));
         if self.stop.has_begun() {
             return;
         }
@@ -227,7 +227,7 @@ impl ControlHost<'_> {
         for (partition, _) in map.orders() {
             // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            led.into_iter().for_each(|local| local.hear_shard_heartbeats(&open.liveness, clock));
+            led.into_iter().for_each(|local| local.heartbeats().hear(&open.liveness, clock));
         }
         let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
         let actions = self.plane.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
@@ -253,7 +253,7 @@ impl ControlHost<'_> {
         let partition = change.partition();
         let Some(replica) = replicas.partitions.get_mut(partition) else { return };
         replicas.touched.insert(partition);
-        replica.hear_shard_heartbeats(cx.liveness, cx.clock);
+        replica.heartbeats().hear(cx.liveness, cx.clock);
         if let Some(to) = self.plane.controller.transfer_before(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(to)).is_ok()
         {

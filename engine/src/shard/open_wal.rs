@@ -12,7 +12,7 @@ use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use tidelog_consensus::Disk;
+use tidelog_consensus::{Disk, Observation};
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
 use tidelog_types::{Clock, Monotonic, PartitionId};
@@ -93,7 +93,9 @@ impl OpenWal {
     pub(super) fn connect(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
         for peer in peers {
             self.liveness.connected(*peer);
-            self.replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));
+            self.replicas
+                .shared_with(*peer)
+                .for_each(|p| p.observe(clock.now, Observation::ChannelUp(peer.node)));
         }
         self.replicas.touch_all();
     }

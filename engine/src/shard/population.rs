@@ -84,7 +84,7 @@ impl Shard {
     fn insert(&mut self, mut partition: PartitionReplica) {
         let (id, Some(open)) = (partition.id(), self.state.open_mut()) else { return };
         for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
-            partition.peer_up(self.clock, peer.node);
+            partition.observe(self.clock.now, Observation::ChannelUp(peer.node));
         }
         if partition.is_damaged() {
             open.outbox.damaged(id);

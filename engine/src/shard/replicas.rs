@@ -23,7 +23,7 @@ use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_consensus::{DamagedRange, Disk, Free, Message, Observation, Restored, Role};
+use tidelog_consensus::{DamagedRange, Disk, Free, Input, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
 use tidelog_types::memory::{QUEUE_KEPT, Visit};
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
@@ -350,7 +350,7 @@ impl Replicas {
             if changes.over {
                 self.visit_shared(*from, |p| {
                     p.observe(now, Observation::Unanswered(from.node));
-                    p.bond_ended(cx, from.node, None);
+                    p.handle(cx, Input::RoleEnded(from.node, None));
                 });
             }
             if changes.answers {
@@ -362,7 +362,7 @@ impl Replicas {
             }
             for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.holds(*id)) {
                 if let Some(p) = self.partitions.get_mut(*id) {
-                    p.bond_ended(cx, from.node, Some(*generation));
+                    p.handle(cx, Input::RoleEnded(from.node, Some(*generation)));
                     self.touched.insert(*id);
                 }
             }
@@ -370,7 +370,7 @@ impl Replicas {
             for (id, generation, mark) in &heartbeat.marks {
                 self.visits.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(*id) {
-                    p.learn_mark(cx, from.node, *generation, *mark);
+                    p.handle(cx, Input::HighWater(from.node, *generation, *mark));
                     self.touched.insert(*id);
                 }
             }
@@ -407,7 +407,8 @@ impl Replicas {
         for &id in &ids {
             self.visits.next(&self.partitions, None);
             let Some(p) = self.partitions.get_mut(id) else { continue };
-            p.take_marks(|node, generation, mark| liveness.queue_mark(node, id, generation, mark));
+            p.heartbeats()
+                .take_marks(|node, generation, mark| liveness.queue_mark(node, id, generation, mark));
         }
         self.visited = ids;
     }
@@ -430,9 +431,9 @@ impl Replicas {
         let mut quiet = 0;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
-            p.note_lease_promise(liveness, clock);
+            p.heartbeats().note_lease_promise(liveness, clock);
             p.observe(clock.now, Observation::Silent(peer.node, clock.now));
-            p.peer_up(clock, peer.node);
+            p.observe(clock.now, Observation::ChannelUp(peer.node));
             if was_quiet {
                 p.observe(clock.now, Observation::HeartbeatsCrowded((GREET_EVERY * quiet).min(longest)));
                 ticks.want(p.id(), p.deadline());
@@ -456,7 +457,7 @@ impl Replicas {
         self.heartbeats.retain(|(from, _)| *from != peer);
         self.shared_with(peer).for_each(|p| {
             heard.into_iter().for_each(|heard| p.observe(clock.now, Observation::Silent(peer.node, heard)));
-            p.peer_down(clock, peer.node);
+            p.observe(clock.now, Observation::ChannelDown(peer.node));
         });
         self.touch_all();
     }
@@ -474,7 +475,7 @@ impl Replicas {
     /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
     /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
     fn keep_answers(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.hear_shard_heartbeats(liveness, clock));
+        self.shared_with(peer).for_each(|p| p.heartbeats().hear(liveness, clock));
     }
 
     /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
@@ -528,8 +529,7 @@ impl Replicas {
                     self.kept_logs.give_up(partition);
                     self.touched.insert(partition);
                     if let Some(p) = self.partitions.get_mut(partition) {
-                        p.note_damage(&error.to_string());
-                        p.found_damaged(cx, DamagedRange { first, last, generation });
+                        p.found_damaged(cx, DamagedRange { first, last, generation }, &error.to_string());
                     }
                 }
                 WalEvent::SnapshotWanted { partition } => {
@@ -580,7 +580,7 @@ impl Replicas {
             }
             Some(ReadFor::Repair { partition, peer }) => {
                 if let (Ok(run), Some(p)) = (result, self.partitions.get(partition)) {
-                    p.give_run(cx, peer, run);
+                    crate::replica::give_run(cx, p.replica(), peer, run);
                 }
             }
             Some(ReadFor::Apply { partition }) => {
@@ -738,11 +738,11 @@ impl Replicas {
             if p.has_other_members() {
                 changed(id, Change::Members);
             }
-            p.rely_on(cx.liveness, now);
-            if p.tells_marks() {
+            p.heartbeats().rely_on(cx.liveness, now);
+            if p.heartbeats().tells_marks() {
                 self.marked.insert(id);
             }
-            if !self.candidates.is_empty() && p.replica().role() != Role::Candidate {
+            if !self.candidates.is_empty() && p.replica().status().role != Role::Candidate {
                 self.candidates.remove(&id);
             }
             if !p.is_damaged() {
@@ -751,7 +751,7 @@ impl Replicas {
             if !self.full && p.wants_snapshot(now) {
                 self.due.insert(id);
             }
-            if !self.full && p.lacks_snapshot().is_some() {
+            if !self.full && p.view().lacks_snapshot().is_some() {
                 self.lacking.insert(id);
             }
             self.ticks.want(id, p.deadline());
@@ -918,7 +918,7 @@ impl Replicas {
         for origin in self.writes.abandon_replica(id) {
             cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why)));
         }
-        partition.end_bond(cx.liveness);
+        partition.heartbeats().end_role(cx.liveness);
         self.candidates.remove(&id);
         self.ticks.forget(id);
         cx.outbox.forget(id);

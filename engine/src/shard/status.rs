@@ -10,7 +10,7 @@ use crate::model::options::Options;
 use crate::model::space::Need;
 use crate::model::transport::{PeerShard, Queue, Transport};
 use crate::model::view::NodeView;
-use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
+use crate::replica::{PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
     BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Response, ScrubStatus,
     SlowStatus, SnapshotProgress, WaitStatus,
@@ -89,7 +89,7 @@ impl<'a> StatusView<'a> {
                         high_water: marks.high_water,
                         low_water: replica.marks().low_water,
                         first_readable: marks.first_readable,
-                        log_start: replica.log_start(),
+                        log_start: replica.status().log_start,
                         snapshot: replica.log().snapshot().index,
                         low_water_held_by: held_by.to_string(),
                         followers: followers(id, replica, &open.liveness),
@@ -261,15 +261,12 @@ impl<'a> StatusView<'a> {
     /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> + use<'a> {
         self.state.open().into_iter().flat_map(|open| {
-            let lengths = [
-                PartitionReplica::held,
-                PartitionReplica::rounds,
-                PartitionReplica::parked,
-                PartitionReplica::asked_transfers,
-            ];
             let mut longest = [0; 4];
             for (_, replica) in open.replicas.partitions.iter() {
-                longest.iter_mut().zip(lengths).for_each(|(most, length)| *most = length(replica).max(*most));
+                longest
+                    .iter_mut()
+                    .zip(replica.queue_lengths())
+                    .for_each(|(most, length)| *most = length.max(*most));
             }
             let [held, rounds, parked, transfers] = longest;
             let [disk_reads, queued_reads] = open.reads.queues();
@@ -348,7 +345,7 @@ pub(super) fn merge(
 }
 
 fn role(replica: &Replica) -> ReplicaRole {
-    match replica.role() {
+    match replica.status().role {
         _ if !replica.configuration().is_voter(replica.member().node) => ReplicaRole::Learner,
         Role::Leader => ReplicaRole::Leader,
         Role::Candidate => ReplicaRole::Candidate,

@@ -209,7 +209,7 @@ impl Snapshots {
                 continue;
             };
             let wanted = WantedPiece { partition: id, to: from, covered, at };
-            match partition.offer(cx.clock.now, from.node, above) {
+            match partition.snapshots().offer(cx.clock.now, from.node, above) {
                 Offer::File(own) => {
                     let at = if own == covered { at } else { 0 };
                     self.giving.ask(cx.clock.now, WantedPiece { covered: own, at, ..wanted });
@@ -220,7 +220,7 @@ impl Snapshots {
                 Offer::Nothing if partition.applied().is_some() => self.want(id),
                 Offer::Stream | Offer::Nothing => {}
             }
-            partition.tell_of_snapshot(cx, from, SnapshotMessage::Lacking, Vec::new());
+            cx.send_snapshot(partition.replica(), from, SnapshotMessage::Lacking, Vec::new());
         }
     }
 
@@ -282,7 +282,8 @@ impl Snapshots {
                     self.in_flight = Some((self.tags.submit(cx.io, op), now));
                 }
                 Wants::Mark if !job.ordered => {
-                    if partition.snapshot_taken(cx, job.covered) {
+                    if partition.view().may_mark(job.covered) {
+                        partition.handle(cx, tidelog_consensus::Input::SnapshotTaken(job.covered));
                         job.ordered = true;
                         touched(job.partition);
                         return;
@@ -316,7 +317,7 @@ impl Snapshots {
         self.last = id;
         self.not_before.remove(&id);
         let askers = self.wanted.remove(&id).unwrap_or_default();
-        let beginning = partitions.get_mut(id).map_or(Beginning::Never, |p| p.begin_snapshot(now));
+        let beginning = partitions.get_mut(id).map_or(Beginning::Never, |p| p.snapshots().begin(now));
         match beginning {
             Beginning::From(begun) => {
                 tracing::info!(partition = %id, covered = ?begun.covered, "snapshot begins");

@@ -99,7 +99,7 @@ impl Exports {
         }
         let why = "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
         let begun = (applied >= end)
-            .then(|| replica.begin_stream(Index::ZERO))
+            .then(|| replica.snapshots().begin_stream(Index::ZERO))
             .flatten()
             .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, why))?;
         let log = replica.replica().log();

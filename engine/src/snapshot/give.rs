@@ -204,7 +204,7 @@ impl SnapshotSender {
                 buffer.truncate(bytes);
                 let piece = SnapshotMessage::Piece { covered: wanted.covered, at: wanted.at, file_bytes };
                 if let Some(partition) = partitions.get(wanted.partition) {
-                    partition.tell_of_snapshot(cx, wanted.to, piece, vec![buffer.freeze()]);
+                    cx.send_snapshot(partition.replica(), wanted.to, piece, vec![buffer.freeze()]);
                 }
             }
             (Doing::Close, _) => self.open = None,
@@ -219,6 +219,6 @@ impl SnapshotSender {
 
 fn tell(cx: &mut Context<'_>, partitions: &Partitions, wanted: &WantedPiece, message: SnapshotMessage) {
     if let Some(partition) = partitions.get(wanted.partition) {
-        partition.tell_of_snapshot(cx, wanted.to, message, Vec::new());
+        cx.send_snapshot(partition.replica(), wanted.to, message, Vec::new());
     }
 }

@@ -50,14 +50,14 @@ impl Streams {
         let now = cx.clock.now;
         let earlier = self.0.extract_if(.., |it| (it.partition, it.to) == (partition, to)).next();
         let stream = earlier.filter(|it| it.covered.index >= above).and_then(|it| it.go_on(covered, at)).or_else(|| {
-            let begun = (self.0.len() < STREAMS_MAX).then(|| replica.begin_stream(above))??;
+            let begun = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(above))??;
             tracing::info!(%partition, to = %to.node, covered = %begun.covered.index, "a snapshot for a peer begins");
             let header = Header { partition, covered: begun.covered, cluster: cx.cluster };
             let source = Source::new(header, cx.io.random(), begun);
             Some(Stream { partition, to, covered: header.covered, source, piece: None, send_at: None, asked: now })
         });
         let Some(stream) = stream else { return false };
-        replica.note_fetcher(now, to.node, stream.covered.index);
+        replica.snapshots().note_fetcher(now, to.node, stream.covered.index);
         self.0.push(Stream { send_at: Some(now), asked: now, ..stream });
         true
     }
@@ -82,7 +82,7 @@ impl Streams {
             replica.is_some_and(|replica| {
                 let Err(why) = stream.send(cx, replica) else { return true };
                 tracing::warn!(partition = %stream.partition, %why, "a peer gets no snapshot");
-                replica.tell_of_snapshot(cx, stream.to, SnapshotMessage::Lacking, Vec::new());
+                cx.send_snapshot(replica.replica(), stream.to, SnapshotMessage::Lacking, Vec::new());
                 false
             })
         });
@@ -117,7 +117,7 @@ impl Stream {
         }
         let file_bytes = piece.totals.map_or(0, |_| piece.end);
         let message = SnapshotMessage::Piece { covered: self.covered, at: piece.at, file_bytes };
-        replica.tell_of_snapshot(cx, self.to, message, piece.data.clone());
+        cx.send_snapshot(replica.replica(), self.to, message, piece.data.clone());
         self.send_at = None;
         Ok(())
     }

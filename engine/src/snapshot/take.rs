@@ -246,7 +246,7 @@ impl SnapshotReceiver {
                 return;
             }
             let replica = partitions.get_mut(job.partition);
-            let Some(replica) = replica.filter(|replica| replica.lacks_snapshot().is_some()) else {
+            let Some(replica) = replica.filter(|replica| replica.view().lacks_snapshot().is_some()) else {
                 // The partial file stays, in case it is needed after all.
                 let Some(file) = job.file.take() else {
                     self.job = None;
@@ -264,12 +264,16 @@ impl SnapshotReceiver {
                     job.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
                 }
                 ReceiveStage::Ask => job.ask(cx, replica),
-                ReceiveStage::Install if replica.replica().is_raising() || replica.replica().is_marking() => {
+                ReceiveStage::Install
+                    if replica.replica().status().raising || replica.replica().status().marking =>
+                {
                     self.resume = now.after(PAUSE);
                 }
                 // Without a leader the entries do not come, and other partitions have their turn.
                 ReceiveStage::Install
-                    if job.source.is_some_and(|(_, covered)| replica.awaits_entries(covered.index))
+                    if job
+                        .source
+                        .is_some_and(|(_, covered)| replica.view().awaits_entries(covered.index))
                         && (replica.replica().leader().is_some() || self.wanted.is_empty()) =>
                 {
                     self.resume = now.after(PAUSE);
@@ -299,7 +303,8 @@ impl SnapshotReceiver {
     /// Begins the transfer for the replica that has been due for longest. Returns `false` if none is due.
     fn begin(&mut self, cx: &Context<'_>, partitions: &Partitions) -> bool {
         let now = cx.clock.now;
-        let lacks = |id: &PartitionId| partitions.get(*id).is_some_and(|p| p.lacks_snapshot().is_some());
+        let lacks =
+            |id: &PartitionId| partitions.get(*id).is_some_and(|p| p.view().lacks_snapshot().is_some());
         self.wanted.retain(|id, _| lacks(id));
         let due = self.wanted.iter().filter(|(_, at)| **at <= now);
         let Some(id) = due.min_by_key(|(_, at)| **at).map(|(id, _)| *id) else {
@@ -349,21 +354,21 @@ impl Job {
 
     /// Requests the next piece from the peer that sent this file, or from the next peer.
     fn ask(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) {
-        let sources = replica.snapshot_sources();
+        let sources = replica.view().snapshot_sources();
         let own = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
         let faithful = sources.iter().find(own).filter(|_| self.in_vain < PATIENCE);
         let turn = self.turn % sources.len().max(1);
         self.turn += usize::from(faithful.is_none());
         self.asked = Some(cx.clock.now.after(ANSWER_TIMEOUT));
         self.in_vain += 1;
-        if let (Some(to), Some(above)) = (faithful.or(sources.get(turn)), replica.lacks_snapshot()) {
+        if let (Some(to), Some(above)) = (faithful.or(sources.get(turn)), replica.view().lacks_snapshot()) {
             let of = self.source.filter(|(node, _)| *node == to.node);
             let (covered, at) = of.map_or((Position::ZERO, 0), |(_, covered)| (covered, self.walk.at()));
             let (log, high_water) = (replica.replica().log(), replica.marks().high_water);
             let committed =
                 log.generation_at(high_water).map_or(Position::ZERO, |of| Position::new(high_water, of));
             let fetch = SnapshotMessage::Fetch { covered, at, above, committed };
-            replica.tell_of_snapshot(cx, *to, fetch, Vec::new());
+            cx.send_snapshot(replica.replica(), *to, fetch, Vec::new());
         }
     }
 

@@ -173,7 +173,7 @@ impl Process {
     /// Checks invariant 10.
     fn check(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
-        let covered = replica.log().snapshot().index.next().max(replica.log_start());
+        let covered = replica.log().snapshot().index.next().max(replica.status().log_start);
         assert!(replica.marks().low_water <= covered, "invariant 10: {:?}, {covered}", replica.marks());
     }
 
@@ -536,7 +536,7 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 20).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
-    assert!(life.node.shard().replica(P).unwrap().log_start().0 > 10);
+    assert!(life.node.shard().replica(P).unwrap().status().log_start.0 > 10);
     assert_eq!(life.low_water(), 1, "without a snapshot a restart needs all of it");
     let gone = life.read(1).unwrap().unwrap_err();
     assert!(matches!(gone, RequestError::Truncated { .. }), "readers see the log start all the same: {gone}");

@@ -37,6 +37,7 @@ impl Index {
 
 /// Whether a recovery lies between two generations. A recovery skips an [era](Generation::ERA). The lost replicas may have held
 /// elections since, so half of that distance counts.
+#[inline]
 pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
     later.0.saturating_sub(generation.0) >= Generation::ERA / 2
 }

@@ -491,7 +491,7 @@ impl Cluster {
     pub(crate) fn proven_damage(&self, id: u64) -> Option<(u64, Index)> {
         self.nodes.get(&id)?.process.as_ref()?.data_replicas().find_map(|(partition, replica)| {
             let first = replica.log().damaged_from(Index(1))?;
-            (replica.log().damaged_entries() > replica.status().suspect_entries).then_some((partition, first))
+            (replica.log().damaged_entries() > replica.log().suspect_entries()).then_some((partition, first))
         })
     }
 
@@ -562,10 +562,11 @@ impl Cluster {
     fn may_go(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
-        let start = if self.profile.has_machines(id) { Index(1) } else { replica.log_start() };
+        let start = if self.profile.has_machines(id) { Index(1) } else { replica.status().log_start };
         let snapshot = replica.log().snapshot().index.next();
         // A log with settings keeps its records up to its start.
-        let kept = if replica.state().settings_version().is_some() { replica.log_start() } else { snapshot };
+        let kept =
+            if replica.state().settings_version().is_some() { replica.status().log_start } else { snapshot };
         if snapshot.min(kept).max(start) <= index || !replica.log().knows(index) {
             return false;
         }

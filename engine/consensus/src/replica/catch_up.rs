@@ -160,18 +160,12 @@ impl Replica {
         }
     }
 
-    /// Whether the leader has removed the entries that this replica needs next, and a base is not enough.
-    #[inline]
-    pub fn needs_snapshot(&self) -> bool {
-        self.incidents.needs_snapshot.is_some()
-    }
-
     /// Handles the word of `from` that `entry` is committed. One leader has made all entries of that generation, so those up
     /// to `entry` are committed here too, with all before them (invariant 3).
     ///
     /// A restart may lower the high-water mark, and a snapshot covers no entry above it. Peers without a state may need that
     /// snapshot before a leader can be elected. A leader commits only by counting (R15).
-    pub fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
+    pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
         // A candidate may be about to truncate entries that it has lost.
         let is_whole = !self.log.is_damaged() && !self.log.sessions().has_unknown();
         let shared = self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
@@ -193,7 +187,7 @@ impl Replica {
     ) -> bool {
         let covered = meta.position();
         let of_use = covered.index > self.log.snapshot().index.max(self.log.base().index);
-        if !of_use || self.is_leader() || self.excluded || self.is_raising() || self.is_marking() {
+        if !of_use || self.is_leader() || self.excluded || self.status().raising || self.status().marking {
             return false;
         }
         let base = Base::of_snapshot(meta);
@@ -259,7 +253,7 @@ impl Replica {
             && !self.restarts_at_snapshot(base.told.state());
         let helps =
             self.log.has_forgotten() || self.log.damaged_from(Index(1)).is_some_and(|at| at <= start.index);
-        let wanted = self.base_wanted().is_some() && helps && !self.is_raising();
+        let wanted = self.base_wanted().is_some() && helps && !self.status().raising;
         if !there || !allowed || !wanted || self.log.contradicted_by_base(base).is_some() {
             return false;
         }

@@ -51,7 +51,7 @@ impl Replica {
 
     /// Campaigns without waiting for an election time-out, if the partition has never had an election. The first initial
     /// voter of a created partition does this.
-    pub fn campaign_now(&mut self, clock: Clock, effects: &mut Effects) {
+    pub(super) fn campaign_now(&mut self, clock: Clock, effects: &mut Effects) {
         if self.generation == Generation::ZERO && !self.removed {
             self.campaign(clock, effects);
         }

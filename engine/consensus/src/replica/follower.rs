@@ -247,11 +247,6 @@ impl Replica {
         self.follower_reads.push(request)
     }
 
-    /// Cancels a pending read.
-    pub fn forget_read(&mut self, request: u64) {
-        self.follower_reads.cancel(request);
-    }
-
     /// Returns the leader to ask, if reads are waiting and the leader is known.
     #[inline]
     fn answerer(&self) -> Option<Member> {

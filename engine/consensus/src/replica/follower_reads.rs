@@ -10,7 +10,7 @@
 //! be older than the state that a read must reflect.
 //!
 //! Requests and answers may be lost, and leaders change. So the request is repeated as long as a read waits. The caller
-//! cancels a read with [`crate::Replica::forget_read`].
+//! cancels a read with [`crate::Observation::ReadCancelled`].
 
 use crate::effects::{Effects, ReadOutcome};
 use crate::proposal::Refused;

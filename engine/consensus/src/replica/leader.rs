@@ -196,14 +196,14 @@ impl Replica {
         entry
     }
 
-    /// Whether [`Self::take_append`] has anything to do for `peer`.
+    /// The next index for `peer`, if [`Self::take_append`] has anything to do for it.
     #[inline]
-    pub fn has_append(&self, peer: NodeId) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
-        leader.progress.get(peer).is_some_and(|peer| {
-            peer.next() <= self.log.base().index
-                || peer.turn(self.log.last().index, self.bounds()) != Turn::Wait
-        })
+    pub fn next_append(&self, peer: NodeId) -> Option<Index> {
+        let State::Leader(leader) = &self.state else { return None };
+        let peer = leader.progress.get(peer)?;
+        let is_due = peer.next() <= self.log.base().index
+            || peer.turn(self.log.last().index, self.bounds()) != Turn::Wait;
+        is_due.then(|| peer.next())
     }
 
     fn bounds(&self) -> Bounds {
@@ -252,15 +252,6 @@ impl Replica {
             round: leader.round,
             frees: count > 0 && self.leads_to_log_start(first),
         })
-    }
-
-    /// The first index that a leader would send to `peer` next.
-    #[inline]
-    pub fn next_for(&self, peer: NodeId) -> Option<Index> {
-        match &self.state {
-            State::Leader(leader) => leader.progress.get(peer).map(Progress::next),
-            _ => None,
-        }
     }
 
     /// The channel to `node` broke: messages in flight are lost.

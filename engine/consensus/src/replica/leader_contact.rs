@@ -161,6 +161,7 @@ impl LeaderContact {
     }
 
     /// Whether the replica is a follower that expects no messages from its leader.
+    #[inline]
     pub(super) fn is_quiesced(&self) -> bool {
         self.quiesced_by.is_some() && self.quiesced_by == self.leader
     }

@@ -120,6 +120,7 @@ impl Replica {
     }
 
     /// Whether this replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
+    #[inline]
     pub(super) fn awaits_recovery(&self) -> bool {
         self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
     }
@@ -226,7 +227,7 @@ impl Replica {
 
     /// Handles a message from `from` to an earlier replica of this node. If the sender was removed while it was away,
     /// it is told so.
-    pub fn turn_away(&self, from: Member, effects: &mut Effects) {
+    pub(super) fn turn_away(&self, from: Member, effects: &mut Effects) {
         if let Some(by) = self.removal_of(from).filter(|_| !self.removed) {
             effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
         }

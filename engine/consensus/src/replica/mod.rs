@@ -21,6 +21,7 @@ mod follower_reads;
 mod generation_limit;
 mod import;
 mod incidents;
+mod input;
 mod leader;
 mod leader_contact;
 mod lost_quorum;
@@ -44,6 +45,7 @@ mod transfer;
 
 pub use admission::SPARE_ENTRIES;
 pub use environment::Environment;
+pub use input::Input;
 pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
@@ -385,15 +387,6 @@ impl Replica {
     /// The members but this node.
     pub fn peers(&self) -> &[NodeId] {
         self.membership.peers()
-    }
-
-    /// Its role now.
-    pub fn role(&self) -> Role {
-        match self.state {
-            State::Follower => Role::Follower,
-            State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => Role::Candidate,
-            State::Leader(_) => Role::Leader,
-        }
     }
 
     /// Whether it leads.

@@ -47,6 +47,8 @@ pub enum Observation<'a> {
     HeartbeatsCrowded(Duration),
     /// Too many other replicas are campaigning. This one campaigns after the given time.
     CampaignsCrowded(Duration),
+    /// Nobody waits any more for the read with this number, which [`Replica::ask_read_index`] has started.
+    ReadCancelled(u64),
 }
 
 impl Replica {
@@ -105,6 +107,7 @@ impl Replica {
                     self.timer.excuse_pause(now, self.contact.heard(), self.config.election_timeout);
                 }
             }
+            Observation::ReadCancelled(request) => self.follower_reads.cancel(request),
             Observation::Excluded => self.excluded = true,
             Observation::HeartbeatsCrowded(wait) => {
                 if let State::Leader(leader) = &mut self.state {

@@ -32,19 +32,23 @@ impl PendingMarks {
         self.snapshot.is_none() && self.low_water.is_none() && self.base.is_none()
     }
 
+    #[inline]
     pub(super) fn snapshot(&self) -> Option<Position> {
         self.snapshot.map(|(_, covered)| covered)
     }
 
+    #[inline]
     pub(super) fn low_water(&self) -> Option<Index> {
         self.low_water.map(|(_, first)| first)
     }
 
+    #[inline]
     pub(super) fn has_base(&self) -> bool {
         self.base.is_some()
     }
 
     /// Returns the previous log, while the log begins after a base that is not durable yet.
+    #[inline]
     pub(super) fn replaced_log(&self) -> Option<&ReplacedLog> {
         self.base.as_deref().map(|(_, replaced)| replaced)
     }

@@ -68,6 +68,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -81,20 +81,7 @@ impl Replica {
     /// current configuration's entry is returned.
     ///
     /// # Errors
-    /// The reason for the refusal, which says what must happen first.
-    pub fn change(
-        &mut self,
-        clock: Clock,
-        change: &Change,
-        effects: &mut Effects,
-    ) -> Result<Position, ChangeRefused> {
-        self.change_if(clock, change, Ok(()), effects)
-    }
-
-    /// Like [`Self::change`], with the caller's own verdict.
-    ///
-    /// # Errors
-    /// That verdict, if the protocol has no reason to refuse.
+    /// The reason for the refusal, which says what must happen first. If the protocol has none, the caller's `verdict`.
     pub fn change_if(
         &mut self,
         clock: Clock,
@@ -321,7 +308,7 @@ impl Replica {
     ///
     /// The request is a pre-vote addressed to the node's initial replica. A later replica answers it too
     /// ([`Self::turn_away`]). A pre-vote that such a node grants does not count.
-    pub fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
+    pub(super) fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
         if self.excluded || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
         }

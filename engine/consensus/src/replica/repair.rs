@@ -35,7 +35,7 @@ pub(super) struct Deciding {
 
 impl Replica {
     /// Marks entries as damaged. Entries that are not in the log are ignored.
-    pub fn damaged(&mut self, clock: Clock, range: DamagedRange, effects: &mut Effects) {
+    pub(super) fn damaged(&mut self, clock: Clock, range: DamagedRange, effects: &mut Effects) {
         let DamagedRange { first, last, generation } = range;
         // Entries that are not kept any more cannot be damaged.
         let first = first.max(self.log.base().index.next());
@@ -213,7 +213,7 @@ impl Replica {
     }
 
     /// Handles a denial of `entry` by `from` ([`crate::Log::denies`]), whose durable generation is `promised`.
-    pub fn denied(
+    pub(super) fn denied(
         &mut self,
         clock: Clock,
         from: Member,

@@ -37,23 +37,12 @@ impl Replica {
         first <= at && between(self.log_start(), start) >= bytes.saturating_mul(GAIN)
     }
 
-    /// Returns the first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark
-    /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
+    /// See [`crate::Status::log_start`].
     #[inline]
-    pub fn log_start(&self) -> Index {
+    pub(super) fn log_start(&self) -> Index {
         let start =
             self.pending.replaced_log().map_or(self.log.starts().committed(), |replaced| replaced.log_start);
         start.max(Index(1))
-    }
-
-    /// Whether a snapshot mark or a base is not durable yet.
-    pub fn is_marking(&self) -> bool {
-        self.pending.snapshot().is_some() || self.pending.has_base()
-    }
-
-    /// Whether a low-water mark or a base is not durable yet.
-    pub fn is_raising(&self) -> bool {
-        self.pending.low_water().is_some() || self.pending.has_base()
     }
 
     /// Returns the protocol's part of a snapshot up to `covered`. Returns `None` if the sessions, the state or the members at that
@@ -90,7 +79,7 @@ impl Replica {
     /// # Panics
     /// If it covers no more than the last snapshot, or more than is committed, or another mark is pending, or
     /// [`Self::takes_snapshot`] returns false.
-    pub fn snapshot_taken(&mut self, covered: Position, effects: &mut Effects) {
+    pub(super) fn snapshot_taken(&mut self, covered: Position, effects: &mut Effects) {
         assert!(self.pending.snapshot().is_none(), "one snapshot mark at a time");
         assert!(covered.index > self.log.snapshot().index, "a snapshot covers more than the one before");
         // The snapshot is of applied entries, so later damage to them does not matter.
@@ -106,7 +95,7 @@ impl Replica {
     /// # Panics
     /// If the mark does not rise, another one is pending, or neither the durable snapshot nor the committed log start
     /// covers the removed entries (invariants 2, 10).
-    pub fn raise_low_water(&mut self, first: Index, effects: &mut Effects) {
+    pub(super) fn raise_low_water(&mut self, first: Index, effects: &mut Effects) {
         assert!(self.pending.low_water().is_none(), "one low-water mark at a time");
         let marks = self.marks();
         assert!(first > marks.low_water, "a low-water mark never goes back (invariant 2)");
@@ -264,7 +253,7 @@ mod tests {
         r.entry(&with(crate::fixtures::log_start(3), entry(3, 1, 1)));
         r.low_water(Index(3));
         let replica = Replica::new(config(1), r, Clock::default());
-        assert_eq!(replica.log_start(), Index(1));
+        assert_eq!(replica.status().log_start, Index(1));
         assert_eq!(replica.base(Index::ZERO).map(|base| base.start().index), Some(Index(2)));
     }
 

@@ -63,11 +63,6 @@ pub struct AnsweredHeartbeat {
 }
 
 impl Replica {
-    /// Serves the reads that the reported answers to shard heartbeats have confirmed.
-    pub fn read_by_shard_heartbeats(&mut self, clock: Clock, effects: &mut Effects) {
-        self.serve_reads(clock, effects);
-    }
-
     /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
         let (last, mark, generation) = (self.log.last().index, self.log.high_water(), self.generation);
@@ -76,7 +71,13 @@ impl Replica {
     }
 
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
-    pub fn learn_mark(&mut self, leader: NodeId, generation: Generation, mark: Index, effects: &mut Effects) {
+    pub(super) fn learn_mark(
+        &mut self,
+        leader: NodeId,
+        generation: Generation,
+        mark: Index,
+        effects: &mut Effects,
+    ) {
         let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(leader);
         if follows && generation == self.generation && !self.excluded {
             self.commit(mark.min(self.verified), effects);
@@ -86,7 +87,7 @@ impl Replica {
 
     /// Handles a report from the shard of `node` that its replica no longer follows or leads in `generation`. `None`
     /// means all its leaderships.
-    pub fn role_ended(
+    pub(super) fn role_ended(
         &mut self,
         clock: Clock,
         node: NodeId,

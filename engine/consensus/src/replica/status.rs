@@ -1,13 +1,26 @@
 //! The state of a replica and of its peers, as the shard, reports and checkers see it.
 
-use super::{Replica, State};
+use super::{Replica, Role, State};
 use core::time::Duration;
-use tidelog_types::{Generation, Index, Monotonic, NodeId};
+use tidelog_types::{Generation, Index, Monotonic, NodeId, PartitionId};
 
-/// The state of a replica that an append does not need.
+/// The state of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Status {
+    /// The replica's partition.
+    pub partition: PartitionId,
+    /// Its role now.
+    pub role: Role,
+    /// The first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark may be
+    /// higher (a snapshot covers the rest) or lower (something still needs the bytes).
+    pub log_start: Index,
+    /// Whether a snapshot mark or a base is not durable yet.
+    pub marking: bool,
+    /// Whether a low-water mark or a base is not durable yet.
+    pub raising: bool,
+    /// Whether the leader has removed the entries that this replica needs next, and a base is not enough.
+    pub needs_snapshot: bool,
     /// The election time-out that the replica was given.
     pub election_timeout: Duration,
     /// The newest generation whose hard state is durable here.
@@ -33,8 +46,6 @@ pub struct Status {
     pub contradicted: bool,
     /// Whether the replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
     pub awaits_recovery: bool,
-    /// The number of damaged entries that may never have been durable.
-    pub suspect_entries: u64,
     /// The number of received messages that no correct peer sends.
     pub malformed_messages: u64,
     /// The number of received messages with a generation that no election explains.
@@ -48,6 +59,8 @@ pub struct Peer {
     pub node: NodeId,
     /// Last index that it has confirmed.
     pub matched: Index,
+    /// The first index that it would get next.
+    pub next: Index,
     /// When it last confirmed something new, or sending to it began.
     pub moved: Monotonic,
     /// Whether the peer answers, but has long taken no entries. Its disk may be full.
@@ -60,11 +73,21 @@ pub struct Peer {
 }
 
 impl Replica {
-    /// Returns the state that an append does not need.
-    #[inline]
+    /// Returns the state. A caller pays only for the fields that it reads.
+    #[inline(always)] // so each field must come from inlined code that neither loops nor panics
     pub fn status(&self) -> Status {
         let leader = if let State::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {
+            partition: self.partition,
+            role: match self.state {
+                State::Follower => Role::Follower,
+                State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => Role::Candidate,
+                State::Leader(_) => Role::Leader,
+            },
+            log_start: self.log_start(),
+            marking: self.pending.snapshot().is_some() || self.pending.has_base(),
+            raising: self.pending.low_water().is_some() || self.pending.has_base(),
+            needs_snapshot: self.incidents.needs_snapshot.is_some(),
             election_timeout: self.config.election_timeout,
             durable_generation: self.tickets.generation(),
             deciding: matches!(self.state, State::Candidate { deciding: Some(_), .. }),
@@ -78,7 +101,6 @@ impl Replica {
             removed: self.removed,
             contradicted: self.incidents.contradicted.is_some_and(|generation| generation >= self.generation),
             awaits_recovery: self.awaits_recovery(),
-            suspect_entries: self.log.damage().suspects(),
             malformed_messages: self.incidents.malformed(),
             generation_jumps: self.incidents.jumps,
         }
@@ -89,6 +111,7 @@ impl Replica {
         self.progress().iter().map(|(peer, progress)| Peer {
             node: peer.node,
             matched: progress.matched(),
+            next: progress.next(),
             moved: progress.moved(),
             stuck: progress.is_stuck(),
             needs_snapshot: progress.is_short() && !self.gives_base(),

@@ -79,6 +79,7 @@ impl Transfers {
     }
 
     /// Returns the target of the transfer in progress.
+    #[inline]
     pub(super) fn target(&self) -> Option<NodeId> {
         self.under_way.as_ref().map(|transfer| transfer.to)
     }
@@ -94,6 +95,7 @@ pub(super) struct StallTransfer {
 }
 
 impl StallTransfer {
+    #[inline]
     pub(super) fn target(&self) -> Option<NodeId> {
         self.to.map(|(node, _)| node)
     }

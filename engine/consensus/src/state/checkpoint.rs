@@ -192,7 +192,7 @@ mod tests {
         fn any_bytes_give_a_verdict(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), valid: bool) {
             if valid && bytes.len() > 20 {
                 bytes[..17].fill(0);
-                bytes[0] = 1;
+                bytes[..8].copy_from_slice(&VERSION.to_le_bytes());
             }
             let _ = Restored::load(&bytes);
         }

@@ -225,6 +225,11 @@ impl Log {
         if self.is_damaged() { self.damage.count() } else { 0 }
     }
 
+    /// The number of damaged entries that may never have been durable.
+    pub fn suspect_entries(&self) -> u64 {
+        self.damage.suspects()
+    }
+
     /// Returns the first damaged entry at or after `from`.
     #[inline]
     pub fn damaged_from(&self, from: Index) -> Option<Index> {

@@ -160,7 +160,7 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
         }
     }
     assert_eq!((replica.generation(), replica.leader()), (Generation(far), Some(NodeId(2))));
-    assert_eq!(replica.role(), Role::Follower);
+    assert_eq!(replica.status().role, Role::Follower);
     assert_eq!(replica.status().generation_jumps, 5);
 }
 

@@ -305,7 +305,7 @@ fn play(events: Vec<Event>) -> Replica {
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
                 let expect = replica.log().configured_at().index;
                 let change = Change { expect, voters, learners, joined_nodes: Vec::new(), renews: false };
-                let _ = replica.change(clock, &change, &mut effects);
+                let _ = replica.change_if(clock, &change, Ok(()), &mut effects);
             }
             Event::Read => {
                 reads += 1;
@@ -373,11 +373,11 @@ fn the_events_reach_every_role() {
     for _ in 0..500 {
         let events = proptest::collection::vec(event(), 40..60).new_tree(&mut runner).unwrap().current();
         let replica = play(events);
-        leaders += u32::from(replica.role() == Role::Leader);
+        leaders += u32::from(replica.status().role == Role::Leader);
         filled += u32::from(replica.marks().last > Index(0));
         malformed += u32::from(replica.status().malformed_messages > 0);
         based += u32::from(replica.marks().low_water > Index(1));
-        shortened += u32::from(replica.log_start() > Index(0));
+        shortened += u32::from(replica.status().log_start > Index(0));
     }
     assert!(leaders > 50 && filled > 50 && malformed > 50, "{leaders} {filled} {malformed}");
     assert!(based > 20 && shortened > 20, "{based} begin with a base, {shortened} have a log start");

@@ -412,7 +412,7 @@ impl Script {
             ["absent"] => same("a replica", "false", &node.holds().to_string()),
             ["added", n] => same("its number", n, &node.replica().member().added.index.to_string()),
             ["damaged", n] => same("damaged", n, &node.replica().log().damaged_entries().to_string()),
-            ["suspect", n] => same("suspect", n, &node.replica().status().suspect_entries.to_string()),
+            ["suspect", n] => same("suspect", n, &node.replica().log().suspect_entries().to_string()),
             ["applicable", n] => same("applicable", n, &node.replica().marks().applicable().to_string()),
             ["malformed", n] => same("malformed", n, &node.replica().status().malformed_messages.to_string()),
             ["low-water", n] => same("low-water", n, &node.replica().marks().low_water.to_string()),
@@ -421,7 +421,7 @@ impl Script {
                 range,
                 &format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
             ),
-            ["log-start", n] => same("log-start", n, &node.replica().log_start().to_string()),
+            ["log-start", n] => same("log-start", n, &node.replica().status().log_start.to_string()),
             ["snapshot", n] => same("snapshot", n, &node.replica().log().snapshot().index.to_string()),
             ["short", peers @ ..] => {
                 let short = node.replica().followers().filter(|peer| peer.needs_snapshot);
@@ -461,7 +461,7 @@ impl Script {
                 same("stamp, against the true time", ms, &format!("{off}ms"))
             }
             [role] => {
-                let found = match node.replica().role() {
+                let found = match node.replica().status().role {
                     Role::Leader => "leads",
                     Role::Follower => "follows",
                     Role::Candidate => "campaigns",

@@ -83,7 +83,7 @@ impl Alone {
             whole(world, node, partition, snapshot)
                 .or_else(|why| broken(10, format!("{}: its snapshot of {snapshot:?}: {why}", here())))?;
         }
-        own.log_start = own.log_start.max(replica.log_start());
+        own.log_start = own.log_start.max(replica.status().log_start);
         let covered = snapshot.index.next().max(own.log_start);
         ensure(10, marks.low_water <= covered, || {
             format!("{}: it keeps entries from {} on, {covered} is covered", here(), marks.low_water)

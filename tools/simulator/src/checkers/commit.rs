@@ -172,7 +172,7 @@ impl Commits {
     /// Checks the end and the state that a replica has derived from its committed entries (invariants 40, 46).
     pub(crate) fn agrees(&self, node: u64, partition: u64, replica: &Replica) -> Verdict {
         let (mark, own) = (replica.marks().high_water.0, replica.log());
-        let is_known = own.unknown_from(Index(1)).is_none() && !replica.is_raising();
+        let is_known = own.unknown_from(Index(1)).is_none() && !replica.status().raising;
         let Some(log) = self.logs.get(&partition).filter(|_| is_known) else { return Ok(()) };
         let here = || format!("node {node} partition {partition}");
         let end = self.end_at(partition, mark);
@@ -352,7 +352,7 @@ impl Commits {
         let (mark, under) = (replica.marks().high_water.0, replica.generation().0);
         let here = || format!("node {node} partition {partition}: high-water mark {mark}");
         // The mark rose, and a base replaced the log in the same turn. Only the mark can be checked.
-        if replica.is_raising() && replica.log().generation_at(Index(mark)).is_none() {
+        if replica.status().raising && replica.log().generation_at(Index(mark)).is_none() {
             return ensure(5, mark <= self.len(partition), || format!("{} is not committed", here()));
         }
         for index in from + 1..=mark {

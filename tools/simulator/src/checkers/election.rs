@@ -174,7 +174,7 @@ impl Elections {
         let (believed, stored) =
             (replica.log().generation_at(marks.durable).map(|g| g.0), durable.generation_at(marks.durable.0));
         // While a base is being written, the marks still refer to the previous log.
-        let begins = believed.is_none() && replica.is_raising();
+        let begins = believed.is_none() && replica.status().raising;
         ensure(9, believed == stored || begins, || {
             format!(
                 "{} believes entry {} of generation {believed:?} durable, its disk has there one of {stored:?}",

@@ -58,10 +58,10 @@ impl Kept {
         ensure(10, snapshot >= seen.snapshot, || {
             format!("{}: its snapshot went from {:?} to {snapshot:?}", here(), seen.snapshot)
         })?;
-        let log_start = replica.log_start();
+        let log_start = replica.status().log_start;
         let (own, newest) =
             (commits.log_start(partition, marks.high_water.0), commits.log_start(partition, u64::MAX));
-        let committed = log_start_max(own, newest, low.0, replica.is_raising());
+        let committed = log_start_max(own, newest, low.0, replica.status().raising);
         ensure(10, log_start.0 <= committed, || {
             format!(
                 "{}: it takes its log to begin at {log_start}; by what is committed up to {} it begins at {committed}",

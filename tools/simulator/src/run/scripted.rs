@@ -442,7 +442,7 @@ fn a_log_begins_behind_a_base_in_one_step() {
         let last = stage.replica(behind).marks().last;
         stage.heal(&links);
         // This cluster takes no snapshots, so `is_marking` means that a base is being written.
-        assert!(stage.until(30_000, |stage| stage.replica(behind).is_marking()), "it gets a base");
+        assert!(stage.until(30_000, |stage| stage.replica(behind).status().marking), "it gets a base");
         assert!(
             stage.replica(behind).marks().low_water <= last.next(),
             "the base does not hold before it is durable"

@@ -113,7 +113,7 @@ fn a_retry_gets_its_offsets_after_a_trim_a_take_over_and_a_seal() {
     assert_eq!(log.refusal(plain(1)), Refused::Sealed { end: Offset(5) });
     assert_eq!(log.ask(Proposal::Seal { by: Authority::Force }).map(|again| again.offset), Ok(Offset(5)));
     let deletion = log.ask(Proposal::Delete).unwrap().position.index;
-    assert_eq!(log.replica.log_start(), deletion, "it releases every entry");
+    assert_eq!(log.replica.status().log_start, deletion, "it releases every entry");
     assert_eq!([request, trim(5), take_over(3, None)].map(|late| log.refusal(late)), [Refused::Deleted; 3]);
     assert!(matches!(log.propose(Proposal::Delete), Ok(Admitted::Known(_))));
 }
@@ -168,7 +168,7 @@ fn a_trim_is_exact_and_loses_against_an_earlier_cursor() {
     assert_eq!(log.refusal(cursor("b", Some(14), 0)), Refused::BelowStart { start: Offset(15) });
     log.wait_until(100);
     let own = log.ask(trim(30)).unwrap().position.index;
-    assert_eq!((log.replica.log_start(), log.replica.state().start()), (own, Offset(30)));
+    assert_eq!((log.replica.status().log_start, log.replica.state().start()), (own, Offset(30)));
     assert_eq!(log.ask(plain(1)).unwrap().offset, Offset(30));
 }
 
@@ -356,7 +356,7 @@ fn a_log_without_records_releases_its_other_entries() {
     for n in 0..4 * RELEASED_FROM {
         log.ask(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
         starts += u32::from(log.retain().is_some());
-        assert!(log.replica.log.last().index.0 - log.replica.log_start().0 <= RELEASED_FROM);
+        assert!(log.replica.log.last().index.0 - log.replica.status().log_start.0 <= RELEASED_FROM);
     }
     assert_eq!((starts, log.replica.state().start()), (4, Offset(9)));
 }

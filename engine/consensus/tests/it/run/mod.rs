@@ -206,12 +206,15 @@ fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Total
     let (on_all, replica) = (world.on_all(), world.replica(node));
     let covered = on_all.min(replica.marks().applicable());
     let low = replica.marks().low_water;
-    let may = replica.log().snapshot().index.next().max(replica.log_start()).min(covered.next());
+    let may = replica.log().snapshot().index.next().max(replica.status().log_start).min(covered.next());
     match random.below(3) {
-        0 if covered > replica.log().snapshot().index && covered >= low.prev() && !replica.is_marking() => {
+        0 if covered > replica.log().snapshot().index
+            && covered >= low.prev()
+            && !replica.status().marking =>
+        {
             totals.snapshots += u64::from(world.snapshot(node, covered));
         }
-        1 if may > low && !replica.is_raising() => {
+        1 if may > low && !replica.status().raising => {
             world.raise_low_water(node, Index(low.0 + 1 + random.below(may.0 - low.0)));
             totals.raised += 1;
         }
@@ -273,7 +276,7 @@ fn is_changing(world: &World, node: u64) -> bool {
 fn take_snapshot(world: &mut World, id: u64) -> bool {
     let replica = world.replica(id);
     let covered = replica.marks().applicable();
-    covered > replica.log().snapshot().index && !replica.is_marking() && world.snapshot(id, covered)
+    covered > replica.log().snapshot().index && !replica.status().marking && world.snapshot(id, covered)
 }
 
 /// Describes all replicas, one per line.
@@ -284,7 +287,7 @@ fn states(world: &World) -> String {
         };
         format!(
             "\n  {id} {} g{} led by {:?}: last {:?} {:?}, {} damaged, wants {:?}, added {:?}, {} of {:?} {:?}",
-            replica.role(),
+            replica.status().role,
             replica.generation(),
             replica.leader(),
             replica.log().last(),

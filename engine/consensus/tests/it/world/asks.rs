@@ -6,7 +6,8 @@ use super::show::show_no_transfer;
 use super::{ELECTION, World};
 use core::num::NonZeroU64;
 use tidelog_consensus::{
-    Admitted, Change, ChangeRefused, Effects, NoRecovery, NoTransfer, Proposal, Receipt, Refused, Replica,
+    Admitted, Change, ChangeRefused, Effects, Input, NoRecovery, NoTransfer, Proposal, Receipt, Refused,
+    Replica,
 };
 use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey, SessionRef};
 
@@ -29,7 +30,7 @@ impl World {
             joined_nodes: Vec::new(),
             renews: false,
         };
-        self.input(id, &[], |replica, clock, effects| replica.change(clock, &change, effects))
+        self.input(id, &[], |replica, clock, effects| replica.change_if(clock, &change, Ok(()), effects))
     }
 
     /// Recovers the partition on node `id`, as an operator does after inspecting its log.
@@ -186,13 +187,17 @@ impl World {
         if !replica.takes_snapshot(base.position()) {
             return false;
         }
-        self.input(id, &[], |replica, _, effects| replica.snapshot_taken(base.position(), effects));
+        self.input(id, &[], |replica, clock, effects| {
+            replica.handle(clock, Input::SnapshotTaken(base.position()), effects)
+        });
         true
     }
 
     /// Node `id` raises its low-water mark.
     pub fn raise_low_water(&mut self, id: u64, first: Index) {
-        self.input(id, &[], |replica, _, effects| replica.raise_low_water(first, effects));
+        self.input(id, &[], |replica, clock, effects| {
+            replica.handle(clock, Input::RaiseLowWater(first), effects)
+        });
     }
 
     /// Asks node `id` for other retention limits; 0 is none.

@@ -339,7 +339,7 @@ impl Checker {
             }
         }
         if has_news {
-            let has_base = low > Index(1) || replica.is_raising();
+            let has_base = low > Index(1) || replica.status().raising;
             self.models.check(replica, has_base && !replica.is_leader(), event);
         }
         for change in core::mem::take(&mut self.changes) {

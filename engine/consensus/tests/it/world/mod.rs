@@ -28,7 +28,7 @@ use disk::{Disk, DiskOp, Stored};
 use show::show_no_transfer;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
-    Asserting, Config, Configuration, DamagedRange, Effects, Entries, Free, LogOp, LogOpKind, Member,
+    Asserting, Config, Configuration, DamagedRange, Effects, Entries, Free, Input, LogOp, LogOpKind, Member,
     Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Repair, Replica,
 };
 use tidelog_types::{
@@ -595,7 +595,9 @@ impl World {
             // For another replica of that node.
             if node.holds() && numbers.1 < node.disk.added {
                 let from = Member { node: NodeId(from), added: numbers.0 };
-                self.input(to, &[], |replica, _, effects| replica.turn_away(from, effects));
+                self.input(to, &[], |replica, clock, effects| {
+                    replica.handle(clock, Input::Misaddressed(from), effects)
+                });
             }
             return;
         }

@@ -56,7 +56,7 @@ impl World {
                     let at = usize::try_from(round / 5).unwrap() % others.len();
                     self.fetch(*id, others[at]);
                     self.fetch_base(*id, others[at]);
-                    if self.inquires && self.replica(*id).needs_snapshot() {
+                    if self.inquires && self.replica(*id).status().needs_snapshot {
                         self.install(*id, others[at]);
                     }
                 }

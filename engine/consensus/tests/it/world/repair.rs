@@ -2,7 +2,7 @@
 
 use super::disk::Stored;
 use super::{Body, Packet, World, changes};
-use tidelog_consensus::{Base, DamagedRange, Entries, LogOpKind, Member, Repair};
+use tidelog_consensus::{Base, DamagedRange, Entries, Input, LogOpKind, Member, Repair};
 use tidelog_types::{EntryMeta, Index, NodeId, Position};
 
 impl World {
@@ -70,11 +70,9 @@ impl World {
                 let truncated = self.input(to, &[], |replica, clock, effects| {
                     if !damaged {
                         let entry = Position::new(first, generation);
-                        replica.denied(
+                        replica.handle(
                             clock,
-                            Member { node: NodeId(from), added: numbers.0 },
-                            entry,
-                            promised,
+                            Input::Denied(Member { node: NodeId(from), added: numbers.0 }, entry, promised),
                             effects,
                         );
                     }
@@ -95,7 +93,9 @@ impl World {
         if rotted && self.is_up(id) {
             let range =
                 DamagedRange { first: index, last: index, generation: entry.meta.position.generation };
-            self.input(id, &[], |replica, clock, effects| replica.damaged(clock, range, effects));
+            self.input(id, &[], |replica, clock, effects| {
+                replica.handle(clock, Input::Damaged(range), effects)
+            });
         }
         rotted
     }
@@ -122,8 +122,9 @@ impl World {
     pub fn let_go(&mut self, id: u64) -> bool {
         let replica = self.replica(id);
         let unknown = replica.log().unknown_from(replica.marks().low_water);
-        let first = unknown.map_or(replica.log_start(), |unknown| unknown.min(replica.log_start()));
-        let may = first > replica.marks().low_water && !replica.is_raising();
+        let first =
+            unknown.map_or(replica.status().log_start, |unknown| unknown.min(replica.status().log_start));
+        let may = first > replica.marks().low_water && !replica.status().raising;
         if may {
             self.raise_low_water(id, first);
         }

@@ -2,7 +2,7 @@
 
 use super::{ELECTION, Node, World};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, Disk, Observation};
+use tidelog_consensus::{AnsweredHeartbeat, Disk, Input, Observation};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
@@ -32,7 +32,7 @@ impl World {
                 lease_promised_until: clock.now.after(time),
             };
             replica.observe(clock.now, Observation::Answered(NodeId(peer), &heartbeat));
-            replica.read_by_shard_heartbeats(clock, effects);
+            replica.handle(clock, Input::HeartbeatsAnswered, effects);
         });
     }
 
@@ -58,8 +58,8 @@ impl World {
         let mut told = None;
         self.input(id, &[], |replica, _, _| told = replica.take_mark(NodeId(peer)));
         if let Some((generation, mark)) = told {
-            self.input(peer, &[], |replica, _, effects| {
-                replica.learn_mark(NodeId(id), generation, mark, effects);
+            self.input(peer, &[], |replica, clock, effects| {
+                replica.handle(clock, Input::HighWater(NodeId(id), generation, mark), effects);
             });
         }
     }
@@ -85,7 +85,7 @@ impl World {
     /// The shard of `id` tells that of `peer` that it no longer leads or follows it in this generation.
     pub fn bond_ends(&mut self, id: u64, peer: u64, generation: u64) {
         self.input(peer, &[], |replica, clock, effects| {
-            replica.role_ended(clock, NodeId(id), Some(Generation(generation)), effects);
+            replica.handle(clock, Input::RoleEnded(NodeId(id), Some(Generation(generation))), effects);
         });
     }
 }

@@ -130,7 +130,7 @@ fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
         // The connection may still hold all the entries that the leader has removed.
         s.world.break_connections(leader, behind);
         s.heal();
-        let is_marking = || s.run.borrow().cluster.replica(behind, P0).expect("it runs").is_marking();
+        let is_marking = || s.run.borrow().cluster.replica(behind, P0).expect("it runs").status().marking;
         s.until(PATIENCE, "the follower gets a base", is_marking);
         s.isolate(behind);
         s.pass(secs(1));

@@ -166,6 +166,6 @@ fn the_base_of_a_plain_replica_leaves_out_no_entry_that_it_keeps() {
         let run = s.run.borrow();
         let leader = run.cluster.replica(leader, id).unwrap();
         let base = leader.base(Default::default()).unwrap().start().index;
-        assert!(base < leader.marks().low_water && base.next() < leader.log_start());
+        assert!(base < leader.marks().low_water && base.next() < leader.status().log_start);
     });
 }

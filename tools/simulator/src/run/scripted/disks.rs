@@ -56,9 +56,12 @@ fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
     let leader = stage.leader();
     let (behind, _) = followers(leader);
     stage.run.world.pause(behind, Duration::from_secs(3));
-    let next = |stage: &Stage| stage.replica(leader).next_for(NodeId(behind)).unwrap();
-    let passes =
-        |stage: &Stage| stage.replica(leader).is_raising() && stage.replica(leader).log_start() > next(stage);
+    let next = |stage: &Stage| {
+        stage.replica(leader).followers().find(|peer| peer.node == NodeId(behind)).unwrap().next
+    };
+    let passes = |stage: &Stage| {
+        stage.replica(leader).status().raising && stage.replica(leader).status().log_start > next(stage)
+    };
     assert!(stage.until(3_000, passes), "{:?}", stage.run.cluster.describe());
     stage.run.world.hang_disk(leader, Duration::from_secs(60));
     stage.run_for(4_000);

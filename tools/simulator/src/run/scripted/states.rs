@@ -45,7 +45,7 @@ fn lose_the_installation(stage: &mut Stage, behind: u64) -> [(u64, u64); 2] {
     let kept = links.map(|(_, other)| stage.replica(other).marks().low_water).into_iter().min();
     let installs = |stage: &Stage| Some(stage.replica(behind).log().last().index.next()) >= kept;
     assert!(stage.until(30_000, installs), "it gets a snapshot");
-    assert!(stage.replica(behind).is_marking());
+    assert!(stage.replica(behind).status().marking);
     let old = stage.replica(behind).log().snapshot();
     stage.run.world.fail_next(behind, DiskFault::ShortWrite);
     stage.cut(&links);
