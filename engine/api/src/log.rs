@@ -94,7 +94,7 @@ impl Log {
     /// The number of the partition that a key belongs to: the same in every program. Adding partitions to the log
     /// moves some keys to the new ones.
     pub fn number_for(&self, key: impl AsRef<[u8]>) -> u32 {
-        tidelog_cluster::partition_of(key.as_ref(), self.partition_count())
+        tidelog_metadata::partition_of(key.as_ref(), self.partition_count())
     }
 
     /// Returns the partition that a key belongs to: see [`Self::number_for`].

@@ -12,6 +12,7 @@
 //! | `register` | the admitted data directory of each node, and the address that it has stated |
 //! | `order` | the steps by which a partition's leader carries out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
+//! | `key_hash`, `ring` | the partition of a record's key, and the ring of virtual nodes. Every version computes the same results |
 //! | `stalls` | changes that wait for an operator |
 //! | `strays` | learners that moves have left behind |
 //! | `forecast` | the final placement of partitions after a command, for dry runs |
@@ -38,6 +39,7 @@ mod forecast;
 mod groups;
 mod history;
 mod ids;
+mod key_hash;
 mod keys;
 mod leases;
 mod machines;
@@ -47,6 +49,7 @@ mod pages;
 mod plan;
 mod query;
 mod register;
+mod ring;
 mod stalls;
 mod strays;
 mod table;
@@ -61,6 +64,7 @@ pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use history::Change;
 pub use ids::{Fate, PartitionIds};
+pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, share_of};
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
@@ -75,6 +79,7 @@ pub use query::{
     Query,
 };
 pub use register::{Register, Registered, Stated, Statement};
+pub use ring::Ring;
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;
 pub use table::{Eras, Held};

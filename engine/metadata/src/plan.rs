@@ -16,7 +16,7 @@
 //! one that is pending: it may not have begun, or is about to be deleted.
 //!
 //! Each step lowers one of these counts and raises no earlier one, so planning terminates. The order of preference on
-//! the ring of virtual nodes breaks ties ([`tidelog_cluster::Ring`]).
+//! the ring of virtual nodes breaks ties ([`Ring`]).
 //!
 //! A replica on a node that is down stays where it is, because the node may return with all its data. An operator
 //! drains or replaces a node that is gone for good.
@@ -28,10 +28,10 @@
 
 use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
+use crate::ring::Ring;
 use crate::table::Held;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_cluster::Ring;
 use tidelog_types::{NodeId, PartitionId, Position};
 
 /// Most changes in which a node takes part at the same time. The move of a small partition mostly waits for syncs, which

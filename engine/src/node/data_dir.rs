@@ -18,7 +18,7 @@ use tidelog_types::{Incarnation, ShardId};
 
 /// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
 /// the placement. It is fixed when a cluster is created.
-pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION;
+pub const MAP_VERSION: u32 = tidelog_metadata::KEY_HASH_VERSION;
 
 /// Reads the identity of the configured data directory, and checks that it belongs to this node and is in its recorded
 /// place. An empty directory gets a new identity if the options allow that. A file with only one good copy is repaired

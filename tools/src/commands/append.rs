@@ -210,7 +210,7 @@ fn base64(bytes: &[u8]) -> String {
 
 /// Derives a session's key from its name. The key has 128 bits, so that names do not collide.
 pub(crate) fn session_key(name: &str) -> SessionKey {
-    let half = |tag: u8| u128::from(tidelog_cluster::key_hash(&[&[tag], name.as_bytes()].concat()));
+    let half = |tag: u8| u128::from(tidelog_metadata::key_hash(&[&[tag], name.as_bytes()].concat()));
     SessionKey(half(1) << 64 | half(2))
 }
 

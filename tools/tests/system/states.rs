@@ -194,7 +194,7 @@ fn is_plain(node: u64) -> bool {
 
 impl Trial {
     fn below(&mut self, bound: usize) -> usize {
-        self.random = tidelog_cluster::key_hash(&self.random.to_le_bytes());
+        self.random = tidelog_metadata::key_hash(&self.random.to_le_bytes());
         self.random as usize % bound
     }
 

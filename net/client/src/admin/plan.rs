@@ -8,8 +8,7 @@ use super::{Nodes, Recovery, RecoveryError, Survey, names, numbers};
 use crate::{NodeStatus, PartitionStatus, PartitionView};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog_cluster::key_hash;
-use tidelog_metadata::Fate;
+use tidelog_metadata::{Fate, key_hash};
 use tidelog_protocol::ReplicaRole;
 use tidelog_types::{Generation, NodeId, PartitionId, Position, is_before_recovery};
 

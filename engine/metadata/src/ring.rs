@@ -4,7 +4,7 @@
 //! preference is the order in which the nodes' points follow on the circle. When a node comes or goes, this
 //! order changes only where the node's own points are.
 
-use crate::key::key_hash;
+use crate::key_hash::key_hash;
 use tidelog_types::{NodeId, PartitionId};
 
 /// Points of one node. Part of the placement's version.
@@ -23,7 +23,7 @@ impl Ring {
     /// A ring of these nodes; order and repetitions do not matter.
     ///
     /// ```
-    /// use tidelog_cluster::Ring;
+    /// use tidelog_metadata::Ring;
     /// use tidelog_types::{NodeId, PartitionId};
     /// let ring = Ring::new([NodeId(1), NodeId(2), NodeId(3)]);
     /// assert_eq!(ring.preference(PartitionId(0)).count(), 3);

@@ -15,7 +15,7 @@ pub const KEY_HASH_VERSION: u32 = 2;
 /// The pinned hash of a key: XXH64, seed 0.
 ///
 /// ```
-/// assert_eq!(tidelog_cluster::key_hash(b""), 0xEF46_DB37_51D8_E999);
+/// assert_eq!(tidelog_metadata::key_hash(b""), 0xEF46_DB37_51D8_E999);
 /// ```
 pub fn key_hash(key: &[u8]) -> u64 {
     XxHash64::oneshot(0, key)
@@ -24,7 +24,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
 /// The number of the partition that a key belongs to, in a log with so many partitions.
 ///
 /// ```
-/// assert!(tidelog_cluster::partition_of(b"orders", 8) < 8);
+/// assert!(tidelog_metadata::partition_of(b"orders", 8) < 8);
 /// ```
 ///
 /// # Panics
