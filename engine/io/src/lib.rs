@@ -3,7 +3,7 @@
 //! A caller submits an [`Op`] together with its buffers and an [`IoTag`]. Later it gets one [`Completion`]
 //! with the same token, the result and the buffer. The trait [`Io`] has three back-ends: io_uring
 //! (`UringIo`), plain blocking calls ([`blocking`]) and a simulated world in a crate of its own. All code
-//! above runs unchanged over each of them, and [`conformance`] checks them alike.
+//! above runs unchanged over each of them, and the module `conformance` (feature `testing`) checks them alike.
 //!
 //! The feature `uring`, which is on by default, contains the back-end over io_uring. Clients do without it.
 //!
@@ -30,9 +30,11 @@ mod backend;
 pub mod blocking;
 mod buffer;
 mod capabilities;
+#[cfg(feature = "testing")]
 pub mod conformance;
 mod cores;
 mod directory;
+#[cfg(feature = "testing")]
 mod file_calls;
 mod foreground;
 mod guest;
@@ -60,6 +62,7 @@ pub use blocking::BlockingIo;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, pin_to_core, unpin};
+#[cfg(feature = "testing")]
 pub use file_calls::{FileCall, watch_file_calls};
 pub use foreground::{Begun, Foreground};
 pub use guest::{Guest, Next, Visit, wait_readable};

@@ -114,6 +114,7 @@ pub struct Options {
     /// consistent core has granted are forgotten, because the core knows them.
     pub fences_kept: usize,
     /// The longest delay of a state machine's call on a node without threads. Simulations set it.
+    #[cfg(feature = "testing")]
     pub call_delay_max: Duration,
     /// Commands of this process waiting for the shard.
     pub inbox_max: usize,
@@ -122,6 +123,7 @@ pub struct Options {
     pub feature_level: u32,
     /// A function that is called with each command of the consistent core, after it was applied. Tests panic in it, as a bug
     /// of the state machine would. No configuration sets it.
+    #[cfg(feature = "testing")]
     pub core_fault: Option<fn(&[u8])>,
     /// The snapshot and retention settings.
     pub keep: Keep,
@@ -131,6 +133,9 @@ pub struct Options {
 const SHARE_MIN: usize = 8 << 20;
 
 impl Options {
+    /// Whether the engine was built with the feature `testing`.
+    pub const HAS_TEST_HOOKS: bool = cfg!(feature = "testing");
+
     /// Returns the settings of one of `shards` shards, with its share of the node's memory.
     pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
         let share = |bytes: usize| Options::share(shards, bytes, SHARE_MIN.min(bytes));
@@ -198,6 +203,22 @@ impl Options {
             "node.cores names cores that this process may not use: {missing:?}. It may use {usable:?}: correct the list, or set \"any\""
         );
         Err(Error::Host { why })
+    }
+
+    /// The delay that a test has set for the calls of state machines.
+    pub(crate) fn call_delay_max(&self) -> Duration {
+        cfg_select! {
+            feature = "testing" => self.call_delay_max,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// The fault that a test has set for the consistent core.
+    pub(crate) fn core_fault(&self) -> Option<fn(&[u8])> {
+        cfg_select! {
+            feature = "testing" => self.core_fault,
+            _ => None,
+        }
     }
 
     /// Whether this shard holds the partition, if the node does.
@@ -268,8 +289,11 @@ impl From<&Config> for Options {
             session_expiry: config.limits.session_expiry,
             fences_kept: FENCES_MAX / 4 * 3,
             inbox_max: config.limits.inbox,
-            feature_level: crate::model::feature_level::SPOKEN + u32::from(config.as_later_version),
+            feature_level: crate::model::feature_level::SPOKEN
+                + u32::from(Options::HAS_TEST_HOOKS && config.as_later_version),
+            #[cfg(feature = "testing")]
             core_fault: None,
+            #[cfg(feature = "testing")]
             call_delay_max: Duration::ZERO,
             keep: Keep {
                 snapshot_every: config.snapshot.every,

@@ -27,7 +27,7 @@ impl Machines {
     /// Makes the state machine of a partition, if it has one.
     pub(super) fn make(&mut self, options: &Options, cluster: u32, name: &PartitionName) -> Option<Machine> {
         let machine: Box<dyn StateMachine> = match name.id {
-            PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault)),
+            PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault())),
             _ => (self.factory)(name)?,
         };
         let dir = snapshot_files::dir(&options.data_dir, name.id);

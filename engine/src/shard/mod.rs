@@ -190,7 +190,7 @@ impl Shard {
         machines: MachineFactory,
     ) -> Shard {
         let clock = io.clock();
-        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max);
+        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));

@@ -73,6 +73,10 @@ struct Waiting<'a> {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
+    if args.as_later_version && !tidelog::internal::Options::HAS_TEST_HOOKS {
+        return Err(Failure::failed("--as-later-version is only for tests")
+            .advise("build the program with `--features testing`"));
+    }
     let mut config = match (args.config, args.dir) {
         (Some(path), _) => match args.listen {
             Some(listen) => Config::load_at(path, listen)?,
