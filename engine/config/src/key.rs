@@ -23,8 +23,6 @@ pub struct Key {
     pub scope: Scope,
     /// A human-readable description of the effect.
     pub effect: &'static str,
-    /// For a key that is checked but has no effect yet: the feature that it waits for.
-    pub later: Option<&'static str>,
     pub(super) kind: Kind,
     pub(super) default: Default,
 }

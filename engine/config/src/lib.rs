@@ -1,8 +1,8 @@
 //! The configuration of a Tidelog node: a TOML text with profiles and keys. Keys override profiles, and the
 //! environment overrides keys.
 //!
-//! One table ([`keys`]) lists every key with its name, type, bounds, default and effect. Reading, checking
-//! and explaining a configuration follow that table, and so does the page `docs/configuration.md`.
+//! One table ([`keys`]) declares every key with its name, type, bounds, default and effect. Reading, checking
+//! and explaining a configuration follow that table, and so do the fields of [`Config`] and the page `docs/configuration.md`.
 //!
 //! - **Guarantees.** Unknown keys, values out of bounds and contradictions between keys are refused. All complaints are
 //!   reported at once, each with key, value, bound and position. No profile and no key changes the meaning of an
@@ -19,6 +19,7 @@
 //! ```
 
 mod builder;
+mod declare;
 mod document;
 mod environment;
 mod error;
@@ -37,109 +38,26 @@ pub use error::{At, Complaint, ConfigError};
 pub use key::{Key, SHARDS_MAX, Scope};
 pub use page::{Explanation, reference};
 pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
-pub use table::keys;
+pub use table::*;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tidelog_types::{Address, NodeId, ShardId};
 
 /// Maximum size of a configuration file.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
-/// The settings of a node.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Config {
-    /// The profiles of this configuration, as it names them: the device's, the goal's, and then files.
-    pub profile: Vec<String>,
-    /// `[node]`.
-    pub node: NodeSection,
-    /// `[cluster]`.
-    pub cluster: ClusterSection,
-    /// `[io]`.
-    pub io: IoSection,
-    /// `[wal]`.
-    pub wal: WalSection,
-    /// `[replication]`.
-    pub replication: ReplicationSection,
-    /// `[limits]`.
-    pub limits: LimitsSection,
-    /// `[snapshot]`.
-    pub snapshot: SnapshotSection,
-    /// `[retention]`.
-    pub retention: RetentionSection,
-    /// `[scrub]`.
-    pub scrub: ScrubSection,
-    /// `[admin]`.
-    pub admin: AdminSection,
-    /// `[security]`.
-    pub security: SecuritySection,
-    /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
-    /// because it applies to one start only.
-    pub joins: bool,
-    /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose ids are unknown. The node asks
-    /// them for its peers while some peers are not connected.
-    pub seeds: Vec<Address>,
-    /// For tests of upgrades: the node claims one feature level more than this version has.
-    #[doc(hidden)]
-    pub as_later_version: bool,
-    /// The origin of each key's value.
-    pub origins: BTreeMap<&'static str, Origin>,
-    /// Complaints about values that are allowed but doubtful.
-    pub warnings: Vec<Complaint>,
-}
-
-/// The settings of the node itself.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct NodeSection {
-    /// The node's id.
-    pub id: NodeId,
-    /// The data directory. A relative path is resolved against the working directory.
-    pub data_dir: PathBuf,
-    /// Whether a start creates the data directory if there is none.
-    pub create: bool,
-    /// Number of shards. 0 means one for each core that the process may use when the data directory is created; later
-    /// starts keep the directory's number.
-    pub shards: u32,
-    /// The cores on which the shards run, in shard order. If empty, the system chooses.
-    pub cores: Vec<u16>,
-    /// The address on which shard 0 listens. For `None`, see [`Config::listen_address`].
-    pub listen: Option<Address>,
-    /// The address advertised to peers and clients. For `None`, see [`Config::advertised`].
-    pub advertise: Option<Address>,
-    /// The node's zone. If empty, the node shares a zone with no other node.
-    pub zone: String,
-    /// Whether a data directory that was copied or restored is refused.
-    pub place: PlaceCheck,
-}
-
 /// Treatment of a data directory that was copied or restored, which shows in a changed inode of its identity file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum PlaceCheck {
     /// The directory is refused.
+    #[default]
     Checked,
     /// The directory is accepted. This is for file systems whose inode numbers change at each mount.
     Unchecked,
-}
-
-/// The cluster that the node belongs to.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ClusterSection {
-    /// The cluster's name.
-    pub name: String,
-    /// The initial members, sorted by id.
-    pub nodes: Vec<InitialMember>,
-    /// Number of partitions.
-    pub partitions: u64,
-    /// Replicas of each partition.
-    pub replication: usize,
 }
 
 /// An initial member of the cluster.
@@ -171,28 +89,13 @@ impl InitialMember {
     }
 }
 
-/// Disk and sockets.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct IoSection {
-    /// The back-end for files and sockets.
-    pub backend: BackEnd,
-    /// Longest time for which a shard polls for work before it sleeps.
-    pub spin: Duration,
-    /// Whether the device is polled for completed writes.
-    pub polled: bool,
-    /// Bytes of buffers registered with the ring.
-    pub registered_memory: usize,
-    /// Entries of the submission queue.
-    pub ring_entries: u32,
-}
-
 /// The back-end for files and sockets.
 ///
 /// The enum is exhaustive on purpose: the engine must have a back-end for each value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum BackEnd {
     /// io_uring where the host allows it, otherwise blocking calls.
+    #[default]
     Auto,
     /// io_uring.
     Uring,
@@ -204,9 +107,10 @@ pub enum BackEnd {
 /// fastest.
 ///
 /// The enum is exhaustive on purpose: the engine must know how each value makes a write durable.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SyncMethod {
     /// The back-end chooses.
+    #[default]
     Auto,
     /// Write, then fdatasync.
     Fdatasync,
@@ -214,174 +118,14 @@ pub enum SyncMethod {
     Dsync,
 }
 
-/// The WAL of each shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct WalSection {
-    /// Bytes of a segment.
-    pub segment_size: u64,
-    /// Mean bytes of a batch from which new segments are not filled with zeros.
-    pub allocate_from: u64,
-    /// The way in which writes are made durable.
-    pub sync: SyncMethod,
-    /// Maximum bytes of one batch.
-    pub batch_max: usize,
-    /// Longest time for which a batch waits for writers that were just answered.
-    pub batch_delay: Duration,
-    /// Bytes from which a batch does not wait.
-    pub batch_target: usize,
-    /// Maximum batches in flight.
-    pub in_flight: usize,
-    /// Number of segments prepared in advance.
-    pub spare_segments: usize,
-    /// Whether the first segments of a new WAL are short.
-    pub start_small: Switch,
-    /// Minimum bytes of WAL between two checkpoints.
-    pub checkpoint_every: u64,
-    /// Target size of the WAL's segments, in bytes.
-    pub budget: u64,
-    /// Idle time after which the WAL writes a sync marker.
-    pub marker_after: Duration,
-    /// Bytes of recent entries kept in memory.
-    pub cache: usize,
-}
-
-/// Replication between nodes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ReplicationSection {
-    /// Time between a leader's heartbeats.
-    pub heartbeat: Duration,
-    /// Shortest time without a leader before an election.
-    pub election_timeout: Duration,
-    /// Time without traffic after which a channel is closed.
-    pub channel_timeout: Duration,
-    /// Age of the oldest pending write at which the disk counts as stalled.
-    pub stall_timeout: Duration,
-    /// Time without a leader change after which leaderships are rebalanced over the nodes. Zero disables this.
-    pub balance_after: Duration,
-    /// Whether leaders may serve reads under a lease.
-    pub lease_reads: Switch,
-    /// Maximum clock drift of any node, in parts per million. Leases rely on this bound.
-    pub clock_drift: u32,
-    /// The largest step of the wall clock that is adopted without an operator.
-    pub time_step: Duration,
-    /// Maximum append messages in flight to a peer.
-    pub in_flight_messages: usize,
-    /// Maximum bytes of entries in flight to a peer.
-    pub in_flight_bytes: u64,
-    /// Bytes per second that a leader reads from disk for each lagging peer. 0 means no limit.
-    pub catch_up_rate: u64,
-    /// Maximum entries of a partition that are proposed but not yet committed.
-    pub uncommitted_entries: u64,
-    /// Maximum bytes of a partition's uncommitted entries.
-    pub uncommitted_bytes: u64,
-}
-
 /// An on/off setting.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Switch {
     /// Disabled.
+    #[default]
     Off,
     /// Enabled.
     On,
-}
-
-/// Bounds for clients and peers.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct LimitsSection {
-    /// Maximum client connections.
-    pub client_connections: usize,
-    /// Maximum unanswered requests of one connection.
-    pub requests_in_flight: usize,
-    /// Maximum bytes of unanswered requests of one connection.
-    pub request_bytes_in_flight: usize,
-    /// Maximum bytes of unanswered requests and unsent replies, for all client connections together.
-    pub client_bytes: usize,
-    /// Maximum bytes of records from peers that wait for room in the WAL.
-    pub peer_bytes: usize,
-    /// Maximum connections that have not identified themselves yet.
-    pub unspoken_connections: usize,
-    /// Maximum sessions that one connection may open in one partition within [`LimitsSection::session_expiry`].
-    pub sessions_per_connection: usize,
-    /// Time without use after which a session expires.
-    pub session_expiry: Duration,
-    /// Maximum requests waiting for a shard's turn.
-    pub inbox: usize,
-}
-
-/// Snapshots of state machines.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct SnapshotSection {
-    /// Log bytes between two snapshots of a partition.
-    pub every: u64,
-    /// Time between two snapshots of a partition. Zero means no bound.
-    pub interval: Duration,
-}
-
-/// Retention of logs.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct RetentionSection {
-    /// Age at which records of the log `default` are removed. Only the bootstrap reads it. Zero disables retention by age.
-    pub age: Duration,
-    /// Size above which a partition of the log `default` loses its oldest records. Only the bootstrap reads it.
-    /// Zero disables retention by size.
-    pub bytes: u64,
-    /// Maximum bytes kept for a lagging replica.
-    pub follower_bytes: u64,
-    /// Maximum time for which entries are kept for a lagging replica.
-    pub follower_age: Duration,
-    /// Maximum bytes of a partition's log that are kept for a replica that fetches a snapshot.
-    pub fetcher_bytes: u64,
-    /// Time for which the log of a removed replica stays.
-    pub removed_age: Duration,
-}
-
-/// Scrubbing: the search for damage in the WAL.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ScrubSection {
-    /// Bytes read per second. 0 disables scrubbing.
-    pub rate: u64,
-    /// Minimum time between the starts of two passes.
-    pub every: Duration,
-}
-
-/// The HTTP port for operators, and the thresholds of symptoms.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct AdminSection {
-    /// The address of the HTTP port of `tidelog serve`, or `None` if it has none.
-    pub listen: Option<Address>,
-    /// The time from which a durable write counts as slow.
-    pub slow_write: Duration,
-    /// The bytes of one partition from which a cursor counts as behind.
-    pub cursor_bytes: u64,
-    /// Whether the metrics need TLS and a certificate.
-    pub tls: bool,
-}
-
-/// The settings that decide who may talk to the node. `docs/security.md` describes the modes.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub struct SecuritySection {
-    /// The mode as it is configured. See [`Self::dials_tls`] and [`Self::accepts_plain`].
-    pub mode: SecurityMode,
-    /// The PEM file of the trusted authorities.
-    pub ca: Option<PathBuf>,
-    /// The PEM file of the node's certificate.
-    pub certificate: Option<PathBuf>,
-    /// The PEM file of its private key.
-    pub key: Option<PathBuf>,
-    /// The clients that have all rights without a grant.
-    pub admins: Vec<String>,
-    /// Whether a node that dials TLS still accepts connections without it.
-    pub accept_plain: bool,
-    /// The id of a node that is believed by its certificate alone, or 0.
-    pub vouch_for: u64,
 }
 
 impl SecuritySection {
@@ -664,86 +408,7 @@ impl Config {
 
     /// All defaults. The node's identity is still missing.
     fn defaults() -> Config {
-        let mut config = Config {
-            profile: Vec::new(),
-            node: NodeSection {
-                id: NodeId(0),
-                data_dir: PathBuf::new(),
-                create: false,
-                shards: 0,
-                cores: Vec::new(),
-                listen: None,
-                advertise: None,
-                zone: String::new(),
-                place: PlaceCheck::Checked,
-            },
-            cluster: ClusterSection { name: String::new(), nodes: Vec::new(), partitions: 0, replication: 0 },
-            io: IoSection {
-                backend: BackEnd::Auto,
-                spin: Duration::ZERO,
-                polled: false,
-                registered_memory: 0,
-                ring_entries: 0,
-            },
-            wal: WalSection {
-                segment_size: 0,
-                sync: SyncMethod::Auto,
-                allocate_from: 0,
-                batch_max: 0,
-                batch_delay: Duration::ZERO,
-                batch_target: 0,
-                in_flight: 0,
-                spare_segments: 0,
-                start_small: Switch::Off,
-                checkpoint_every: 0,
-                budget: 0,
-                marker_after: Duration::ZERO,
-                cache: 0,
-            },
-            replication: ReplicationSection {
-                heartbeat: Duration::ZERO,
-                election_timeout: Duration::ZERO,
-                channel_timeout: Duration::ZERO,
-                stall_timeout: Duration::ZERO,
-                balance_after: Duration::ZERO,
-                lease_reads: Switch::Off,
-                clock_drift: 0,
-                time_step: Duration::ZERO,
-                in_flight_messages: 0,
-                in_flight_bytes: 0,
-                catch_up_rate: 0,
-                uncommitted_entries: 0,
-                uncommitted_bytes: 0,
-            },
-            limits: LimitsSection {
-                client_connections: 0,
-                requests_in_flight: 0,
-                request_bytes_in_flight: 0,
-                client_bytes: 0,
-                peer_bytes: 0,
-                unspoken_connections: 0,
-                sessions_per_connection: 0,
-                session_expiry: Duration::ZERO,
-                inbox: 0,
-            },
-            snapshot: SnapshotSection { every: 0, interval: Duration::ZERO },
-            retention: RetentionSection {
-                age: Duration::ZERO,
-                bytes: 0,
-                follower_bytes: 0,
-                follower_age: Duration::ZERO,
-                fetcher_bytes: 0,
-                removed_age: Duration::ZERO,
-            },
-            scrub: ScrubSection { rate: 0, every: Duration::ZERO },
-            admin: AdminSection { listen: None, slow_write: Duration::ZERO, cursor_bytes: 0, tls: false },
-            security: SecuritySection::default(),
-            joins: false,
-            as_later_version: false,
-            seeds: Vec::new(),
-            origins: BTreeMap::new(),
-            warnings: Vec::new(),
-        };
+        let mut config = Config::blank();
         for key in keys() {
             if let Some(text) = key.default.given() {
                 key.set_text(&mut config, text).expect("the table's defaults are within its bounds");

@@ -54,9 +54,6 @@ impl fmt::Display for Explanation<'_> {
         writeln!(f, "  bounds   {}", key.bounds())?;
         writeln!(f, "  default  {}", key.default_text())?;
         write!(f, "  scope    {}", key.scope.words())?;
-        if let Some(later) = key.later {
-            write!(f, "\n  not yet  {later}")?;
-        }
         Ok(())
     }
 }
@@ -111,9 +108,6 @@ pub fn reference() -> String {
         let _ = writeln!(page, "- Scope: {}.", key.scope.words());
         if key.scope == Scope::Node && !key.tunes() {
             let _ = writeln!(page, "- No profile can set this key.");
-        }
-        if let Some(later) = key.later {
-            let _ = writeln!(page, "- Not available yet: {later}.");
         }
     }
     page.push_str("\n## Relations\nThese relations are checked whenever a configuration is read:\n\n");

@@ -217,7 +217,8 @@ struct Explained {
     default: String,
     scope: &'static str,
     effect: &'static str,
-    not_yet: Option<&'static str>,
+    /// Always `null`. Scripts for 0.1 may read the field.
+    not_yet: (),
 }
 
 impl From<&Explanation<'_>> for Explained {
@@ -232,7 +233,7 @@ impl From<&Explanation<'_>> for Explained {
             default: key.default_text(),
             scope: key.scope.words(),
             effect: key.effect,
-            not_yet: key.later,
+            not_yet: (),
         }
     }
 }

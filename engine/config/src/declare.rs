@@ -1,0 +1,97 @@
+//! The macros that turn the declaration in `table.rs` into `Config`, its sections and the table of keys.
+
+macro_rules! configuration {
+    ($(
+        $(#[$attribute:meta])*
+        $section:ident: $Section:ident {$(
+            $(#[doc = $effect:literal])+
+            $key:ident: $type:ty = $scope:ident, $kind:ident $(($($bound:expr),+))?, $default:expr;
+        )+}
+    )+) => {
+        /// The settings of a node. Sizes are in bytes.
+        #[derive(Clone, Debug)]
+        #[non_exhaustive]
+        pub struct Config {
+            /// The profiles of this configuration, as it names them: the device's, the goal's, and then files.
+            pub profile: Vec<String>,
+            $(
+                #[doc = concat!("`[", stringify!($section), "]`.")]
+                pub $section: $Section,
+            )+
+            /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
+            /// because it applies to one start only.
+            pub joins: bool,
+            /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose ids are unknown. The node asks
+            /// them for its peers while some peers are not connected.
+            pub seeds: Vec<Address>,
+            /// For tests of upgrades: the node claims one feature level more than this version has. The engine ignores
+            /// this without its feature `testing`.
+            #[doc(hidden)]
+            pub as_later_version: bool,
+            /// The origin of each key's value.
+            pub origins: BTreeMap<&'static str, Origin>,
+            /// Complaints about values that are allowed but doubtful.
+            pub warnings: Vec<Complaint>,
+        }
+
+        $(
+            $(#[$attribute])*
+            #[derive(Clone, PartialEq, Eq, Debug)]
+            #[non_exhaustive]
+            pub struct $Section {
+                $($(#[doc = $effect])+ pub $key: $type,)+
+            }
+        )+
+
+        impl Config {
+            /// Returns zeros and empty values, which are not the defaults of the keys.
+            pub(super) fn blank() -> Config {
+                Config {
+                    profile: Vec::new(),
+                    $($section: $Section { $($key: Default::default(),)+ },)+
+                    joins: false,
+                    seeds: Vec::new(),
+                    as_later_version: false,
+                    origins: BTreeMap::new(),
+                    warnings: Vec::new(),
+                }
+            }
+        }
+
+        static KEYS: &[Key] = &[$($(Key {
+            name: concat!(stringify!($section), ".", stringify!($key)),
+            scope: Scope::$scope,
+            // Each line of a comment begins with a space.
+            effect: concat!($($effect),+).trim_ascii_start(),
+            kind: kind!([$section.$key] $kind $($(, $bound)+)?),
+            default: $default,
+        },)+)+];
+    };
+}
+
+/// The `Kind` of a key, with the accessors of its field. The bounds of a number must fit the field's type.
+macro_rules! kind {
+    ($path:tt Count, $min:expr, $max:expr) => {
+        Kind::Count { field: kind!(number $path), min: $min, max: $max }
+    };
+    ($path:tt Size, $min:expr, $max:expr, $step:expr) => {
+        Kind::Size { field: kind!(number $path), min: $min, max: $max, step: $step }
+    };
+    ($path:tt Time, $min:expr, $max:expr) => {
+        Kind::Time { field: kind!(field $path), min: $min, max: $max }
+    };
+    ($path:tt $kind:ident $(, $word:expr)?) => {
+        Kind::$kind(kind!(field $path) $(, $word)?)
+    };
+    (number [$($path:tt)+]) => {
+        Number {
+            get: |config| u64::try_from(config.$($path)+).expect("a count fits 64 bits"),
+            set: |config, value| config.$($path)+ = value.try_into().expect("the bounds fit the field"),
+        }
+    };
+    (field [$($path:tt)+]) => {
+        Field { get: |config| &config.$($path)+, set: |config| &mut config.$($path)+ }
+    };
+}
+
+pub(super) use {configuration, kind};
