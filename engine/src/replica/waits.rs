@@ -79,7 +79,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
                 "the bytes of the committed entry {}, which only a backup has",
                 damage.index
             ),
-            "tidelog restore --from PLACE --log NAME --as NEW".into(),
+            "tidelog restore --from DESTINATION --log NAME --as NEW".into(),
         ),
         Some(damage) => {
             ("entry", format!("a replica that has the damaged entry {}", damage.index), PLAN.into())

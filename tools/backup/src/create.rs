@@ -1,7 +1,7 @@
 //! Taking a backup.
 //!
 //! 1. One snapshot of the consistent core gives the logs and the keys.
-//! 2. Each partition is compared with the files that the place has of it, and a cursor holds the records that are missing.
+//! 2. Each partition is compared with the files that the destination has of it, and a cursor holds the records that are missing.
 //! 3. Each partition gives its state machine's snapshot, then its end and its cursors, and then the missing records.
 //! 4. The manifest is written.
 
@@ -58,7 +58,8 @@ pub async fn create(
     skipped: &[String],
     progress: &dyn Progress,
 ) -> Result<Created> {
-    let (holds, new_bytes, read_at) = (Holds::new(store.place()), Cell::new(0), Cell::new(Monotonic(0)));
+    let (holds, new_bytes, read_at) =
+        (Holds::new(store.destination()), Cell::new(0), Cell::new(Monotonic(0)));
     let backup = Backup { client, store, progress, holds, new_bytes, rate, read_at };
     let created = match select(pin!(backup.run(began_ms, skipped)), pin!(backup.holds.renew(client))).await {
         Either::Left((created, _)) => created,
@@ -117,13 +118,13 @@ impl Backup<'_> {
         let before = self.store.manifest_if_whole(last).await?;
         let (core, taken) = self.read_core().await?;
         let cluster = format!("{:08x}", taken.cluster);
-        // The newest backup of a place is the one that is restored, so a new, empty cluster must not add one.
+        // The newest backup of a destination is the one that is restored, so a new, empty cluster must not add one.
         if let Some(Manifest { cluster, cluster_name, .. }) =
             before.as_ref().filter(|it| it.cluster != cluster)
         {
-            let place = self.store.place();
+            let destination = self.store.destination();
             return Err(Error::Refused(format!(
-                "{place} has the backups of another cluster, {cluster_name:?} ({cluster}): give this one a place of its own"
+                "{destination} has the backups of another cluster, {cluster_name:?} ({cluster}): give this one a destination of its own"
             )));
         }
         let before: BTreeMap<_, _> =

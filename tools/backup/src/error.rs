@@ -6,10 +6,10 @@ use tidelog_protocol::RequestError;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The directory or the bucket cannot be used.
-    #[error("{place}: {why}")]
+    #[error("{destination}: {why}")]
     Store {
-        /// The place, or a file in it.
-        place: String,
+        /// The destination, or a file in it.
+        destination: String,
         /// The store's error.
         why: String,
     },

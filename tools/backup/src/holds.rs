@@ -16,14 +16,15 @@ const EXPIRY: Duration = Duration::from_secs(300);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
 pub(crate) struct Holds {
-    /// Backups to one place share it, so the next one takes over the cursors of one that was killed.
+    /// Backups to one destination share it, so the next one takes over the cursors of one that was killed.
     name: CursorName,
     held: RefCell<BTreeMap<PartitionId, (Remote, Offset)>>,
 }
 
 impl Holds {
-    pub(crate) fn new(place: &str) -> Holds {
-        let name = format!("{PREFIX}{:08x}", checksum(place.as_bytes())).parse().expect("the name is valid");
+    pub(crate) fn new(destination: &str) -> Holds {
+        let name =
+            format!("{PREFIX}{:08x}", checksum(destination.as_bytes())).parse().expect("the name is valid");
         Holds { name, held: RefCell::default() }
     }
 

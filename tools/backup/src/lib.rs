@@ -2,7 +2,7 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | `store`, `manifest` | the files of a place with backups; the list of one backup's files |
+//! | `store`, `manifest` | the files of a destination with backups; the list of one backup's files |
 //! | `remote` | the requests to a partition |
 //! | `create`, `holds` | taking a backup; the cursors that keep its records meanwhile |
 //! | `verify` | checking files |

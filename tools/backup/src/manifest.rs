@@ -114,7 +114,7 @@ fn identity(entry: &RecordHeader) -> (Offset, Era, u64, u64) {
 /// The totals of a backup.
 #[derive(Clone, Debug, Serialize)]
 pub struct Summary {
-    /// Its number in its place, from 1.
+    /// Its number in its destination, from 1.
     pub backup: u64,
     /// The id of the cluster, as `tidelog status` shows it.
     pub cluster: String,

@@ -14,7 +14,7 @@ use tidelog_types::{
 const RUN_BYTES_MAX: usize = 512 << 10;
 const RUN_ENTRIES_MAX: usize = 1024;
 
-/// The part of a place's backups that is to be restored. The default is all of the newest one.
+/// The part of a destination's backups that is to be restored. The default is all of the newest one.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
     /// The number of the backup.

@@ -1,4 +1,4 @@
-//! A place with backups: a directory, or a prefix in a bucket.
+//! A destination with backups: a directory, or a prefix in a bucket.
 //!
 //! A file appears whole or not at all, and is durable when its call returns. Nothing here removes a file.
 
@@ -24,10 +24,10 @@ pub fn block_on<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
     runtime.map_err(|error| Error::Refused(format!("the runtime cannot be started: {error}")))?.block_on(call)
 }
 
-/// A place with backups.
+/// A destination with backups.
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
-    place: String,
+    destination: String,
     is_directory: bool,
 }
 
@@ -37,9 +37,9 @@ impl Store {
     ///
     /// # Errors
     /// If the directory is not there, or the settings for S3 are not valid.
-    pub fn open(place: &str, creates: bool) -> Result<Store> {
+    pub fn open(destination: &str, creates: bool) -> Result<Store> {
         let open = || -> std::result::Result<Store, Box<dyn std::error::Error>> {
-            match place.split_once("://") {
+            match destination.split_once("://") {
                 Some(("s3", rest)) => {
                     // An error says that it is installed already.
                     #[allow(
@@ -49,33 +49,33 @@ impl Store {
                     drop(rustls::crypto::ring::default_provider().install_default());
                     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                     let bucket = AmazonS3Builder::from_env().with_bucket_name(bucket).build()?;
-                    Ok(Store::of(Arc::new(PrefixStore::new(bucket, prefix)), place))
+                    Ok(Store::of(Arc::new(PrefixStore::new(bucket, prefix)), destination))
                 }
-                Some(_) => Err("a place is a directory, or s3://BUCKET/PREFIX".into()),
+                Some(_) => Err("a destination is a directory, or s3://BUCKET/PREFIX".into()),
                 None => {
                     if creates {
-                        create_durably(&std::path::absolute(place)?)?;
+                        create_durably(&std::path::absolute(destination)?)?;
                     }
-                    let files =
-                        LocalFileSystem::new_with_prefix(std::fs::canonicalize(place)?)?.with_fsync(true);
-                    Ok(Store { is_directory: true, ..Store::of(Arc::new(files), place) })
+                    let files = LocalFileSystem::new_with_prefix(std::fs::canonicalize(destination)?)?
+                        .with_fsync(true);
+                    Ok(Store { is_directory: true, ..Store::of(Arc::new(files), destination) })
                 }
             }
         };
-        open().map_err(|error| Error::Store { place: place.into(), why: error.to_string() })
+        open().map_err(|error| Error::Store { destination: destination.into(), why: error.to_string() })
     }
 
-    /// Uses any store that has conditional puts. `place` names it in messages.
-    pub fn of(objects: Arc<dyn ObjectStore>, place: &str) -> Store {
-        Store { objects, place: place.trim_end_matches('/').into(), is_directory: false }
+    /// Uses any store that has conditional puts. `destination` names it in messages.
+    pub fn of(objects: Arc<dyn ObjectStore>, destination: &str) -> Store {
+        Store { objects, destination: destination.trim_end_matches('/').into(), is_directory: false }
     }
 
-    pub(crate) fn place(&self) -> &str {
-        &self.place
+    pub(crate) fn destination(&self) -> &str {
+        &self.destination
     }
 
     pub(crate) fn damaged(&self, path: &str, fault: &'static str) -> Error {
-        Error::Damaged { file: format!("{}/{path}", self.place), fault }
+        Error::Damaged { file: format!("{}/{path}", self.destination), fault }
     }
 
     fn failed(&self, path: &str, error: &dyn std::error::Error) -> Error {
@@ -85,7 +85,7 @@ impl Store {
         let why = error.to_string();
         let why =
             cause.filter(|cause| !why.contains(cause)).map_or(why.clone(), |cause| format!("{why}: {cause}"));
-        Error::Store { place: format!("{}/{path}", self.place), why }
+        Error::Store { destination: format!("{}/{path}", self.destination), why }
     }
 
     async fn list(&self, dir: &str) -> Result<Vec<ObjectMeta>> {
@@ -104,7 +104,7 @@ impl Store {
         let found = self.list(dir).await?;
         if self.is_directory && !found.is_empty() {
             // A backup may have been killed between a rename and its sync.
-            sync(&Path::new(&self.place).join(dir)).map_err(|error| self.failed(dir, &error))?;
+            sync(&Path::new(&self.destination).join(dir)).map_err(|error| self.failed(dir, &error))?;
         }
         let whole = |it: ObjectMeta| Some(File(it.location.into())).filter(|file| file.bytes() == it.size);
         Ok(found.into_iter().filter_map(whole).collect())
@@ -138,9 +138,9 @@ impl Store {
         let advice = match wanted {
             _ if !numbers.is_empty() => return Ok(numbers),
             Some(number) => format!(" {number}: `tidelog backup list` shows those that it has"),
-            None => " that has ended: check the place, or run `tidelog backup create`".into(),
+            None => " that has ended: check the destination, or run `tidelog backup create`".into(),
         };
-        Err(Error::Refused(format!("{} has no backup{advice}", self.place)))
+        Err(Error::Refused(format!("{} has no backup{advice}", self.destination)))
     }
 
     pub(crate) async fn manifest(&self, number: u64) -> Result<Manifest> {
@@ -170,7 +170,7 @@ impl Store {
             Err(object_store::Error::AlreadyExists { .. }) if self.bytes(&path).await? == content => Ok(()),
             Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Refused(format!(
                 "another backup to {} has ended meanwhile, as number {}: run this one again",
-                self.place, manifest.number
+                self.destination, manifest.number
             ))),
             Err(error) => Err(self.failed(&path, &error)),
         }

@@ -14,10 +14,10 @@ pub struct Verified {
     pub faults: Vec<String>,
 }
 
-/// Returns each backup of a place, the oldest first, or the reason why its manifest cannot be read.
+/// Returns each backup of a destination, the oldest first, or the reason why its manifest cannot be read.
 ///
 /// # Errors
-/// If the place cannot be listed.
+/// If the destination cannot be listed.
 pub async fn list(store: &Store) -> Result<Vec<Result<Summary>>> {
     let summary = async |number| Ok(store.manifest(number).await.map(|manifest| manifest.summary()));
     each(COPIES_MAX, store.numbers().await?.into_iter().map(summary)).await

@@ -21,7 +21,7 @@ const CREATE_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog backup create --to s3://bucket/tidelog --rate 50MiB --cluster 127.0.0.1:7101
 
-The backup has every record that was acknowledged before it began. It copies only the records that the place lacks, so \
+The backup has every record that was acknowledged before it began. It copies only the records that the destination lacks, so \
 the same command also continues a backup that was interrupted.
 
 S3 takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.";
@@ -50,14 +50,14 @@ pub(crate) enum Command {
     /// Copy the logs, cursors, keys and states of a running cluster to a directory or to S3
     #[command(after_help = CREATE_EXAMPLES)]
     Create(CreateArgs),
-    /// List the backups in a place
+    /// List the backups in a destination
     #[command(after_help = LIST_EXAMPLES)]
     List(FromArgs),
-    /// Read every byte of the backups in a place, and name the files that are missing or damaged
+    /// Read every byte of the backups in a destination, and name the files that are missing or damaged
     #[command(after_help = VERIFY_EXAMPLES)]
     Verify {
         #[command(flatten)]
-        place: FromArgs,
+        destination: FromArgs,
         /// Verify only the backup with this number
         #[arg(long, value_name = "N")]
         backup: Option<u64>,
@@ -66,8 +66,8 @@ pub(crate) enum Command {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct CreateArgs {
-    /// The place of the backups: a directory, or s3://BUCKET/PREFIX
-    #[arg(long, value_name = "PLACE")]
+    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DESTINATION")]
     to: String,
     /// Read at most this many bytes in a second
     #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
@@ -83,8 +83,8 @@ pub(crate) struct CreateArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct FromArgs {
-    /// The place of the backups: a directory, or s3://BUCKET/PREFIX
-    #[arg(long, value_name = "PLACE")]
+    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DESTINATION")]
     from: String,
     #[command(flatten)]
     output: OutputArgs,
@@ -93,7 +93,7 @@ pub(crate) struct FromArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
-    place: FromArgs,
+    destination: FromArgs,
     /// The number of the backup. The default is the newest
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
@@ -129,7 +129,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let failure = Failure::failed(&error);
         match error {
-            Error::Store { place, .. } if place.starts_with("s3://") => failure.advise(
+            Error::Store { destination, .. } if destination.starts_with("s3://") => failure.advise(
                 "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. An endpoint without TLS needs AWS_ALLOW_HTTP=true",
             ),
             Error::Store { .. } => failure.advise("check the path, its permissions and its free space"),
@@ -144,8 +144,8 @@ impl From<Error> for Failure {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Create(args) => create(&args),
-        Command::List(place) => list(&place),
-        Command::Verify { place, backup } => verify(&place, backup),
+        Command::List(destination) => list(&destination),
+        Command::Verify { destination, backup } => verify(&destination, backup),
     }
 }
 
@@ -185,30 +185,34 @@ fn some_of(items: &[String], separator: &str) -> String {
     Vec::from_iter(items.iter().take(NAMED_MAX).cloned().chain(more)).join(separator)
 }
 
-fn list(place: &FromArgs) -> Result<Exit, Failure> {
-    let backups = block_on(tidelog_backup::list(&Store::open(&place.from, false)?))?;
+fn list(destination: &FromArgs) -> Result<Exit, Failure> {
+    let backups = block_on(tidelog_backup::list(&Store::open(&destination.from, false)?))?;
     for summary @ Summary { backup, cluster, cluster_name, began_ms, logs, .. } in backups.iter().flatten() {
         let (began, totals, logs) = (iso_time(*began_ms), totals(summary), some_of(logs, ", "));
-        place.output.print(
+        destination.output.print(
             summary,
             format!(
                 "backup {backup} of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs})"
             ),
         )?;
     }
-    place.output.sum_up(format!("{} has {}", place.from, count(backups.len() as u64, "backup")))?;
+    destination.output.sum_up(format!(
+        "{} has {}",
+        destination.from,
+        count(backups.len() as u64, "backup")
+    ))?;
     backups.into_iter().find_map(Result::err).map_or(Ok(Exit::Done), |error| Err(error.into()))
 }
 
-fn verify(place: &FromArgs, backup: Option<u64>) -> Result<Exit, Failure> {
+fn verify(destination: &FromArgs, backup: Option<u64>) -> Result<Exit, Failure> {
     let verdicts =
-        block_on(tidelog_backup::verify(&Store::open(&place.from, false)?, backup, &Copying::new()))?;
+        block_on(tidelog_backup::verify(&Store::open(&destination.from, false)?, backup, &Copying::new()))?;
     for verdict in &verdicts {
         let words = match &verdict.faults[..] {
             [] => "is whole".into(),
             faults => format!("is damaged:\n  {}", some_of(faults, "\n  ")),
         };
-        place.output.print(verdict, format!("backup {} {words}", verdict.backup))?;
+        destination.output.print(verdict, format!("backup {} {words}", verdict.backup))?;
     }
     match verdicts.iter().filter(|verdict| !verdict.faults.is_empty()).count() as u64 {
         0 => Ok(Exit::Done),
@@ -218,7 +222,7 @@ fn verify(place: &FromArgs, backup: Option<u64>) -> Result<Exit, Failure> {
 }
 
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
-    let (client, store) = (args.client.connect()?, Store::open(&args.place.from, false)?);
+    let (client, store) = (args.client.connect()?, Store::open(&args.destination.from, false)?);
     let log = args.log.map(|log| (log.to_string(), args.new_name.unwrap_or(log).into()));
     let selection = Selection { backup: args.backup, log, until: args.until };
     let restored = block_on(tidelog_backup::restore(&client, &store, &selection, &Copying::new()))?;
@@ -227,7 +231,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
             "backup {} was restored here before: no record and no key was written again",
             restored.backup
         );
-        args.place.output.print(&restored, words)?;
+        args.destination.output.print(&restored, words)?;
         return Ok(Exit::Done);
     }
     for log in &restored.logs {
@@ -236,9 +240,11 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         let advice =
             format!("; its retention is suspended until `tidelog log alter {name} --resume-retention`");
         let advice = if log.retention_suspended { &advice } else { "" };
-        args.place.output.sum_up(format!("{name}: {records}, {replicas}{advice}"))?;
+        args.destination.output.sum_up(format!("{name}: {records}, {replicas}{advice}"))?;
     }
     let (logs, keys) = (count(restored.logs.len() as u64, "log"), count(restored.keys, "key"));
-    args.place.output.print(&restored, format!("backup {} is restored: {logs}, {keys}", restored.backup))?;
+    args.destination
+        .output
+        .print(&restored, format!("backup {} is restored: {logs}, {keys}", restored.backup))?;
     Ok(Exit::Done)
 }
