@@ -3,6 +3,7 @@
 use super::key::Kind;
 use super::*;
 use proptest::prelude::*;
+use std::time::Duration;
 
 /// A configuration with three initial members, followed by `rest`.
 fn text(rest: &str) -> String {
