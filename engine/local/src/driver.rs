@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::committer::Committer;
-use crate::delay::Delay;
 use crate::front::{Front, Work};
 use crate::identity::Identity;
 use crate::journal::{JOURNAL, Journal};
@@ -14,8 +13,11 @@ use std::time::Duration;
 use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Incarnation, Monotonic, NodeId, ShardId};
-use tidelog_wal::{RESERVED_SEGMENTS, Wal, WalEvent};
+use tidelog_wal::{CommitDelay, RESERVED_SEGMENTS, Wal, WalEvent};
 
+/// The longest time for which a batch waits for writers, and the size from which it does not wait.
+const DELAY_MAX: Duration = Duration::from_micros(200);
+const DELAYED_BYTES_MAX: usize = 128 << 10;
 /// Releases wait this long for a commit whose batch they can share. A sync of their own would delay the next write.
 const RELEASE_AFTER: Duration = Duration::from_millis(100);
 /// An opening stops waiting for the reserved segments when the WAL has done nothing for this long.
@@ -30,7 +32,9 @@ pub struct Driver {
     io: Box<dyn Io>,
     committer: Committer,
     reader: Reader,
-    delay: Delay,
+    delay: CommitDelay,
+    /// The number of the last write that `delay` has counted.
+    counted: u64,
     space: SpaceWatch,
     /// The time at which releases are written without a commit.
     release_at: Monotonic,
@@ -69,7 +73,8 @@ impl Driver {
             front,
             committer: Committer::new(state, &wal, chunk_bytes)?,
             reader: Reader::default(),
-            delay: Delay::default(),
+            delay: CommitDelay::new(DELAY_MAX, DELAYED_BYTES_MAX),
+            counted: 0,
             space: SpaceWatch::new(&options.dir),
             release_at: io.clock().now,
             has_ended: false,
@@ -149,7 +154,9 @@ impl Driver {
         let Driver { wal, committer, .. } = self;
         let (now, may_submit) = (self.io.clock().now, wal.stats().in_flight == 0);
         let mut is_refused = committer.put_chunks(wal).is_err();
-        let delayed = self.delay.until(now, committer.accepted(), wal.growing_bytes());
+        self.delay.came(now, committer.accepted() - self.counted);
+        self.counted = committer.accepted();
+        let delayed = self.delay.wait(now, wal.growing_bytes());
         if may_submit {
             if !is_refused && let Some(until) = delayed {
                 return Ok(Wait::Briefly(until));
@@ -188,7 +195,11 @@ impl Driver {
     fn report(&mut self) -> Result<(), Error> {
         if let Some(last) = self.committer.take_durable(&self.wal) {
             let awaited = self.front.note_durable(last);
-            self.delay.answered(self.io.moment(), self.wal.last_write(), awaited);
+            self.delay.answered(
+                self.io.moment(),
+                self.wal.last_write(),
+                awaited.saturating_sub(self.counted),
+            );
         }
         for event in self.events.drain(..) {
             match event {

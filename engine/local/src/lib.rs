@@ -35,7 +35,7 @@
 //! | `table` | the groups, and where their entries lie in the WAL |
 //! | `journal`, `identity` | the commit records and their replay; the name of the directory |
 //! | `recent`, `front` | the state that callers share with the log's thread |
-//! | `committer`, `reader`, `delay` | writes into the WAL; reads from it; batches that wait for writers |
+//! | `committer`, `reader` | writes into the WAL; reads from it |
 //! | `driver` | the turn of the log's thread |
 //! | `handle` | [`LocalLog`] and its futures |
 //!
@@ -43,7 +43,6 @@
 
 mod batch;
 mod committer;
-mod delay;
 mod driver;
 mod error;
 mod front;

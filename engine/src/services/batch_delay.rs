@@ -1,39 +1,20 @@
-//! Delaying a batch for a moment, for writers that were just answered and are about to return with their next record.
-//!
-//! Writers that wait for each record return one after the other: each is woken, runs, and submits. If a batch
-//! left with the first of them, the others would wait for that write and then for their own. So while nothing
-//! is in flight, a batch may wait for the writers that were just answered.
-//!
-//! No batch waits longer than a write takes, and none waits if writers do not return at once, as with an open
-//! loop. The module counts writers and does not know them.
+//! The writers that a shard has just answered: their wake-ups, and which of them a batch waits for ([`CommitDelay`]).
 
 use crate::mailbox::origin::Origin;
 use std::task::Waker;
 use std::time::Duration;
 use tidelog_types::Monotonic;
+use tidelog_wal::CommitDelay;
 
 /// Clients on the network are awaited only if a batch may wait longer than this. Their round trip is hardly shorter, and
 /// their lateness would end the waiting for writers of this process.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
-/// The confidence at which batches wait. It rises by one when all writers return in time and falls by two when they do
-/// not, so that useless delays stay rare.
-const CONFIDENT: u8 = 4;
-const CONFIDENCE_MAX: u8 = 8;
 
 /// Counts the writers that were just answered and are expected to return.
 #[derive(Debug)]
 pub(crate) struct BatchDelay {
-    /// The longest delay. A delay is also limited to the duration of the last write, because it saves at most one write.
-    longest: Duration,
-    /// A batch of this size is not delayed. A larger write takes longer, and it is then better to encode one half of the
-    /// records while the other half is being written.
-    enough_bytes: usize,
-    /// The number of writers that were answered and have not returned yet.
-    away: usize,
-    /// The time at which the last writer was answered.
-    since: Monotonic,
-    bound: Duration,
-    confidence: u8,
+    delay: CommitDelay,
+    awaits_clients: bool,
     /// The time until which the growing batch waits, as decided at the end of the last turn.
     until: Option<Monotonic>,
     /// The wakers of the answers that were stored in this turn.
@@ -44,12 +25,8 @@ impl BatchDelay {
     /// Lets batches below `enough_bytes` wait for at most `longest`.
     pub(crate) fn new(longest: Duration, enough_bytes: usize) -> BatchDelay {
         BatchDelay {
-            longest,
-            enough_bytes,
-            away: 0,
-            since: Monotonic::default(),
-            bound: Duration::ZERO,
-            confidence: 0,
+            delay: CommitDelay::new(longest, enough_bytes),
+            awaits_clients: longest > ROUND_TRIP_MIN,
             until: None,
             wakers: Vec::new(),
         }
@@ -59,54 +36,30 @@ impl BatchDelay {
     pub(crate) fn counts(&self, origin: &Origin) -> bool {
         match origin {
             Origin::Local(_) => true,
-            Origin::Client(_) => self.longest > ROUND_TRIP_MIN,
+            Origin::Client(_) => self.awaits_clients,
             Origin::Node => false,
         }
     }
 
     /// Records that a writer was answered. `write` is the duration of the write that made its record durable.
     pub(crate) fn answered(&mut self, now: Monotonic, write: Duration) {
-        if now > self.since {
-            if self.away > 0 {
-                self.gave_up();
-            }
-            self.since = now;
-            self.bound = write.min(self.longest);
-        }
-        self.away += 1;
+        self.delay.answered(now, write, 1);
     }
 
     /// Records that a writer's record has arrived.
     pub(crate) fn came(&mut self, now: Monotonic) {
-        if self.away == 0 {
-            return;
-        }
-        self.away -= 1;
-        if self.away == 0 {
-            if now <= self.since.after(self.bound) {
-                self.confidence = (self.confidence + 1).min(CONFIDENCE_MAX);
-            } else {
-                self.gave_up();
-            }
-        }
+        self.delay.came(now, 1);
     }
 
     /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.
     pub(crate) fn holds(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
-        self.until = ready_bytes.and_then(|bytes| self.wait(now, bytes));
+        self.until = ready_bytes.and_then(|bytes| self.delay.wait(now, bytes));
         self.until.is_some()
     }
 
     /// The time at which a batch that waits must leave.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         self.until
-    }
-
-    /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
-    fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
-        let until = self.since.after(self.bound);
-        (bytes < self.enough_bytes && self.away > 0 && self.confidence >= CONFIDENT && now < until)
-            .then_some(until)
     }
 
     /// Defers a wake-up until all available answers are stored.
@@ -119,11 +72,6 @@ impl BatchDelay {
         if !self.wakers.is_empty() {
             self.wakers.drain(..).for_each(Waker::wake);
         }
-    }
-
-    fn gave_up(&mut self) {
-        self.away = 0;
-        self.confidence = self.confidence.saturating_sub(2);
     }
 }
 
@@ -139,53 +87,6 @@ mod tests {
 
     const LONGEST: Duration = Duration::from_micros(100);
     const ENOUGH_BYTES: usize = 64 << 10;
-    const WRITE: Duration = Duration::from_micros(60);
-
-    fn at(micros: u64) -> Monotonic {
-        Monotonic(1_000_000 + micros * 1000)
-    }
-
-    /// Runs rounds of three writers that are answered together. The last one returns after `last`.
-    fn rounds(returning: &mut BatchDelay, from: u64, count: u64, last: u64) -> u64 {
-        for round in 0..count {
-            let start = from + round * 1000;
-            (0..3).for_each(|_| returning.answered(at(start), WRITE));
-            [1, 2, last].into_iter().for_each(|after| returning.came(at(start + after)));
-        }
-        from + count * 1000
-    }
-
-    #[test]
-    fn a_batch_waits_for_writers_that_come_back_at_once() {
-        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, u64::from(CONFIDENT) - 1, 20);
-        returning.answered(at(next), WRITE);
-        assert_eq!(returning.wait(at(next), 1000), None, "not before they have shown it");
-        returning.came(at(next + 1));
-        let next = next + 1000;
-        (0..2).for_each(|_| returning.answered(at(next), WRITE));
-        assert_eq!(returning.wait(at(next + 1), 1000), Some(at(next + 60)));
-        returning.came(at(next + 2));
-        assert_eq!(returning.wait(at(next + 59), 1000), Some(at(next + 60)), "one is still away");
-        assert_eq!(returning.wait(at(next + 59), ENOUGH_BYTES), None, "a large batch waits for nobody");
-        assert_eq!(returning.wait(at(next + 60), 1000), None, "but not for ever");
-        returning.came(at(next + 59));
-        assert_eq!(returning.wait(at(next + 59), 1000), None, "all are back");
-    }
-
-    #[test]
-    fn a_batch_does_not_wait_for_writers_that_stay_away() {
-        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, 100, 5);
-        // Each writer returns, but late.
-        let next = rounds(&mut returning, next, 3, 61);
-        returning.answered(at(next), WRITE);
-        assert_eq!(returning.wait(at(next), 1000), None);
-        // The writers do not return at all.
-        let next = rounds(&mut returning, next + 1000, 100, 5);
-        (0..4).for_each(|round| returning.answered(at(next + round * 1000), WRITE));
-        assert_eq!(returning.wait(at(next + 3000), 1000), None);
-    }
 
     #[test]
     fn clients_on_the_network_are_awaited_only_with_a_long_delay() {
@@ -193,16 +94,5 @@ mod tests {
         assert!(!BatchDelay::new(LONGEST, ENOUGH_BYTES).counts(&client));
         let patient = BatchDelay::new(2 * LONGEST, ENOUGH_BYTES);
         assert!(patient.counts(&client) && !patient.counts(&Origin::Node));
-    }
-
-    #[test]
-    fn the_bound_is_a_part_of_a_write_and_never_long() {
-        let mut returning = BatchDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, 10, 5);
-        returning.answered(at(next), Duration::from_millis(20));
-        assert_eq!(returning.wait(at(next), 1000), Some(at(next).after(LONGEST)));
-        returning.came(at(next + 1));
-        returning.answered(at(next + 1000), Duration::from_micros(8));
-        assert_eq!(returning.wait(at(next + 1000), 1000), Some(at(next + 1008)));
     }
 }

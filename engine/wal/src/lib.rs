@@ -28,6 +28,7 @@
 //! |---|---|
 //! | [`mod@format`] | the bytes on disk, as `docs/formats` describes them |
 //! | [`error`], [`event`], [`options`] | what callers see |
+//! | [`commit_delay`] | the rule by which a caller lets a batch wait for its writers |
 //! | [`index`] | where the entries of a partition lie |
 //! | [`batch`], [`segment`] | one write; the files |
 //! | [`scan`] | reading files and judging invalid batches |
@@ -123,6 +124,7 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod batch;
+mod commit_delay;
 mod error;
 mod event;
 pub mod format;
@@ -135,6 +137,7 @@ mod segment;
 mod state;
 mod wal;
 
+pub use commit_delay::CommitDelay;
 pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};
 pub use event::{Closed, ReadId, Run, Stats, Sweep, WalEvent};
 pub use index::seek::Seek;
