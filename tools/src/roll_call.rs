@@ -5,29 +5,26 @@
 use crate::failure::Failure;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::{NodeStatus, PartitionStatus};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientRequest, Error, RequestQueue, Target};
+use tidelog_net::client::Admin;
+use tidelog_net::{Client, ClientRequest, Error, Target};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
 /// How long a node usually has to answer.
 pub(crate) const QUICK: Duration = Duration::from_secs(1);
 /// How long it has where a slow node must not pass for one that is down.
 pub(crate) const PATIENT: Duration = Duration::from_secs(4);
-/// The time-out for each further piece. It is longer, because a node that has answered is up and only busy.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for newly reported nodes.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A node that is being asked, with its answers so far.
-struct Asked {
+/// The outcome of asking one address.
+struct Probe {
     address: Address,
-    sent: clock::Moment,
-    sent_wall: Duration,
     line: Line,
-    done: bool,
     is_denied: bool,
 }
 
@@ -54,67 +51,27 @@ impl Line {
     }
 }
 
-impl Asked {
-    fn new(address: Address) -> Asked {
-        let status = filled!(NodeStatus { address: address.to_string() });
-        let line = Line { status, ..Line::default() };
-        Asked { address, sent: clock::now(), sent_wall: clock::wall(), line, done: false, is_denied: false }
-    }
-
-    /// Asks for the partitions from `first` on.
-    fn ask(
-        &mut self,
-        bulk: &mut RequestQueue<Reply>,
-        tag: u64,
-        first: PartitionId,
-        timeout: Duration,
-    ) -> Result<(), Failure> {
-        (self.sent, self.sent_wall) = (clock::now(), clock::wall());
-        let request = ClientRequest::status_from(Target::Address(self.address.clone()), first);
-        bulk.request(tag, request.within(timeout))
-            .map_err(|_| Failure::failed("the cluster has more nodes than a client can ask at the same time"))
-    }
-
-    /// Handles a piece of the node's answer. Returns the partition to ask for next.
-    fn answered(&mut self, result: Result<Reply, Error>) -> Option<PartitionId> {
-        self.done = true;
-        let status = match result {
-            Ok(Reply::Status(status)) => *status,
-            Ok(_) => {
-                self.line.error = Some(
-                    "the node sent an answer that is not a status: check that it runs the same version"
-                        .into(),
-                );
-                return None;
-            }
-            Err(error) => {
-                self.is_denied = error.is_denied();
-                self.line.error = Some(error.to_string());
-                return None;
-            }
-        };
-        let next = status.next_partition;
-        if self.line.reachable {
-            self.line.status.partitions.extend(status.partitions);
-            self.line.status.waits.extend(status.waits);
-        } else {
-            let half = clock::now().since(self.sent) / 2;
-            let here = i64::try_from((self.sent_wall + half).as_millis()).unwrap_or(i64::MAX);
+/// Asks one node. `timeout` applies to the first piece of its status.
+async fn probe(client: &Client, address: Address, timeout: Duration) -> Probe {
+    let mut line = Line { status: filled!(NodeStatus { address: address.to_string() }), ..Line::default() };
+    let (target, sent, sent_wall) = (Target::Address(address.clone()), clock::now(), clock::wall());
+    let error = match client.request(ClientRequest::status(target.clone()).within(timeout)).await {
+        Ok(Reply::Status(status)) => {
+            let half = clock::now().since(sent) / 2;
+            let here = i64::try_from((sent_wall + half).as_millis()).unwrap_or(i64::MAX);
             if status.wall_ms > 0 {
-                self.line.clock_skew_ms =
+                line.clock_skew_ms =
                     Some(i64::try_from(status.wall_ms).unwrap_or(i64::MAX).saturating_sub(here));
-                self.line.clock_skew_error_ms = Some(u64::try_from(half.as_millis()).unwrap_or(u64::MAX) + 1);
+                line.clock_skew_error_ms = Some(u64::try_from(half.as_millis()).unwrap_or(u64::MAX) + 1);
             }
-            self.line.reachable = true;
-            self.line.status = status;
+            (line.reachable, line.status) = (true, *status);
+            Admin::new(client.clone()).complete_status(target, &mut line.status).await.err()
         }
-        // A partition is never named twice, so this ends.
-        let last = self.line.status.partitions.last().map(|p| p.partition);
-        let next = next.filter(|next| last.is_some_and(|last| last < *next));
-        self.line.status.next_partition = None;
-        self.done = next.is_none();
-        next
-    }
+        Ok(_) => Some(Error::mismatched()),
+        Err(error) => Some(error),
+    };
+    line.error = error.as_ref().map(Error::to_string);
+    Probe { address, line, is_denied: error.is_some_and(|error| error.is_denied()) }
 }
 
 /// Returns the status of each node that answers, among those given and those that the cluster names.
@@ -129,30 +86,26 @@ pub(crate) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, F
 }
 
 fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<Line>, Failure> {
-    let mut bulk = client.raw_queue();
-    let mut asked: Vec<Asked> = Vec::new();
-    let (mut wanted, mut results) = (given.to_vec(), Vec::new());
+    let (mut addresses, mut running, mut asked) = (Vec::new(), Vec::new(), Vec::new());
+    let mut wanted = given.to_vec();
     loop {
-        for address in wanted.drain(..) {
-            if !asked.iter().any(|a| a.address == address) {
-                let mut node = Asked::new(address);
-                node.ask(&mut bulk, asked.len() as u64, PartitionId(0), timeout)?;
-                asked.push(node);
+        for address in wanted {
+            if !addresses.contains(&address) {
+                addresses.push(address.clone());
+                running.push(Box::pin(probe(client, address, timeout)));
             }
         }
-        bulk.wait(Some(LOOK), &mut results);
-        for done in results.drain(..) {
-            let Some(node) = usize::try_from(done.tag).ok().and_then(|i| asked.get_mut(i)) else { continue };
-            if let Some(next) = node.answered(done.outcome) {
-                node.ask(&mut bulk, done.tag, next, PIECE_TIMEOUT)?;
-            }
-        }
-        wanted.extend(client.nodes().into_values());
-        let news = wanted.iter().any(|address| !asked.iter().any(|a| a.address == *address));
-        if !news && asked.iter().all(|node| node.done) {
+        tidelog_io::wait_on_this_thread(Some(LOOK), |cx| {
+            let before = asked.len();
+            running.retain_mut(|probe| probe.as_mut().poll(cx).map(|done| asked.push(done)).is_pending());
+            if asked.len() > before { Poll::Ready(()) } else { Poll::Pending }
+        });
+        wanted = client.nodes().into_values().collect();
+        if running.is_empty() && wanted.iter().all(|address| addresses.contains(address)) {
             break;
         }
     }
+    asked.sort_by_key(|node| addresses.iter().position(|address| *address == node.address));
     // A cluster that denies this client is not down.
     if let Some(denial) = asked.iter().find(|a| a.is_denied).and_then(|a| a.line.error.as_ref())
         && !asked.iter().any(|a| a.line.reachable)

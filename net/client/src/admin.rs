@@ -117,26 +117,35 @@ impl Admin {
 
     /// The whole status of each of these nodes that answers.
     pub fn statuses(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Vec<NodeStatus>> {
-        let (client, nodes) = (self.client.clone(), Vec::from_iter(nodes));
+        let admin = self.clone();
+        let targets = Vec::from_iter(nodes.into_iter().map(|node| Target::Node(NodeId(node))));
         Pending::from_future(async move {
-            let ask = |node, first| {
-                let request = ClientRequest::status_from(Target::Node(NodeId(node)), first);
-                client.request(request.within(ANSWER))
-            };
-            let asked: Vec<_> = nodes.into_iter().map(|node| (node, ask(node, PartitionId(0)))).collect();
+            let ask = |target| admin.client.request(ClientRequest::status(target).within(ANSWER));
+            let answers = Vec::from_iter(targets.iter().cloned().map(ask));
             let mut all = Vec::new();
-            'nodes: for (node, answer) in asked {
+            for (target, answer) in targets.into_iter().zip(answers) {
                 let Ok(Reply::Status(mut status)) = answer.await else { continue };
-                while let Some(first) = status.next_partition {
-                    let Ok(Reply::Status(piece)) = ask(node, first).await else { continue 'nodes };
-                    status.next_partition = piece.next_partition.filter(|next| *next > first);
-                    status.partitions.extend(piece.partitions);
-                    status.waits.extend(piece.waits);
+                if admin.complete_status(target, &mut status).await.is_ok() {
+                    all.push(*status);
                 }
-                all.push(*status);
             }
             Ok(all)
         })
+    }
+
+    /// Adds the further pieces to the first piece of a node's status. After an error, `status` has those that came.
+    #[doc(hidden)]
+    pub async fn complete_status(&self, target: Target, status: &mut NodeStatus) -> Result<(), crate::Error> {
+        while let Some(first) = status.next_partition.take() {
+            let request = ClientRequest::status_from(target.clone(), first).within(ANSWER);
+            let Reply::Status(piece) = self.client.request(request).await? else {
+                return Err(crate::Error::mismatched());
+            };
+            status.next_partition = piece.next_partition.filter(|next| *next > first);
+            status.partitions.extend(piece.partitions);
+            status.waits.extend(piece.waits);
+        }
+        Ok(())
     }
 
     /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may have
