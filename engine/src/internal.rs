@@ -4,7 +4,7 @@
 //! removed in any version.
 
 pub use crate::mailbox::inbox::Commands;
-pub use crate::model::identity::wal_dir;
+pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
 pub use crate::node::data_dir::MAP_VERSION;

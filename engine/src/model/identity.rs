@@ -5,7 +5,7 @@
 
 mod file;
 
-pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name, wal_dir};
+pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name};
 
 use crate::model::bootstrap::{Bootstrapped, Member};
 use crate::model::openings::Opening;

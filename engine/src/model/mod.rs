@@ -4,7 +4,9 @@
 //! Nothing in here starts a thread or knows a shard.
 
 pub(crate) mod address_book;
+pub(crate) mod atomic_file;
 pub(crate) mod bootstrap;
+pub(crate) mod data_dir;
 pub(crate) mod error;
 pub(crate) mod feature_level;
 pub(crate) mod identity;

@@ -1,12 +1,12 @@
 //! The settings of a shard, derived from the configuration, in the units that the shard works with.
 
 use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::router;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::FENCES_MAX;
@@ -26,7 +26,7 @@ pub struct Options {
     /// The cores on which the shards run, in order. If empty, the system chooses.
     pub cores: Vec<u16>,
     /// The node's data directory.
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
     /// Whether a missing or empty data directory is created. A node that joins always creates it.
     pub creates: bool,
     /// Whether a data directory that is not in its recorded place is refused.
@@ -242,7 +242,7 @@ impl From<&Config> for Options {
             shard: ShardId(0),
             shards: config.node.shards,
             cores: config.node.cores.clone(),
-            data_dir: config.node.data_dir.clone(),
+            data_dir: DataDir::new(&config.node.data_dir),
             creates: config.node.create,
             place_checked: config.node.place == PlaceCheck::Checked,
             cluster_name: config.cluster.name.clone(),

@@ -4,6 +4,7 @@
 //! changes only on request. Whether it is as new as the original was cannot be checked. So it is marked, and the next
 //! opening of each log begins a new era.
 
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::identity::{Identity, Loaded};
 use crate::node::data_dir::is_same_place;
@@ -40,12 +41,10 @@ pub struct Adoption {
 /// # Errors
 /// If there is no valid identity, or it cannot be written.
 pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Adoption, Error> {
-    let mut fg = Foreground::new(io);
+    let (mut fg, dir) = (Foreground::new(io), &DataDir::new(dir));
     let Some(Loaded { found, place }) = Identity::load(&mut fg, dir)? else {
-        return Err(Error::Directory {
-            path: dir.to_owned(),
-            why: "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir".into(),
-        });
+        let why = "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir";
+        return Err(dir.refusal(why.into()));
     };
     let mut identity = found.identity;
     let written = identity.place;

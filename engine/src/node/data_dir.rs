@@ -1,19 +1,17 @@
-//! The data directory: the file `identity`, the lock `LOCK`, and for each shard a directory with its WAL, `shard-0000/`
-//! and so on.
+//! Creating and opening the [`DataDir`] of a node.
 //!
 //! Opening the directory checks that it belongs to this node and is in its recorded place. A directory that fails a
 //! check is refused and left unchanged.
 
 use super::shard_identity::ShardIdentity;
 use crate::config::Config;
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::feature_level::FIRST;
-use crate::model::identity::{Flaw, Found, Identity, Loaded, file_name, wal_dir};
+use crate::model::identity::{Flaw, Found, Identity, Loaded, file_name};
 use crate::model::options::Options;
 use std::path::Path;
-use tidelog_io::{
-    BackEnd, Foreground, Io, IoErrorKind, IoOptions, LockError, Op, Output, Place, open_back_end,
-};
+use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, Place, open_back_end};
 use tidelog_types::{Incarnation, ShardId};
 
 /// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
@@ -38,19 +36,19 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
             check(&identity, options)?;
-            stands(&identity, place, options)?;
+            check_place(&identity, place, options)?;
             let mut identity = Identity { incarnation, joined: true, ..identity };
             identity.store(&mut fg, &options.data_dir)?;
             identity
         }
         Some(Loaded { found: Found { mut identity, flaw }, place }) => {
             check(&identity, options)?;
-            stands(&identity, place, options)?;
+            check_place(&identity, place, options)?;
             // If a process ended between the file's rename and the directory's sync, a power loss can still undo the
             // rename, and with it the member list. Sync the directory before anything depends on the file.
-            fg.run(Op::SyncDir { path: options.data_dir.clone() })?;
+            fg.run(options.data_dir.sync())?;
             if let Some(flaw) = flaw {
-                mend(&mut fg, &options.data_dir, &mut identity, &flaw)?;
+                repair_identity(&mut fg, &options.data_dir, &mut identity, &flaw)?;
             }
             identity
         }
@@ -88,7 +86,8 @@ pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn init(config: &Config) -> Result<(), Error> {
-    let (options, dir) = (Options::from(config), &config.node.data_dir);
+    let options = Options::from(config);
+    let dir = &options.data_dir;
     config.check_shards(options.shards_of_new()).map_err(|error| Error::Config { why: error.to_string() })?;
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())
         .map_err(|error| Error::Host { why: error.to_string() })?;
@@ -103,11 +102,10 @@ pub fn init(config: &Config) -> Result<(), Error> {
         );
         refuse(&options, why)
     };
-    tidelog_io::may_lock_directory(dir).map_err(|e| unusable(dir, &e))?;
+    dir.check_lockable()?;
     // The first check leaves no lock in a foreign directory. The second one decides.
     check_new(&mut *io)?;
-    make(&mut *io, dir).map_err(|e| unusable(dir, &e))?;
-    let _lock = tidelog_io::lock_directory(dir).map_err(|e| not_held(dir, e))?;
+    let _lock = dir.lock(&mut *io)?;
     check_new(&mut *io)?;
     let incarnation = Incarnation(io.random().max(1));
     create(&mut Foreground::new(&mut *io), &options, incarnation).map(drop)
@@ -134,7 +132,7 @@ pub fn shards(io: &mut dyn Io, options: &Options) -> Result<u32, Error> {
 /// The reason why a start would refuse the directory.
 pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, Error> {
     let dir = &options.data_dir;
-    tidelog_io::may_lock_directory(dir).map_err(|e| unusable(dir, &e))?;
+    dir.check_lockable()?;
     let mut fg = Foreground::new(io);
     let Some(Loaded { found, place }) = Identity::load(&mut fg, dir)? else {
         check_empty(&mut fg, options)?;
@@ -153,8 +151,8 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
             }
         };
         let mut fg = Foreground::new(io);
-        let log = wal_dir(dir, shard);
-        let may_change = |path: &Path| tidelog_io::may_change(path).map_err(|e| unusable(dir, &e));
+        let log = dir.wal(shard);
+        let may_change = |path: &Path| tidelog_io::may_change(path).map_err(|e| dir.unusable(&e));
         may_change(&log)?;
         let mut files = names(&mut fg, &log)?;
         files.retain(|name| name.ends_with(".wal"));
@@ -177,7 +175,7 @@ fn names(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
 }
 
 fn refuse<T>(options: &Options, why: String) -> Result<T, Error> {
-    Err(Error::Directory { path: options.data_dir.clone(), why })
+    Err(options.data_dir.refusal(why))
 }
 
 /// Whether a file's recorded place and its current place may be the same. If either lacks the birth time, the inode
@@ -199,10 +197,10 @@ pub fn describe_place(place: Place) -> String {
 
 /// Checks that the identity file is in its recorded place. A copy is in another place, and lacks what the original has
 /// confirmed since.
-fn stands(identity: &Identity, place: Place, options: &Options) -> Result<(), Error> {
+fn check_place(identity: &Identity, place: Place, options: &Options) -> Result<(), Error> {
     if !options.place_checked {
         tracing::warn!(
-            directory = %options.data_dir.display(),
+            directory = %options.data_dir.path().display(),
             "[node] place = \"unchecked\" is set: the node would not notice that its data directory was copied or restored"
         );
         return Ok(());
@@ -226,7 +224,7 @@ pub(super) fn is_in_place(
                 describe_place(written),
                 describe_place(place),
                 identity.node,
-                options.data_dir.display()
+                options.data_dir.path().display()
             ),
         ),
         _ => Ok(()),
@@ -234,8 +232,13 @@ pub(super) fn is_in_place(
 }
 
 /// Rewrites the identity file with two copies and its place, in the same way as for any other change.
-fn mend(fg: &mut Foreground<'_>, dir: &Path, identity: &mut Identity, flaw: &Flaw) -> Result<(), Error> {
-    let file = dir.join("identity");
+fn repair_identity(
+    fg: &mut Foreground<'_>,
+    dir: &DataDir,
+    identity: &mut Identity,
+    flaw: &Flaw,
+) -> Result<(), Error> {
+    let file = dir.file("identity", ShardId(0));
     tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");
     match identity.store(fg, dir) {
         // A node with a full disk must still vote, and the good copy is still there.
@@ -316,62 +319,6 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Durably creates the directory and its parents, if they are missing.
-///
-/// # Errors
-/// If one cannot be made.
-pub(crate) fn make(io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
-    let mut fg = Foreground::new(io);
-    make_in(&mut fg, dir)?;
-    drop(fg.finish());
-    Ok(())
-}
-
-/// Returns the error for a directory that cannot be created or written to.
-pub(crate) fn unusable(dir: &Path, why: &dyn std::fmt::Display) -> Error {
-    let why = format!("{why}. Set [node] data_dir to a directory to which this user may write");
-    Error::Directory { path: dir.to_owned(), why }
-}
-
-/// Returns the error for a directory that cannot be locked.
-pub(crate) fn not_held(dir: &Path, error: LockError) -> Error {
-    match error {
-        LockError::Io(error) => unusable(dir, &error),
-        LockError::Held { holder, .. } => {
-            Error::Directory { path: dir.to_owned(), why: format!("it is {}", LockError::use_by(holder)) }
-        }
-    }
-}
-
-fn make_in(fg: &mut Foreground<'_>, dir: &Path) -> Result<(), Error> {
-    let mut missing = Vec::new();
-    let mut at = Some(dir);
-    while let Some(path) = at.filter(|p| !p.as_os_str().is_empty()) {
-        match fg.run(Op::List { path: path.to_owned() }) {
-            Err(e) if e.kind == IoErrorKind::NotFound => missing.push(path.to_owned()),
-            Err(e) => return Err(e.into()),
-            Ok(_) => {
-                // A killed process may have created the directory without syncing its parent.
-                sync_parent(fg, path)?;
-                break;
-            }
-        }
-        at = path.parent();
-    }
-    for path in missing.into_iter().rev() {
-        fg.run(Op::CreateDir { path: path.clone() })?;
-        sync_parent(fg, &path)?;
-    }
-    Ok(())
-}
-
-fn sync_parent(fg: &mut Foreground<'_>, path: &Path) -> Result<(), Error> {
-    let Some(parent) = path.parent() else { return Ok(()) };
-    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-    fg.run(Op::SyncDir { path: parent.to_owned() })?;
-    Ok(())
-}
-
 /// Checks that a directory without an identity is empty, apart from known leftovers such as those of a killed
 /// `tidelog doctor`.
 fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> {
@@ -380,7 +327,7 @@ fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> 
             || n.starts_with("identity-")
             || tidelog_io::is_left_by_probe(n)
     };
-    match names(fg, &options.data_dir)?.iter().find(|n| !known(n)) {
+    match names(fg, options.data_dir.path())?.iter().find(|n| !known(n)) {
         None => Ok(()),
         Some(foreign) => refuse(
             options,
@@ -393,11 +340,11 @@ fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> 
 
 fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) -> Result<Identity, Error> {
     let dir = &options.data_dir;
-    make_in(fg, dir)?;
+    dir.create(fg)?;
     check_empty(fg, options)?;
-    for left in names(fg, dir)?.into_iter().filter(|name| tidelog_io::is_left_by_probe(name)) {
+    for left in names(fg, dir.path())?.into_iter().filter(|name| tidelog_io::is_left_by_probe(name)) {
         // A leftover file only takes space, so a failure is not fatal.
-        if let Err(error) = fg.run(Op::Remove { path: dir.join(&left) }) {
+        if let Err(error) = fg.run(Op::Remove { path: dir.path().join(&left) }) {
             tracing::warn!(%error, "a file that `tidelog doctor` left stays");
         }
     }
@@ -420,6 +367,6 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
     for shard in (0..identity.shard_count).rev().map(ShardId) {
         identity.store_of(fg, dir, shard, true)?;
     }
-    tracing::info!(directory = %dir.display(), incarnation = format!("{:016x}", incarnation.get()), "data directory created");
+    tracing::info!(directory = %dir.path().display(), incarnation = format!("{:016x}", incarnation.get()), "data directory created");
     Ok(identity)
 }

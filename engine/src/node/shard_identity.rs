@@ -3,13 +3,13 @@
 //! The file lists an opening before the shard announces it. A WAL that later does not know of that opening has been
 //! rolled back, or is gone.
 
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::identity::{Identity, Loaded, file_name};
 use crate::model::openings;
 use crate::model::options::Options;
 use crate::node::data_dir::is_in_place;
 use crate::shard::Shard;
-use std::path::PathBuf;
 use tidelog_io::{Foreground, Io, IoErrorKind};
 use tidelog_types::ShardId;
 
@@ -19,7 +19,7 @@ pub(super) struct ShardIdentity {
     /// The content of the file. For shards other than 0, only the openings count.
     pub(super) identity: Identity,
     shard: ShardId,
-    data_dir: PathBuf,
+    data_dir: DataDir,
     place_checked: bool,
     /// Whether the configuration names no other node.
     is_only_node: bool,
@@ -62,7 +62,7 @@ impl ShardIdentity {
                 file_name(options.shard),
                 options.shard
             );
-            return Err(Error::Directory { path: options.data_dir.clone(), why });
+            return Err(options.data_dir.refusal(why));
         };
         is_in_place(&found.identity, lies, options, options.shard)?;
         let Identity { incarnation, wal_epoch, openings, place, skip_eras, .. } = found.identity;
@@ -71,7 +71,7 @@ impl ShardIdentity {
                 "its file `{}` belongs to another data directory. Restore the file of this directory, or replace the node",
                 file_name(options.shard)
             );
-            return Err(Error::Directory { path: options.data_dir.clone(), why });
+            return Err(options.data_dir.refusal(why));
         }
         // A directory that was created for a bootstrap and then joined a cluster got a new incarnation before it had a
         // WAL.

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidelog_consensus::SnapshotMeta;
 use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output};
-use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId, Position};
+use tidelog_types::{Generation, Index, NodeId, Offset, Position};
 
 /// The maximum accepted size of the protocol's part of a snapshot.
 pub(crate) const BASE_BYTES_MAX: usize = 256 << 20;
@@ -40,16 +40,6 @@ pub(crate) enum SnapshotFault {
     Answer(&'static str),
     #[error("the node is stopping")]
     Stopping,
-}
-
-/// The directory of all partitions' snapshots.
-pub(crate) fn root(data_dir: &Path) -> PathBuf {
-    data_dir.join("snap")
-}
-
-/// The directory of one partition's snapshots.
-pub(crate) fn dir(data_dir: &Path, partition: PartitionId) -> PathBuf {
-    root(data_dir).join(partition.get().to_string())
 }
 
 /// The file name of the snapshot that covers `covered`.

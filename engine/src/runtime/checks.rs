@@ -51,7 +51,6 @@ pub(super) fn run(
     transport: &MakeTransport,
     refuse: &mut dyn FnMut(Error) -> Result<(), Error>,
 ) -> Result<Checked, Error> {
-    let dir = &options.data_dir;
     let is_reachable = config.advertised().is_some();
     if !is_reachable {
         let why = format!(
@@ -69,7 +68,7 @@ pub(super) fn run(
         open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(|e| Error::Host { why: e.to_string() })
     })?;
     // A node that is started twice also finds its address taken, so the lock is the refusal to report.
-    tidelog_io::check_unlocked(dir).map_err(|error| data_dir::not_held(dir, error))?;
+    options.data_dir.check_unlocked()?;
     let shards = data_dir::inspect(&mut *io, options).and_then(|found| match found {
         Some(identity) => Ok(identity.shard_count),
         None => data_dir::may_create(options).map(|()| options.shards_of_new()),

@@ -22,7 +22,6 @@ use crate::mailbox::own_thread::enter_node_thread;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
-use crate::node::data_dir;
 use crate::shard::MachineFactory;
 use shard_run::{Host, Parts, ShardRun};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,12 +39,11 @@ pub(crate) fn prepare(
     transport: MakeTransport,
     machines: MachineFactory,
 ) -> Result<(Arc<Assembly>, Vec<UnstartedShard>), Error> {
-    let (options, dir) = (Options::from(config), &config.node.data_dir);
+    let options = Options::from(config);
     let (plan, shards, lock) = checks::on_own_thread(|| {
         let plan = back_end::plan(config);
         let checks::Checked { mut io, shards } = checks::run(config, &options, &plan, &transport, &mut Err)?;
-        data_dir::make(&mut *io, dir).map_err(|e| data_dir::unusable(dir, &e))?;
-        let lock = tidelog_io::lock_directory(dir).map_err(|e| data_dir::not_held(dir, e))?;
+        let lock = options.data_dir.lock(&mut *io)?;
         Ok::<_, Error>((plan, shards, lock))
     })??;
     let assembly = Assembly::new(shards, lock);

@@ -7,9 +7,9 @@ use super::replicas::Replicas;
 use super::starter::Starter;
 use super::state::{Draining, State};
 use super::{CLOSE_MAX, Shard};
+use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
-use crate::replica::snapshot_files as files;
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::recovery::{InitialPlacement, Recovering};
 use crate::snapshot::Snapshots;
@@ -21,8 +21,8 @@ use tidelog_types::{Incarnation, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
 
 /// Returns the partitions that have a directory of snapshots.
-fn with_snapshots(fg: &mut Foreground<'_>, data_dir: &Path) -> Vec<PartitionId> {
-    let Ok(Output::Names(names)) = fg.run(Op::List { path: files::root(data_dir) }) else {
+fn with_snapshots(fg: &mut Foreground<'_>, data_dir: &DataDir) -> Vec<PartitionId> {
+    let Ok(Output::Names(names)) = fg.run(Op::List { path: data_dir.snapshot_root() }) else {
         return Vec::new();
     };
     names.iter().filter_map(|name| name.parse().ok()).map(PartitionId).collect()
@@ -37,12 +37,12 @@ fn is_of_space(error: &OpenError) -> bool {
     }
 }
 
-fn deleted(data_dir: &Path, segment: &Path) -> Error {
+fn deleted(data_dir: &DataDir, segment: &Path) -> Error {
     let why = format!(
         "{} was deleted while the node was running. Start the node on an empty directory with `tidelog serve --join`, and run `tidelog member replace`. If no other node has the records, restore a backup",
         segment.display()
     );
-    Error::Directory { path: data_dir.to_owned(), why }
+    data_dir.refusal(why)
 }
 
 /// An open WAL whose replicas have not started yet.
@@ -102,7 +102,7 @@ impl Shard {
             Err(error @ OpenError::Older { .. }) => {
                 let why = format!(
                     "{error}. If the newer state is gone for good and no other node has the records, run `tidelog node adopt {} --lift-bar`",
-                    self.options.data_dir.display()
+                    self.options.data_dir.path().display()
                 );
                 Err(Error::recovery(RecoveryReason::from(&error), why))
             }
@@ -354,7 +354,7 @@ impl Shard {
         self.completions.clear();
         io.poll(Wait::No, &mut self.completions);
         if unfinished > 0 {
-            let path = self.options.data_dir.clone();
+            let path = self.options.data_dir.path().to_owned();
             return Err(Error::DiskHangs { path, unfinished, waited: CLOSE_MAX });
         }
         tracing::info!("stopped");

@@ -4,8 +4,8 @@ use super::MachineFactory;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
+use crate::replica::Machine;
 use crate::replica::core_machine::CoreMachine;
-use crate::replica::{Machine, snapshot_files};
 use crate::services::ApplyThreads;
 use std::collections::BTreeMap;
 use tidelog_metadata::Core;
@@ -30,7 +30,7 @@ impl Machines {
             PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault())),
             _ => (self.factory)(name)?,
         };
-        let dir = snapshot_files::dir(&options.data_dir, name.id);
+        let dir = options.data_dir.snapshots(name.id);
         Some(Machine::new(machine, self.threads.lane(name.id), (cluster, name.id), dir))
     }
 

@@ -99,7 +99,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Observation, Replica};
-use tidelog_io::{Completion, Io, IoClass, IoTag, Op, Output, Wait};
+use tidelog_io::{Completion, Io, IoClass, IoTag, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
@@ -721,7 +721,7 @@ impl Shard {
         let (now, wal) = (self.clock.now, self.state.open().map(|open| &open.wal));
         let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
         if self.space.begin_query(now, is_short) {
-            io.submit(IoTag::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
+            io.submit(IoTag::engine(SPACE_QUERY), self.options.data_dir.free_space());
             self.state.open_mut().into_iter().for_each(|open| open.wal.check_segment(io));
         }
         if let Some(OpenWal { wal, .. }) = self.state.open()

@@ -3,10 +3,10 @@
 
 use super::small_file;
 use crate::model::address_book::AddressBook;
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
-use std::path::Path;
 use tidelog_io::{Foreground, Io, IoErrorKind, Op};
 use tidelog_types::ShardId;
 
@@ -22,7 +22,7 @@ pub(crate) fn load(io: &mut dyn Io, options: &Options) -> Result<PeerOpenings, E
     let Some(file) = small_file::read(io, options, FILE)? else { return Ok(PeerOpenings::default()) };
     Ok(PeerOpenings::decode(&file).unwrap_or_else(|| {
         tracing::warn!(
-            file = %options.data_dir.join(small_file::name(FILE, options.shard)).display(),
+            file = %options.data_dir.file(FILE, options.shard).display(),
             "the file is damaged, and is written again. Until other nodes start again, this node does not notice if their data directories were restored to an older state"
         );
         PeerOpenings::default()
@@ -38,7 +38,7 @@ pub(crate) fn load_book(io: &mut dyn Io, options: &Options) -> Result<AddressBoo
     let Some(file) = small_file::read(io, options, ADDRESSES)? else { return Ok(seeds) };
     Ok(seeds.with_file(&file).unwrap_or_else(|| {
         tracing::warn!(
-            file = %options.data_dir.join(ADDRESSES).display(),
+            file = %options.data_dir.file(ADDRESSES, options.shard).display(),
             "the file is damaged, and is written again. The node looks for the others at its seeds"
         );
         seeds
@@ -49,29 +49,25 @@ pub(crate) fn load_book(io: &mut dyn Io, options: &Options) -> Result<AddressBoo
 ///
 /// # Errors
 /// If that fails.
-pub(crate) fn forget(fg: &mut Foreground<'_>, data_dir: &Path, shards: u32) -> Result<(), Error> {
-    remove(fg, data_dir, (0..shards).map(|shard| small_file::name(FILE, ShardId(shard))))
+pub(crate) fn forget(fg: &mut Foreground<'_>, data_dir: &DataDir, shards: u32) -> Result<(), Error> {
+    remove(fg, data_dir, FILE, shards)
 }
 
 /// Removes the file `addresses` of a node that does not run.
 ///
 /// # Errors
 /// If that fails.
-pub(crate) fn forget_addresses(fg: &mut Foreground<'_>, data_dir: &Path) -> Result<(), Error> {
-    remove(fg, data_dir, [ADDRESSES.to_owned()].into_iter())
+pub(crate) fn forget_addresses(fg: &mut Foreground<'_>, data_dir: &DataDir) -> Result<(), Error> {
+    remove(fg, data_dir, ADDRESSES, 1)
 }
 
-fn remove(
-    fg: &mut Foreground<'_>,
-    data_dir: &Path,
-    names: impl Iterator<Item = String>,
-) -> Result<(), Error> {
-    for name in names {
-        match fg.run(Op::Remove { path: data_dir.join(name) }) {
+fn remove(fg: &mut Foreground<'_>, data_dir: &DataDir, stem: &str, shards: u32) -> Result<(), Error> {
+    for shard in (0..shards).map(ShardId) {
+        match fg.run(Op::Remove { path: data_dir.file(stem, shard) }) {
             Err(error) if error.kind != IoErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
     }
-    fg.run(Op::SyncDir { path: data_dir.to_owned() })?;
+    fg.run(data_dir.sync())?;
     Ok(())
 }

@@ -172,7 +172,7 @@ pub(crate) fn wal_options(
     bootstrapped: &Bootstrapped,
 ) -> tidelog_wal::Options {
     tidelog_wal::Options {
-        dir: crate::model::identity::wal_dir(&options.data_dir, options.shard),
+        dir: options.data_dir.wal(options.shard),
         node: options.node,
         shard: options.shard,
         store: identity.incarnation,

@@ -3,25 +3,18 @@
 //! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
 //! while its disk is slow. A failure is reported, and the file is written again later.
 
+use crate::model::atomic_file::{AtomicFile, Content, FileStep};
 use crate::model::error::Error;
 use crate::model::options::Options;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output};
-use tidelog_types::{Monotonic, ShardId};
+use tidelog_io::{Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output};
+use tidelog_types::Monotonic;
 
 /// Time after which a file that could not be written is written again.
 const AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// Longest file that is read.
 const BYTES_MAX: u64 = 1 << 20;
-
-/// The name of a shard's file.
-pub(super) fn name(stem: &str, shard: ShardId) -> String {
-    match shard.get() {
-        0 => stem.to_owned(),
-        shard => format!("{stem}-{shard:04}"),
-    }
-}
 
 /// Reads a shard's file, while no other operation is in flight. Returns `None` if there is no such file, and empty
 /// content if it cannot be read.
@@ -29,7 +22,7 @@ pub(super) fn name(stem: &str, shard: ShardId) -> String {
 /// # Errors
 /// If the directory cannot be used.
 pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Option<Vec<u8>>, Error> {
-    let path = options.data_dir.join(name(stem, options.shard));
+    let path = options.data_dir.file(stem, options.shard);
     let mut fg = Foreground::new(io);
     let (file, bytes) = match fg.run(Op::Open { path, mode: OpenMode::Read }) {
         Ok(Output::Opened { file, bytes }) => (file, bytes),
@@ -49,31 +42,18 @@ pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Opt
     Ok(Some(content))
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum WriteStage {
-    Idle,
-    /// Removes the temporary file, which a killed process may have left.
-    Clear,
-    Create,
-    Write,
-    Close,
-    Rename,
-    SyncDir,
-}
-
 /// The writer of one file.
 #[derive(Debug)]
 pub(super) struct SmallFile {
-    data_dir: PathBuf,
-    name: String,
+    path: PathBuf,
     /// The I/O token of the file's operations. Only one is in flight at a time.
     tag: IoTag,
     /// The content that is to be written, or is being written.
     content: Vec<u8>,
     /// Whether the content has changed since the current write began.
     changed: bool,
-    step: WriteStage,
-    file: Option<FileId>,
+    writing: Option<AtomicFile>,
+    /// The error of the current write, while its file is closed.
     failed: Option<IoError>,
     again_at: Option<Monotonic>,
 }
@@ -81,13 +61,11 @@ pub(super) struct SmallFile {
 impl SmallFile {
     pub(super) fn new(options: &Options, stem: &str, tag: IoTag) -> SmallFile {
         SmallFile {
-            data_dir: options.data_dir.clone(),
-            name: name(stem, options.shard),
+            path: options.data_dir.file(stem, options.shard),
             tag,
             content: Vec::new(),
             changed: false,
-            step: WriteStage::Idle,
-            file: None,
+            writing: None,
             failed: None,
             again_at: None,
         }
@@ -96,7 +74,7 @@ impl SmallFile {
     /// Starts to write this content, at once or after the current write.
     pub(super) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         (self.content, self.changed) = (content, true);
-        if self.step == WriteStage::Idle {
+        if self.writing.is_none() {
             self.begin(io);
         }
     }
@@ -114,66 +92,39 @@ impl SmallFile {
 
     fn begin(&mut self, io: &mut dyn Io) {
         (self.changed, self.again_at) = (false, None);
-        self.go(io, WriteStage::Clear);
+        self.writing = Some(AtomicFile::new(self.path.clone()));
+        self.submit_next(io);
     }
 
-    fn go(&mut self, io: &mut dyn Io, step: WriteStage) {
-        let (path, tmp) = (self.data_dir.join(&self.name), self.data_dir.join(format!("{}.tmp", self.name)));
-        let op = match (step, self.file) {
-            (WriteStage::Clear, _) => Op::Remove { path: tmp },
-            (WriteStage::Create, _) => Op::Open { path: tmp, mode: OpenMode::Create },
-            (WriteStage::Write, Some(file)) => {
+    fn submit_next(&mut self, io: &mut dyn Io) {
+        match self.writing.as_ref().map(AtomicFile::step) {
+            Some(FileStep::Run(op)) => io.submit(self.tag, op),
+            Some(FileStep::Write(file)) => {
                 let mut pages = io.buffers().take(self.content.len());
                 pages.copy_from_slice(&self.content);
-                Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] }
+                io.submit(self.tag, Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] });
             }
-            (WriteStage::Close, Some(file)) => Op::CloseFile { file },
-            (WriteStage::Rename, _) => Op::Rename { from: tmp, to: path },
-            (WriteStage::SyncDir, _) => Op::SyncDir { path: self.data_dir.clone() },
-            (WriteStage::Idle | WriteStage::Write | WriteStage::Close, _) => return,
-        };
-        self.step = step;
-        io.submit(self.tag, op);
+            _ if self.changed => self.begin(io),
+            _ => self.writing = None,
+        }
     }
 
     /// Handles a completed operation.
     pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
-        let next = match (self.step, result) {
-            (WriteStage::Clear, Err(error)) if error.kind != IoErrorKind::NotFound => {
-                return self.fail(io, &error);
+        let Some(file) = &mut self.writing else { return };
+        let result = match self.failed.take() {
+            Some(error) => Err(error),
+            None if matches!(file.step(), FileStep::Write(_)) => {
+                result.map(|_| file.commit(Content::Durable, None))
             }
-            (WriteStage::Clear, _) => WriteStage::Create,
-            (WriteStage::Create, Ok(Output::Opened { file, .. })) => {
-                self.file = Some(file);
-                WriteStage::Write
-            }
-            (WriteStage::Write, Ok(_)) => WriteStage::Close,
-            (WriteStage::Write, Err(error)) => {
-                self.failed = Some(error);
-                WriteStage::Close
-            }
-            (WriteStage::Close, result) => {
-                self.file = None;
-                match self.failed.take().map_or(result, Err) {
-                    Ok(_) => WriteStage::Rename,
-                    Err(error) => return self.fail(io, &error),
-                }
-            }
-            (WriteStage::Rename, Ok(_)) => WriteStage::SyncDir,
-            (WriteStage::SyncDir, Ok(_)) => WriteStage::Idle,
-            (_, Err(error)) => return self.fail(io, &error),
-            (WriteStage::Idle | WriteStage::Create, Ok(_)) => WriteStage::Idle,
+            None => file.complete(result).map(drop),
         };
-        self.step = WriteStage::Idle;
-        if next != WriteStage::Idle {
-            self.go(io, next);
-        } else if self.changed {
-            self.begin(io);
+        let Err(error) = result else { return self.submit_next(io) };
+        if let Some(close) = file.close() {
+            self.failed = Some(error);
+            return io.submit(self.tag, close);
         }
-    }
-
-    fn fail(&mut self, io: &dyn Io, error: &IoError) {
-        tracing::warn!(%error, file = self.name, "the file could not be written. The node tries again later");
-        (self.step, self.again_at) = (WriteStage::Idle, Some(io.clock().now.after(AGAIN_AFTER)));
+        tracing::warn!(%error, file = %self.path.display(), "the file could not be written. The node tries again later");
+        (self.writing, self.again_at) = (None, Some(io.clock().now.after(AGAIN_AFTER)));
     }
 }

@@ -4,11 +4,11 @@ use super::machines::Machines;
 use super::origins::PartitionOrigin;
 use super::recovery::{is_suspect, place, replica_config};
 use crate::mailbox::replica_table::ReplicaTable;
+use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
 use crate::model::snapshot_format::Header;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
-use std::path::Path;
 use tidelog_consensus::{Observation, Replica, Restored};
 use tidelog_io::{Completion, Foreground, Io};
 use tidelog_types::{Clock, PartitionId};
@@ -90,12 +90,12 @@ impl Starter<'_> {
 /// Gives the replica the base of the snapshot that the WAL's mark names. A log without damage can do without it.
 fn open_snapshot(
     fg: &mut Foreground<'_>,
-    data_dir: &Path,
+    data_dir: &DataDir,
     header: Header,
     replica: &mut Replica,
 ) -> Result<(), Error> {
     let Header { partition, covered, .. } = header;
-    let dir = files::dir(data_dir, partition);
+    let dir = data_dir.snapshots(partition);
     let damaged = |fault: files::SnapshotFault| {
         let file = dir.join(files::name(covered));
         let why = format!(

@@ -11,6 +11,7 @@
 //! The file is needed because an idle log has only old timestamps. `docs/formats/identity.md` has its format.
 
 use super::small_file::{self, SmallFile};
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::request::WaitStatus;
@@ -71,7 +72,7 @@ impl SteadyClock {
         self.saved = decode(&file);
         if self.saved.is_none() {
             tracing::warn!(
-                file = small_file::name(FILE, options.shard),
+                file = DataDir::file_name(FILE, options.shard),
                 "the file is damaged, and is written again"
             );
         }

@@ -14,13 +14,13 @@ use super::stream::Streams;
 use super::take::{Progress, SnapshotReceiver};
 use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
+use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Beginning, Context, Heard, Offer};
 use crate::request::{BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoTag, Op};
 use tidelog_types::{Monotonic, PartitionId};
@@ -48,7 +48,7 @@ impl IoTags {
 }
 
 pub(crate) struct Snapshots {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     wanted: BTreeMap<PartitionId, Vec<Origin>>,
     not_before: BTreeMap<PartitionId, Monotonic>,
     /// The partition that had the last turn. The search for the next one begins after it.
@@ -73,7 +73,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(data_dir: PathBuf) -> Snapshots {
+    pub(crate) fn new(data_dir: DataDir) -> Snapshots {
         Snapshots {
             giving: SnapshotSender::new(data_dir.clone()),
             taking: SnapshotReceiver::new(data_dir.clone()),
@@ -255,9 +255,9 @@ impl Snapshots {
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
                 // The replica has left its partition.
-                let (askers, file) = (std::mem::take(&mut job.askers), job.file);
+                let (askers, close) = (std::mem::take(&mut job.askers), job.file.close());
                 self.job = None;
-                self.in_flight = file.map(|file| (self.tags.submit(cx.io, Op::CloseFile { file }), now));
+                self.in_flight = close.map(|op| (self.tags.submit(cx.io, op), now));
                 for asker in askers {
                     let why = "the partition has no replica on this node any more";
                     cx.respond(asker, Err(RequestError::unavailable(UnavailableReason::Other, why)));

@@ -8,11 +8,11 @@ use super::driver::IoTags;
 use super::files;
 use super::format::CHUNK_BYTES;
 use super::pace::piece_bytes;
+use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::Context;
 use crate::replica::schedule::Partitions;
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
@@ -54,7 +54,7 @@ enum Doing {
 
 /// The sender of this shard's snapshots to peers.
 pub(super) struct SnapshotSender {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     waiting: VecDeque<WantedPiece>,
     open: Option<Open>,
     /// The operation in flight, with its token.
@@ -66,7 +66,7 @@ pub(super) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    pub(super) fn new(data_dir: PathBuf) -> SnapshotSender {
+    pub(super) fn new(data_dir: DataDir) -> SnapshotSender {
         SnapshotSender {
             data_dir,
             waiting: VecDeque::new(),
@@ -174,7 +174,7 @@ impl SnapshotSender {
                 self.submit(cx, tags, op, Doing::Close);
             }
             None => {
-                let dir = files::dir(&self.data_dir, wanted.partition);
+                let dir = self.data_dir.snapshots(wanted.partition);
                 let op = Op::Open { path: dir.join(files::name(wanted.covered)), mode: OpenMode::Read };
                 self.submit(cx, tags, op, Doing::Open(wanted));
             }

@@ -15,28 +15,18 @@ use super::files;
 use super::format::{Header, Totals, Walk};
 use super::source::Source;
 use crate::mailbox::origin::Origin;
+use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::data_dir::DataDir;
 use crate::replica::Begun;
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
-use tidelog_io::{BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output};
+use std::path::PathBuf;
+use tidelog_io::{BufferPool, IoError, Op, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
 #[derive(Debug)]
 enum JobStage {
-    MakeRoot,
-    SyncData,
-    MakeDir,
-    SyncRoot,
-    Clear,
-    Create,
-    Write,
-    Sync,
-    Close,
-    Reopen,
-    ReadBack,
-    CloseAgain,
-    Rename,
-    SyncDir,
+    CreateDirs(VecDeque<Op>),
+    Store,
     Mark,
     List,
     Remove(VecDeque<PathBuf>),
@@ -65,29 +55,27 @@ pub(super) struct Job {
     pub(super) began: Monotonic,
     /// Whether the mark was submitted to the WAL.
     pub(super) ordered: bool,
-    data_dir: PathBuf,
     dir: PathBuf,
     path: PathBuf,
-    tmp: PathBuf,
     /// `None` after the last piece.
     source: Option<Source>,
     totals: Totals,
     written: u64,
     walk: Walk,
     expected: Header,
-    pub(super) file: Option<FileId>,
+    pub(super) file: AtomicFile,
     step: JobStage,
 }
 
 impl Job {
     pub(super) fn new(
-        data_dir: &Path,
+        data_dir: &DataDir,
         header: Header,
         begun: Begun,
         askers: Vec<Origin>,
         now: Monotonic,
     ) -> Job {
-        let dir = files::dir(data_dir, header.partition);
+        let dir = data_dir.snapshots(header.partition);
         let path = dir.join(files::name(header.covered));
         Job {
             partition: header.partition,
@@ -95,8 +83,7 @@ impl Job {
             askers,
             began: now,
             ordered: false,
-            data_dir: data_dir.to_owned(),
-            tmp: path.with_extension("snap.tmp"),
+            file: AtomicFile::new(path.clone()),
             path,
             dir,
             source: Some(Source::new(header, 0, begun)),
@@ -104,14 +91,14 @@ impl Job {
             written: 0,
             walk: Walk::default(),
             expected: header,
-            file: None,
-            step: JobStage::MakeRoot,
+            step: JobStage::CreateDirs(data_dir.create_snapshots(header.partition).into()),
         }
     }
 
     /// Whether the next operation moves bulk data, and so may be delayed in favour of other I/O.
     pub(super) fn is_bulk(&self) -> bool {
-        matches!(self.step, JobStage::Write | JobStage::ReadBack)
+        matches!(self.step, JobStage::Store)
+            && matches!(self.file.step(), FileStep::Write(_) | FileStep::ReadBack(_))
     }
 
     /// Whether the job waits for its state machine.
@@ -131,33 +118,35 @@ impl Job {
     }
 
     fn next(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<Wants>, String> {
-        let file = || self.file.ok_or_else(|| "its file is not open".to_owned());
         let op = match &mut self.step {
-            JobStage::MakeRoot => Op::CreateDir { path: files::root(&self.data_dir) },
-            JobStage::SyncData => Op::SyncDir { path: self.data_dir.clone() },
-            JobStage::MakeDir => Op::CreateDir { path: self.dir.clone() },
-            JobStage::SyncRoot => Op::SyncDir { path: files::root(&self.data_dir) },
-            JobStage::Clear => Op::Remove { path: self.tmp.clone() },
-            JobStage::Create => Op::Open { path: self.tmp.clone(), mode: OpenMode::Create },
-            JobStage::Write => {
-                let (file, source) = (file()?, self.source.as_mut().ok_or("it has no further piece")?);
-                let Some(made) = source.poll(buffers.clone(), bytes_max)? else {
-                    return Ok(Some(Wants::Piece));
-                };
-                if let Some(totals) = made.totals {
-                    (self.source, self.totals) = (None, totals);
+            JobStage::CreateDirs(ops) => match ops.pop_front() {
+                Some(op) => op,
+                None => {
+                    self.step = JobStage::Store;
+                    return Ok(None);
                 }
-                self.written = made.end;
-                Op::Write { file, offset: made.at, data: made.data }
-            }
-            JobStage::Sync => Op::Sync { file: file()? },
-            JobStage::Close | JobStage::CloseAgain => Op::CloseFile { file: file()? },
-            JobStage::Reopen => Op::Open { path: self.tmp.clone(), mode: OpenMode::Read },
-            JobStage::ReadBack => {
-                Op::Read { file: file()?, offset: self.walk.at(), buffer: buffers.take(bytes_max) }
-            }
-            JobStage::Rename => Op::Rename { from: self.tmp.clone(), to: self.path.clone() },
-            JobStage::SyncDir => Op::SyncDir { path: self.dir.clone() },
+            },
+            JobStage::Store => match self.file.step() {
+                FileStep::Run(op) => op,
+                FileStep::Write(file) => {
+                    let source = self.source.as_mut().ok_or("it has no further piece")?;
+                    let Some(made) = source.poll(buffers.clone(), bytes_max)? else {
+                        return Ok(Some(Wants::Piece));
+                    };
+                    if let Some(totals) = made.totals {
+                        (self.source, self.totals) = (None, totals);
+                    }
+                    self.written = made.end;
+                    Op::Write { file, offset: made.at, data: made.data }
+                }
+                FileStep::ReadBack(file) => {
+                    Op::Read { file, offset: self.walk.at(), buffer: buffers.take(bytes_max) }
+                }
+                FileStep::Done => {
+                    self.step = JobStage::Mark;
+                    return Ok(None);
+                }
+            },
             JobStage::Mark => return Ok(Some(Wants::Mark)),
             JobStage::List => Op::List { path: self.dir.clone() },
             JobStage::Remove(paths) => match paths.front() {
@@ -186,7 +175,7 @@ impl Job {
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let result = match (&self.step, result) {
             (JobStage::GiveUp(..), _) => return Ok(()),
-            (JobStage::Clear, Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
+            (JobStage::Store, result) => return self.advance_file(result),
             (JobStage::Remove(_), Err(error)) => {
                 tracing::warn!(%error, "an older snapshot could not be removed; the next opening tries again");
                 Output::Done
@@ -198,37 +187,6 @@ impl Job {
             (_, result) => result.map_err(|error| error.to_string())?,
         };
         self.step = match std::mem::replace(&mut self.step, JobStage::Done) {
-            JobStage::MakeRoot => JobStage::SyncData,
-            JobStage::SyncData => JobStage::MakeDir,
-            JobStage::MakeDir => JobStage::SyncRoot,
-            JobStage::SyncRoot => JobStage::Clear,
-            JobStage::Clear => JobStage::Create,
-            JobStage::Create => {
-                self.file = Some(opened(result)?.0);
-                JobStage::Write
-            }
-            JobStage::Write if self.source.is_some() => JobStage::Write,
-            JobStage::Write => JobStage::Sync,
-            JobStage::Sync => JobStage::Close,
-            JobStage::Close => {
-                self.file = None;
-                JobStage::Reopen
-            }
-            JobStage::Reopen => {
-                let (file, bytes) = opened(result)?;
-                self.file = Some(file);
-                if bytes != self.written {
-                    return Err(format!("{bytes} bytes are there, {} were written", self.written));
-                }
-                JobStage::ReadBack
-            }
-            JobStage::ReadBack => self.verify(result)?,
-            JobStage::CloseAgain => {
-                self.file = None;
-                JobStage::Rename
-            }
-            JobStage::Rename => JobStage::SyncDir,
-            JobStage::SyncDir => JobStage::Mark,
             JobStage::List => {
                 let Output::Names(names) = result else { return Err("listing gave no names".into()) };
                 let own = files::name(self.covered);
@@ -241,18 +199,32 @@ impl Job {
                 paths.pop_front();
                 JobStage::Remove(paths)
             }
-            step @ (JobStage::Mark | JobStage::Done | JobStage::GiveUp(..)) => step,
+            step => step,
         };
         Ok(())
     }
 
+    fn advance_file(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
+        let step = self.file.step();
+        let output = self.file.complete(result).map_err(|error| error.to_string())?;
+        match step {
+            FileStep::Write(_) if self.source.is_none() => {
+                self.file.commit(Content::Unsynced, Some(self.written))
+            }
+            FileStep::ReadBack(_) => self.verify(output)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Verifies by the checksums that the bytes read back are those that were written.
-    fn verify(&mut self, result: Output) -> Result<JobStage, String> {
+    fn verify(&mut self, result: Output) -> Result<(), String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
         match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), self.expected, |_, _| {}) {
-            Ok(false) => Ok(JobStage::ReadBack),
+            Ok(false) => Ok(()),
             Ok(true) if (self.walk.totals(), self.walk.at()) == (self.totals, self.written) => {
-                Ok(JobStage::CloseAgain)
+                self.file.verified();
+                Ok(())
             }
             Ok(true) => Err("read back, it is another file".into()),
             Err(error) => Err(format!("read back, it is not what was written: {error}")),
@@ -267,18 +239,8 @@ impl Job {
     /// Ends without a snapshot.
     pub(super) fn give_up(&mut self, why: String) {
         assert!(!self.ordered, "a snapshot whose mark is ordered is not given up");
-        let mut ops = VecDeque::new();
-        ops.extend(self.file.take().map(|file| Op::CloseFile { file }));
-        ops.push_back(Op::Remove { path: self.tmp.clone() });
-        ops.push_back(Op::Remove { path: self.path.clone() });
+        let ops = self.file.discard().chain([Op::Remove { path: self.path.clone() }]).collect();
         self.source = None;
         self.step = JobStage::GiveUp(ops, why);
-    }
-}
-
-fn opened(output: Output) -> Result<(FileId, u64), String> {
-    match output {
-        Output::Opened { file, bytes } => Ok((file, bytes)),
-        _ => Err("opening gave no file".into()),
     }
 }

@@ -4,6 +4,7 @@
 
 use super::driver::IoTags;
 use super::files;
+use crate::model::data_dir::DataDir;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
@@ -11,7 +12,7 @@ use tidelog_types::{Monotonic, PartitionId};
 
 /// The remover of a shard's snapshot directories.
 pub(super) struct SnapshotRemover {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     wanted: BTreeSet<PartitionId>,
     /// The partition whose directory was listed last, and its paths in the reverse order of their removal.
     current: PartitionId,
@@ -21,7 +22,7 @@ pub(super) struct SnapshotRemover {
 }
 
 impl SnapshotRemover {
-    pub(super) fn new(data_dir: PathBuf) -> SnapshotRemover {
+    pub(super) fn new(data_dir: DataDir) -> SnapshotRemover {
         SnapshotRemover {
             data_dir,
             wanted: BTreeSet::new(),
@@ -61,7 +62,7 @@ impl SnapshotRemover {
         }
         match result {
             Ok(Output::Names(names)) => {
-                let dir = files::dir(&self.data_dir, self.current);
+                let dir = self.data_dir.snapshots(self.current);
                 let snapshots = names.iter().filter(|name| files::position_of(name).is_some());
                 self.paths = [dir.clone()].into_iter().chain(snapshots.map(|name| dir.join(name))).collect();
             }
@@ -87,7 +88,7 @@ impl SnapshotRemover {
             } else if let Some(id) = self.wanted.iter().copied().find(|id| !is_busy(*id)) {
                 self.wanted.remove(&id);
                 self.current = id;
-                Op::List { path: files::dir(&self.data_dir, id) }
+                Op::List { path: self.data_dir.snapshots(id) }
             } else {
                 return;
             };

@@ -15,6 +15,8 @@ use super::driver::IoTags;
 use super::files::{self, BASE_BYTES_MAX};
 use super::format::{FormatError, Header, Part, Walk};
 use super::pace::{Pace, piece_bytes};
+use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
@@ -23,7 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{Member, SnapshotMeta};
-use tidelog_io::{FileId, IoError, IoErrorKind, Op, OpenMode, Output};
+use tidelog_io::{IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The timeout of a request.
@@ -47,13 +49,8 @@ enum ReceiveStage {
     Ask,
     Create,
     Write,
-    Sync,
-    Close,
-    Reopen,
-    ReadBack,
-    CloseAgain,
-    Rename,
-    SyncDir,
+    /// Syncs, verifies and renames the complete file.
+    Commit,
     Install,
     Over,
 }
@@ -83,7 +80,8 @@ struct Job {
     cluster: u32,
     /// The sending peer and the last entry that its snapshot covers. `None` before the first piece.
     source: Option<(NodeId, Position)>,
-    file: Option<FileId>,
+    /// The file of `source`.
+    file: Option<AtomicFile>,
     /// Positioned after the last verified part.
     walk: Walk,
     file_bytes: u64,
@@ -113,7 +111,7 @@ pub(crate) struct Progress {
 
 /// The receiver of peers' snapshots for a shard.
 pub(super) struct SnapshotReceiver {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     /// The replicas that need a snapshot, each with the earliest time of its next attempt.
     wanted: BTreeMap<PartitionId, Monotonic>,
     job: Option<Job>,
@@ -126,7 +124,7 @@ pub(super) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn new(data_dir: PathBuf) -> SnapshotReceiver {
+    pub(super) fn new(data_dir: DataDir) -> SnapshotReceiver {
         SnapshotReceiver {
             data_dir,
             wanted: BTreeMap::new(),
@@ -248,19 +246,19 @@ impl SnapshotReceiver {
             let replica = partitions.get_mut(job.partition);
             let Some(replica) = replica.filter(|replica| replica.lacks_snapshot().is_some()) else {
                 // The partial file stays, in case it is needed after all.
-                let Some(file) = job.file.take() else {
+                let Some(close) = job.close() else {
                     self.job = None;
                     continue;
                 };
                 job.step = ReceiveStage::Over;
-                self.doing = Some((tags.submit(cx.io, Op::CloseFile { file }), now));
+                self.doing = Some((tags.submit(cx.io, close), now));
                 return;
             };
             match &job.step {
                 ReceiveStage::Ask if job.asked.is_some_and(|until| now < until) => return,
                 // Let other partitions try, which may find a snapshot.
                 ReceiveStage::Ask if job.in_vain >= GIVEN_UP && !self.wanted.is_empty() => {
-                    let chores = job.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
+                    let chores = job.close().into_iter().collect();
                     job.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
                 }
                 ReceiveStage::Ask => job.ask(cx, replica),
@@ -306,14 +304,7 @@ impl SnapshotReceiver {
             return false;
         };
         self.wanted.remove(&id);
-        let root = files::root(&self.data_dir);
-        let dir = files::dir(&self.data_dir, id);
-        let chores = [
-            Op::CreateDir { path: root.clone() },
-            Op::SyncDir { path: self.data_dir.clone() },
-            Op::CreateDir { path: dir.clone() },
-            Op::SyncDir { path: root },
-        ];
+        let (dir, chores) = (self.data_dir.snapshots(id), self.data_dir.create_snapshots(id));
         self.resume = now;
         self.job = Some(Job {
             partition: id,
@@ -338,9 +329,17 @@ impl SnapshotReceiver {
 }
 
 impl Job {
-    fn received(&self) -> PathBuf {
-        let (from, covered) = self.source.unwrap_or((NodeId(0), Position::ZERO));
-        self.dir.join(files::received_name(covered, from))
+    fn new_file(&self, (from, covered): (NodeId, Position)) -> AtomicFile {
+        let temporary = self.dir.join(files::received_name(covered, from));
+        AtomicFile::with_temporary(temporary, self.dir.join(files::name(covered)))
+    }
+
+    fn close(&mut self) -> Option<Op> {
+        self.file.as_mut()?.close()
+    }
+
+    fn discard(&mut self) -> VecDeque<Op> {
+        self.file.iter_mut().flat_map(AtomicFile::discard).collect()
     }
 
     fn expected(&self, covered: Position) -> Header {
@@ -415,11 +414,8 @@ impl Job {
         self.step = if goes_on {
             ReceiveStage::Write
         } else {
-            let mut chores: VecDeque<Op> =
-                self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
-            chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
-            self.source = Some(of);
-            chores.push_back(Op::Remove { path: self.received() });
+            let chores = self.discard();
+            (self.source, self.file) = (Some(of), Some(self.new_file(of)));
             ReceiveStage::Chores(chores, Box::new(ReceiveStage::Create))
         };
         (self.walk, self.file_bytes) = (walk, file_bytes);
@@ -428,7 +424,11 @@ impl Job {
 
     /// Returns the next operation, or `None` if this step has none.
     fn next(&mut self, cx: &Context<'_>) -> Option<Op> {
-        let file = self.file.unwrap_or(FileId(u64::MAX));
+        let read = |file| Op::Read {
+            file,
+            offset: self.walk.at(),
+            buffer: cx.io.buffers().take(piece_bytes(cx.load, cx.clock.now)),
+        };
         Some(match &mut self.step {
             ReceiveStage::Chores(chores, then) => match chores.pop_front() {
                 Some(op) => op,
@@ -438,29 +438,19 @@ impl Job {
                 }
             },
             ReceiveStage::List => Op::List { path: self.dir.clone() },
-            ReceiveStage::OpenOld => Op::Open { path: self.received(), mode: OpenMode::ReadWrite },
-            ReceiveStage::Reread | ReceiveStage::ReadBack => Op::Read {
-                file,
-                offset: self.walk.at(),
-                buffer: cx.io.buffers().take(piece_bytes(cx.load, cx.clock.now)),
-            },
-            ReceiveStage::Create => Op::Open { path: self.received(), mode: OpenMode::Create },
-            ReceiveStage::Write => match &self.came {
-                Some(came) => Op::Write { file, offset: came.at, data: vec![came.data.clone()] },
-                None => {
-                    self.step = ReceiveStage::Ask;
+            ReceiveStage::Ask | ReceiveStage::Install | ReceiveStage::Over => return None,
+            step => match (self.file.as_ref().expect("the other stages have a file").step(), &self.came) {
+                (FileStep::Run(op), _) => op,
+                (FileStep::Write(file), Some(came)) => {
+                    Op::Write { file, offset: came.at, data: vec![came.data.clone()] }
+                }
+                // A resumed file is read before its first piece comes.
+                (FileStep::Write(file), None) | (FileStep::ReadBack(file), _) => read(file),
+                (FileStep::Done, _) => {
+                    *step = ReceiveStage::Install;
                     return None;
                 }
             },
-            ReceiveStage::Sync => Op::Sync { file },
-            ReceiveStage::Close | ReceiveStage::CloseAgain => Op::CloseFile { file },
-            ReceiveStage::Reopen => Op::Open { path: self.received(), mode: OpenMode::Read },
-            ReceiveStage::Rename => {
-                let covered = self.source.map_or(Position::ZERO, |(_, covered)| covered);
-                Op::Rename { from: self.received(), to: self.dir.join(files::name(covered)) }
-            }
-            ReceiveStage::SyncDir => Op::SyncDir { path: self.dir.clone() },
-            ReceiveStage::Ask | ReceiveStage::Install | ReceiveStage::Over => return None,
         })
     }
 
@@ -475,92 +465,87 @@ impl Job {
     fn fail(&mut self, why: &str) {
         tracing::warn!(partition = %self.partition, %why, "a peer's snapshot could not be stored; it is tried again");
         self.failed = true;
-        let mut chores: VecDeque<Op> =
-            self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
-        chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
-        self.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
+        self.step = ReceiveStage::Chores(self.discard(), Box::new(ReceiveStage::Over));
     }
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let step = std::mem::replace(&mut self.step, ReceiveStage::Over);
         let expected = self.expected(self.source.map_or(Position::ZERO, |(_, covered)| covered));
+        let result = match (&step, &mut self.file) {
+            (ReceiveStage::OpenOld | ReceiveStage::Create | ReceiveStage::Commit, Some(file)) => {
+                file.complete(result)
+            }
+            _ => result,
+        };
         let output = match (&step, result) {
             (ReceiveStage::Chores(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
             (ReceiveStage::Chores(_, then), Err(_)) if matches!(**then, ReceiveStage::Over) => Output::Done,
             (ReceiveStage::OpenOld, Err(_)) => {
-                (self.source, self.step) = (None, ReceiveStage::Ask);
+                (self.source, self.file, self.step) = (None, None, ReceiveStage::Ask);
                 return Ok(());
             }
             (_, result) => result.map_err(|error| error.to_string())?,
         };
         self.step = match (step, output) {
             (step @ ReceiveStage::Chores(..), _) => step,
-            (ReceiveStage::List, Output::Names(names)) => self.sort_out(&names),
-            (ReceiveStage::OpenOld, Output::Opened { file, bytes }) => {
-                (self.file, self.file_bytes) = (Some(file), bytes);
+            (ReceiveStage::List, Output::Names(names)) => self.choose_partial_file(&names),
+            (ReceiveStage::OpenOld, Output::Opened { bytes, .. }) => {
+                self.file_bytes = bytes;
                 if bytes == 0 { ReceiveStage::Ask } else { ReceiveStage::Reread }
             }
             (ReceiveStage::Reread, Output::Read { buffer, bytes }) => {
                 match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), expected, |_, _| {}) {
                     Err(error @ FormatError::Other { .. }) => return Err(error.to_string()),
-                    Ok(true) => ReceiveStage::Sync,
+                    Ok(true) => self.commit(),
                     Ok(false) if self.walk.at() < self.file_bytes => ReceiveStage::Reread,
                     // The rest of the file was still being written when the node stopped.
                     Ok(_) | Err(_) => ReceiveStage::Ask,
                 }
             }
-            (ReceiveStage::Create, Output::Opened { file, .. }) => {
-                self.file = Some(file);
-                ReceiveStage::Write
-            }
+            (ReceiveStage::Create, Output::Opened { .. }) => ReceiveStage::Write,
             (ReceiveStage::Write, _) => match self.came.take() {
-                Some(came) if came.ends => ReceiveStage::Sync,
+                Some(came) if came.ends => self.commit(),
                 _ => ReceiveStage::Ask,
             },
-            (ReceiveStage::Sync, _) => ReceiveStage::Close,
-            (ReceiveStage::Close, _) => {
-                self.file = None;
-                ReceiveStage::Reopen
+            (ReceiveStage::Commit, Output::Opened { .. }) => {
+                (self.walk, self.base) = (Walk::default(), Vec::new());
+                ReceiveStage::Commit
             }
-            (ReceiveStage::Reopen, Output::Opened { file, bytes, .. }) if bytes != self.walk.at() => {
-                self.file = Some(file); // it is closed with the job
-                return Err(format!("the file has {bytes} bytes, {} came", self.walk.at()));
-            }
-            (ReceiveStage::Reopen, Output::Opened { file, .. }) => {
-                (self.file, self.walk, self.base) = (Some(file), Walk::default(), Vec::new());
-                ReceiveStage::ReadBack
-            }
-            (ReceiveStage::ReadBack, Output::Read { buffer, bytes }) => {
+            (ReceiveStage::Commit, Output::Read { buffer, bytes }) => {
                 let keep_base = |part, payload: &[u8]| {
                     self.base.extend(payload.iter().take_while(|_| part == Part::Base))
                 };
                 match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), expected, keep_base) {
                     Err(error) => return Err(format!("read back: {error}")),
                     Ok(_) if self.base.len() > BASE_BYTES_MAX => return Err("its base is too long".into()),
-                    Ok(true) => ReceiveStage::CloseAgain,
-                    Ok(false) => ReceiveStage::ReadBack,
+                    Ok(true) => self.file.iter_mut().for_each(AtomicFile::verified),
+                    Ok(false) => {}
                 }
+                ReceiveStage::Commit
             }
-            (ReceiveStage::CloseAgain, _) => {
-                self.file = None;
-                ReceiveStage::Rename
-            }
-            (ReceiveStage::Rename, _) => ReceiveStage::SyncDir,
-            (ReceiveStage::SyncDir, _) => ReceiveStage::Install,
+            (step @ (ReceiveStage::Create | ReceiveStage::Commit), _) => step,
             (step @ (ReceiveStage::Ask | ReceiveStage::Install | ReceiveStage::Over), _) => step,
             (step, _) => return Err(format!("{step:?}: the system answered with something else")),
         };
         Ok(())
     }
 
+    fn commit(&mut self) -> ReceiveStage {
+        if let Some(file) = &mut self.file {
+            file.commit(Content::Unsynced, Some(self.walk.at()));
+        }
+        ReceiveStage::Commit
+    }
+
     /// Chooses the newest partial file of an earlier attempt, if there is one, and removes the others.
-    fn sort_out(&mut self, names: &[String]) -> ReceiveStage {
+    fn choose_partial_file(&mut self, names: &[String]) -> ReceiveStage {
         let mut found: Vec<_> = names.iter().filter_map(|name| files::received(name)).collect();
         found.sort_unstable();
         let newest = found.pop();
         let old = found.iter().map(|(covered, from)| self.dir.join(files::received_name(*covered, *from)));
         let chores = old.map(|path| Op::Remove { path }).collect();
         self.source = newest.map(|(covered, from)| (from, covered));
+        self.file = self.source.map(|source| self.new_file(source).resumed());
         ReceiveStage::Chores(
             chores,
             Box::new(if newest.is_some() { ReceiveStage::OpenOld } else { ReceiveStage::Ask }),

@@ -7,6 +7,7 @@ mod results;
 use super::files;
 use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::keep::Keep;
 use crate::model::options::Options;
@@ -17,7 +18,6 @@ use crate::request::{InvalidReason, Level, Operation, Reply, Request, RequestErr
 use crate::shard::Turn;
 use bytes::Bytes;
 use std::io::{Cursor, Read};
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -284,7 +284,7 @@ fn append_all(life: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<
 }
 
 fn snapshots(world: &World) -> Vec<String> {
-    let dir = files::dir(Path::new(DIR), P).display().to_string();
+    let dir = DataDir::new(DIR).snapshots(P).display().to_string();
     let of = |(path, _): (String, u64)| path.strip_prefix(&format!("{dir}/")).map(String::from);
     world.files(1).into_iter().filter_map(of).collect()
 }
@@ -454,7 +454,7 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
     assert_eq!(life.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
     world.crash(1);
     drop(life);
-    let path = files::dir(Path::new(DIR), P).join(files::name(covered));
+    let path = DataDir::new(DIR).snapshots(P).join(files::name(covered));
     let bytes = world.read_raw(1, &path).expect("the file").len();
     assert!(bytes > 40 * PAGE_BYTES);
     for page in 0..bytes / PAGE_BYTES {

@@ -99,7 +99,7 @@ fn no_turn_waits_for_a_disk_that_hangs_while_the_wal_opens() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), back_end, 1);
         Engine::open(config.clone()).unwrap().close().unwrap();
-        let wal = tidelog::internal::wal_dir(dir.path(), tidelog_types::ShardId(0));
+        let wal = tidelog::internal::DataDir::new(dir.path()).wal(tidelog_types::ShardId(0));
         let files =
             std::fs::read_dir(wal).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
         // The kernel may close the files of a ring a moment after the ring.

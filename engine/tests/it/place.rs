@@ -5,7 +5,7 @@ use tidelog::config::Config;
 use tidelog::internal::adoption::adopt;
 use tidelog::internal::identity::{Identity, Loaded};
 use tidelog::internal::transport::NoTransport;
-use tidelog::internal::{Commands, Node, Options};
+use tidelog::internal::{Commands, DataDir, Node, Options};
 use tidelog::no_machines;
 use tidelog_io::{Foreground, Op, OpenMode};
 use tidelog_sim::{DiskFault, World};
@@ -26,7 +26,7 @@ fn start(world: &World, options: Options) -> Result<(), String> {
 }
 
 fn load(world: &World) -> Loaded {
-    let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), Path::new(DIR));
+    let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR));
     world.crash(NODE);
     loaded.unwrap().unwrap()
 }
@@ -170,7 +170,7 @@ fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on
     let mut io = world.node(NODE);
     // Removing what was left, creating, writing, syncing, renaming; and then the sync of the directory.
     world.fail_at(NODE, 5, DiskFault::NameError);
-    let stored = old.clone().store(&mut Foreground::new(&mut io), Path::new(DIR));
+    let stored = old.clone().store(&mut Foreground::new(&mut io), &DataDir::new(DIR));
     assert!(stored.unwrap_err().to_string().contains("sync directory"));
     drop(io);
     world.kill(NODE);

@@ -303,7 +303,7 @@ impl Cluster {
         };
         let before = errors(&self.world);
         let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
-        let identity = self.world.read_raw(id, options.data_dir.join("identity")).and_then(page);
+        let identity = self.world.read_raw(id, options.data_dir.file("identity", ShardId(0))).and_then(page);
         if self.statements.stale_files.contains(&id)
             && identity.as_ref().is_some_and(|it| it.bootstrapped.is_some())
         {

@@ -21,7 +21,7 @@ pub(crate) enum Foretold {
 impl Foretold {
     /// `epoch_min` is the WAL epoch recorded in the directory's identity.
     pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> Foretold {
-        let dir = tidelog::internal::wal_dir(&options.data_dir, ShardId(0));
+        let dir = options.data_dir.wal(ShardId(0));
         let eyes = InspectOptions { epoch_min, ..InspectOptions::default() };
         match inspect::verify(io, &dir, eyes) {
             Ok(report) => match report.stopped {

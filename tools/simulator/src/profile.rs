@@ -4,10 +4,9 @@
 use crate::machine::States;
 use crate::program::Programs;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
-use tidelog::internal::Options;
 use tidelog::internal::keep::Keep;
+use tidelog::internal::{DataDir, Options};
 
 use tidelog_net::internal::Limits;
 use tidelog_sim::{Random, World};
@@ -578,7 +577,7 @@ impl Profile {
             shard: ShardId(0),
             shards: self.shards_of(node),
             cores: Vec::new(),
-            data_dir: PathBuf::from("/data/node"),
+            data_dir: DataDir::new("/data/node"),
             creates: true,
             place_checked: true,
             cluster_name: "simulated".into(),

@@ -16,6 +16,7 @@ use crate::output::OutputArgs;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use tidelog::EngineError;
+use tidelog::internal::DataDir;
 use tidelog::internal::identity::{Flaw, Found, Identity};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
@@ -183,7 +184,7 @@ fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
     let node = identity.map_or(0, |identity| identity.wal_epoch);
     let (Some(shard @ 1..), Some(data_dir)) = (shard, log.parent()) else { return node.into() };
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    let own = Identity::load_of(&mut Foreground::new(io), data_dir, ShardId(shard));
+    let own = Identity::load_of(&mut Foreground::new(io), &DataDir::new(data_dir), ShardId(shard));
     own.ok().flatten().map_or(0, |own| own.found.identity.wal_epoch.into())
 }
 
@@ -220,7 +221,7 @@ fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
 /// If the file cannot be read for a reason other than damage, such as its permissions.
 fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, String>>, Failure> {
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    match Identity::load(&mut Foreground::new(io), data_dir) {
+    match Identity::load(&mut Foreground::new(io), &DataDir::new(data_dir)) {
         Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.found))),
         Err(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
         Err(error) => Ok(Some(Err(error.to_string()))),

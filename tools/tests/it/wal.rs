@@ -38,7 +38,7 @@ struct Writing {
 impl Writing {
     fn new(data_dir: &Path) -> Writing {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).expect("a back-end");
-        let dir = tidelog::internal::wal_dir(data_dir, ShardId(0));
+        let dir = tidelog::internal::DataDir::new(data_dir).wal(ShardId(0));
         let options = Options {
             segment_bytes: 16 << 20,
             spares: 1,
@@ -211,7 +211,7 @@ fn a_whole_log_is_shown_and_sound() {
     );
 
     // The shard's own directory is accepted too, and several directories are verified in turn.
-    let shard = tidelog::internal::wal_dir(dir.path(), ShardId(0));
+    let shard = tidelog::internal::DataDir::new(dir.path()).wal(ShardId(0));
     let (code, stdout, _) = tidelog(&["wal", "verify", name(&shard), name(dir.path()), "--output", "json"]);
     assert_eq!((code, stdout.lines().count()), (0, 2));
 }

@@ -15,12 +15,15 @@
 //! version that this program does not know. Nothing is guessed.
 
 use super::{Identity, IdentityError, VERSION};
+use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output, Place};
 use tidelog_types::ShardId;
 use tidelog_types::limits::PAGE_BYTES;
 
+const STEM: &str = "identity";
 /// Bytes of the file.
 const FILE_BYTES: usize = 2 * PAGE_BYTES;
 
@@ -150,7 +153,7 @@ impl Identity {
     ///
     /// # Errors
     /// If the file cannot be read or is not a valid identity.
-    pub fn load(fg: &mut Foreground<'_>, directory: &Path) -> Result<Option<Loaded>, Error> {
+    pub fn load(fg: &mut Foreground<'_>, directory: &DataDir) -> Result<Option<Loaded>, Error> {
         Identity::load_of(fg, directory, ShardId(0))
     }
 
@@ -160,11 +163,11 @@ impl Identity {
     /// As [`Self::load`].
     pub fn load_of(
         fg: &mut Foreground<'_>,
-        directory: &Path,
+        directory: &DataDir,
         shard: ShardId,
     ) -> Result<Option<Loaded>, Error> {
         let name = file_name(shard);
-        let path = directory.join(&name);
+        let path = directory.file(STEM, shard);
         let (file, bytes) = match fg.run(Op::Open { path: path.clone(), mode: OpenMode::Read }) {
             Ok(Output::Opened { file, bytes }) => (file, bytes),
             Err(e) if e.kind == IoErrorKind::NotFound => return Ok(None),
@@ -190,7 +193,7 @@ impl Identity {
                     let why = format!(
                         "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
                     );
-                    return Error::Directory { path: directory.to_owned(), why };
+                    return directory.refusal(why);
                 }
                 FileError::NotKnown { why: IdentityError::Version(_), .. } => {
                     "A later version of tidelog has used this directory: start the node with that version"
@@ -198,7 +201,7 @@ impl Identity {
                 _ => "Restore it from a backup of this directory. Do not create a new one: the other nodes would refuse this node",
             };
             let why = format!("the file `{name}` is not valid: {why}. {next}");
-            Error::Directory { path: directory.to_owned(), why }
+            directory.refusal(why)
         })?;
         Ok(Some(Loaded { found, place }))
     }
@@ -208,7 +211,7 @@ impl Identity {
     /// # Errors
     /// If any step fails. The old identity, or none, is then still in place; if only the last step failed,
     /// the new one is, and a power loss may bring the old one back.
-    pub fn store(&mut self, fg: &mut Foreground<'_>, directory: &Path) -> Result<(), Error> {
+    pub fn store(&mut self, fg: &mut Foreground<'_>, directory: &DataDir) -> Result<(), Error> {
         self.store_of(fg, directory, ShardId(0), true)
     }
 
@@ -220,51 +223,39 @@ impl Identity {
     pub(crate) fn store_of(
         &mut self,
         fg: &mut Foreground<'_>,
-        directory: &Path,
+        directory: &DataDir,
         shard: ShardId,
         places: bool,
     ) -> Result<(), Error> {
-        let (name, places) = (file_name(shard), places || self.place.is_none());
-        let (tmp, path) = (directory.join(format!("{name}.tmp")), directory.join(name));
-        match fg.run(Op::Remove { path: tmp.clone() }) {
-            Err(e) if e.kind != IoErrorKind::NotFound => return Err(e.into()),
-            _ => {}
-        }
-        let Output::Opened { file, .. } = fg.run(Op::Open { path: tmp.clone(), mode: OpenMode::Create })?
-        else {
-            return Err(unexpected("open", &tmp));
+        let path = directory.file(STEM, shard);
+        let mut new = AtomicFile::new(path.clone());
+        let mut store = || loop {
+            match new.step() {
+                FileStep::Run(op) => drop(new.complete(fg.run(op))?),
+                FileStep::Write(file) => {
+                    // The rename does not change the file's place.
+                    if places || self.place.is_none() {
+                        self.place = Some(locate(fg, file, &path)?);
+                    }
+                    let mut pages = fg.io().buffers().take(FILE_BYTES);
+                    pages.copy_from_slice(&self.encode_file());
+                    fg.run(Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] })
+                        .map_err(no_space)?;
+                    new.commit(Content::Unsynced, None);
+                }
+                FileStep::ReadBack(_) => unreachable!("the identity is not read back"),
+                FileStep::Done => return Ok(()),
+            }
         };
-        // The rename does not change the file's place.
-        let placed = match places {
-            true => locate(fg, file, &tmp).map(|place| self.place = Some(place)),
-            false => Ok(()),
-        };
-        let mut pages = fg.io().buffers().take(FILE_BYTES);
-        pages.copy_from_slice(&self.encode_file());
-        let written = placed.and_then(|()| {
-            fg.run(Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] }).map_err(no_space)?;
-            fg.run(Op::Sync { file })?;
-            Ok(())
-        });
-        fg.run(Op::CloseFile { file })?;
-        written?;
-        fg.run(Op::Rename { from: tmp, to: path })?;
-        fg.run(Op::SyncDir { path: directory.to_owned() })?;
-        Ok(())
+        let stored = store();
+        new.close().map(|op| fg.run(op)).transpose()?;
+        stored
     }
 }
 
 /// The name of the file that lists the openings of a shard's WAL.
 pub fn file_name(shard: ShardId) -> String {
-    match shard.get() {
-        0 => "identity".to_owned(),
-        shard => format!("identity-{shard:04}"),
-    }
-}
-
-/// Returns the directory of a shard's WAL.
-pub fn wal_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
-    data_dir.join(format!("shard-{:04}", shard.get()))
+    DataDir::file_name(STEM, shard)
 }
 
 /// Treats a short write of the new two-page file as lack of space, and adds advice to the error.
@@ -377,7 +368,7 @@ mod tests {
 
     /// Loads the identity, ignoring its place.
     fn load(world: &World) -> Result<Option<Found>, Error> {
-        let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), Path::new(DIR))?;
+        let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR))?;
         Ok(loaded.map(|Loaded { mut found, place }| {
             assert_eq!(found.identity.place, Some(place), "it names its own place");
             found.identity.place = sample().place;
@@ -388,7 +379,7 @@ mod tests {
     fn stored(seed: u64, identity: &Identity) -> World {
         let world = World::new(seed);
         world.make_directory(NODE, DIR);
-        identity.clone().store(&mut Foreground::new(&mut world.node(NODE)), Path::new(DIR)).unwrap();
+        identity.clone().store(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR)).unwrap();
         world
     }
 
@@ -420,7 +411,7 @@ mod tests {
             for number in 0..8 {
                 let world = stored(1, &sample());
                 world.fail_at(NODE, number, fault);
-                let stored = other().store(&mut Foreground::new(&mut world.node(NODE)), Path::new(DIR));
+                let stored = other().store(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR));
                 let Err(Error::Io(error)) = stored else { continue };
                 if error.to_string().contains("Make room on that file system") {
                     assert_eq!(error.kind, IoErrorKind::NoSpace);
@@ -437,7 +428,7 @@ mod tests {
     fn a_file_is_replaced_as_a_whole() {
         let again = |world: &World| {
             let mut io = world.node(NODE);
-            other().store(&mut Foreground::new(&mut io), Path::new(DIR))
+            other().store(&mut Foreground::new(&mut io), &DataDir::new(DIR))
         };
         let operations = {
             let world = stored(1, &sample());

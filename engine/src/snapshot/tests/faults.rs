@@ -89,7 +89,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                 }
                 Err(RequestError::Unavailable { why, .. }) => {
                     refused += 1;
-                    let dir = files::dir(Path::new(DIR), P).display().to_string();
+                    let dir = DataDir::new(DIR).snapshots(P).display().to_string();
                     let named = why.contains(&dir) || why.contains(DIR);
                     assert!(why.contains("no snapshot of partition 0 was taken") && named, "{what}: {why}");
                     assert_eq!((life.covered(), life.low_water()), (covered, low), "{what}");
@@ -148,7 +148,7 @@ fn a_disk_without_room_for_a_snapshot() {
     match answer {
         Err(RequestError::Unavailable { why, .. }) => {
             assert!(why.contains("no space") || why.contains("No space"), "{why}");
-            assert!(why.contains(&files::dir(Path::new(DIR), P).display().to_string()), "{why}");
+            assert!(why.contains(&DataDir::new(DIR).snapshots(P).display().to_string()), "{why}");
         }
         other => panic!("{other:?}"),
     }

@@ -108,7 +108,7 @@ impl Subject {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
         let mut logs: BTreeMap<u64, BTreeMap<Index, Kept<T>>> = BTreeMap::new();
         for shard in (0..cluster.shards()).map(ShardId) {
-            let dir = tidelog::internal::wal_dir(&cluster.data_dir(node), shard);
+            let dir = tidelog::internal::DataDir::new(cluster.data_dir(node)).wal(shard);
             let report = inspect::walk(&mut *io, &dir, inspect::InspectOptions::default(), &mut |item| {
                 let Item::Record { header, payload, .. } = item else { return };
                 let Some(number) = self.number_of(header.partition) else { return };

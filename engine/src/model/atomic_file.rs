@@ -1,0 +1,193 @@
+//! A file that gets its name only when it is whole and durable.
+//!
+//! The file is written under a temporary name, synced, and optionally read back. Then it is renamed, and its directory is
+//! synced. After a crash, the name has the old content or the new one. After [`FileStep::Done`] it has the new one.
+//!
+//! The owner runs the operations, one at a time and at its own pace, and writes and verifies the content. After an error it
+//! must only close or discard the file: a failed sync is never repeated.
+
+use std::path::{Path, PathBuf};
+use tidelog_io::{FileId, IoError, IoErrorKind, Op, OpenMode, Output};
+
+/// One attempt to create or replace a file.
+#[derive(Debug)]
+pub(crate) struct AtomicFile {
+    path: PathBuf,
+    temporary: PathBuf,
+    file: Option<FileId>,
+    /// The length of a file that is to be read back.
+    read_back_bytes: Option<u64>,
+    stage: FileStage,
+}
+
+/// The next action of the owner.
+pub(crate) enum FileStep {
+    /// Run the operation, and pass its result to [`AtomicFile::complete`].
+    Run(Op),
+    /// Write the content, and then call [`AtomicFile::commit`].
+    Write(FileId),
+    /// Read and verify the content, and then call [`AtomicFile::verified`].
+    ReadBack(FileId),
+    /// The content and the name are durable.
+    Done,
+}
+
+/// The state in which the owner's writes have left the content.
+pub(crate) enum Content {
+    Unsynced,
+    /// Each write was an [`Op::WriteDurable`].
+    Durable,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FileStage {
+    /// Removes the temporary file, which a killed process may have left.
+    Clear,
+    Open(OpenMode),
+    Write,
+    Sync,
+    Close,
+    Reopen,
+    ReadBack,
+    CloseAgain,
+    Rename,
+    SyncDir,
+    Done,
+}
+
+impl AtomicFile {
+    /// Begins a file whose temporary name ends in `.tmp`.
+    pub(crate) fn new(path: PathBuf) -> AtomicFile {
+        AtomicFile::with_temporary(path.with_added_extension("tmp"), path)
+    }
+
+    /// Begins a file with another temporary name in the same directory.
+    pub(crate) fn with_temporary(temporary: PathBuf, path: PathBuf) -> AtomicFile {
+        AtomicFile { path, temporary, file: None, read_back_bytes: None, stage: FileStage::Clear }
+    }
+
+    /// Continues the temporary file of an earlier attempt.
+    pub(crate) fn resumed(self) -> AtomicFile {
+        AtomicFile { stage: FileStage::Open(OpenMode::ReadWrite), ..self }
+    }
+
+    pub(crate) fn step(&self) -> FileStep {
+        let file = || self.file.expect("a file that was given up is not continued");
+        FileStep::Run(match self.stage {
+            FileStage::Clear => Op::Remove { path: self.temporary.clone() },
+            FileStage::Open(mode) => Op::Open { path: self.temporary.clone(), mode },
+            FileStage::Write => return FileStep::Write(file()),
+            FileStage::Sync => Op::Sync { file: file() },
+            FileStage::Close | FileStage::CloseAgain => Op::CloseFile { file: file() },
+            FileStage::Reopen => Op::Open { path: self.temporary.clone(), mode: OpenMode::Read },
+            FileStage::ReadBack => return FileStep::ReadBack(file()),
+            FileStage::Rename => Op::Rename { from: self.temporary.clone(), to: self.path.clone() },
+            FileStage::SyncDir => {
+                Op::SyncDir { path: self.path.parent().unwrap_or(Path::new(".")).to_owned() }
+            }
+            FileStage::Done => return FileStep::Done,
+        })
+    }
+
+    /// Handles the result of an operation, and hands it back. The owner's writes and reads change nothing.
+    pub(crate) fn complete(&mut self, result: Result<Output, IoError>) -> Result<Output, IoError> {
+        if matches!(self.stage, FileStage::Close | FileStage::CloseAgain) {
+            self.file = None;
+        }
+        let output = match result {
+            Err(error) if self.stage == FileStage::Clear && error.kind == IoErrorKind::NotFound => {
+                Output::Done
+            }
+            result => result?,
+        };
+        if let Output::Opened { file, bytes } = output {
+            self.file = Some(file);
+            if let Some(written) = self.read_back_bytes.filter(|written| *written != bytes) {
+                return Err(IoError {
+                    kind: IoErrorKind::Other,
+                    operation: "open",
+                    subject: self.temporary.display().to_string(),
+                    message: format!("{bytes} bytes are there, {written} were written"),
+                });
+            }
+        }
+        self.stage = match self.stage {
+            FileStage::Clear => FileStage::Open(OpenMode::Create),
+            FileStage::Open(_) | FileStage::Write => FileStage::Write,
+            FileStage::Sync => FileStage::Close,
+            FileStage::Close if self.read_back_bytes.is_some() => FileStage::Reopen,
+            FileStage::Reopen | FileStage::ReadBack => FileStage::ReadBack,
+            FileStage::Close | FileStage::CloseAgain => FileStage::Rename,
+            FileStage::Rename => FileStage::SyncDir,
+            FileStage::SyncDir | FileStage::Done => FileStage::Done,
+        };
+        Ok(output)
+    }
+
+    /// Ends the writing, after the last write has succeeded. With a length, the file is read back before it gets its name.
+    pub(crate) fn commit(&mut self, content: Content, read_back_bytes: Option<u64>) {
+        assert_eq!(self.stage, FileStage::Write, "only a file that is being written is committed");
+        self.read_back_bytes = read_back_bytes;
+        self.stage = match content {
+            Content::Unsynced => FileStage::Sync,
+            Content::Durable => FileStage::Close,
+        };
+    }
+
+    /// Ends the reading back.
+    pub(crate) fn verified(&mut self) {
+        assert_eq!(self.stage, FileStage::ReadBack, "only a file that is read back is verified");
+        self.stage = FileStage::CloseAgain;
+    }
+
+    /// Gives the attempt up. Returns the operation that closes the temporary file, if it is open.
+    pub(crate) fn close(&mut self) -> Option<Op> {
+        self.file.take().map(|file| Op::CloseFile { file })
+    }
+
+    /// Gives the attempt up. Returns the operations that close and remove the temporary file.
+    pub(crate) fn discard(&mut self) -> impl Iterator<Item = Op> + use<> {
+        self.close().into_iter().chain([Op::Remove { path: self.temporary.clone() }])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the operations of an attempt on a file of 8 bytes. The one that is called `failing` fails.
+    fn trace(mut file: AtomicFile, read_back_bytes: Option<u64>, failing: &str) -> String {
+        let name = |op: &Op| format!("{op:?}").split(' ').next().unwrap().to_owned();
+        let mut names = Vec::new();
+        loop {
+            match file.step() {
+                FileStep::Run(op) => {
+                    names.push(name(&op));
+                    let (kind, (subject, message)) = (IoErrorKind::NotFound, Default::default());
+                    let result = match op {
+                        _ if name(&op) == failing => Err(IoError { kind, operation: "", subject, message }),
+                        Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 8 }),
+                        _ => Ok(Output::Done),
+                    };
+                    if file.complete(result).is_err() {
+                        names.extend(file.discard().map(|op| name(&op)));
+                        return names.join(" ");
+                    }
+                }
+                FileStep::Write(_) => file.commit(Content::Unsynced, read_back_bytes),
+                FileStep::ReadBack(_) => file.verified(),
+                FileStep::Done => return names.join(" "),
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_whole_and_durable_file_is_renamed() {
+        let new = || AtomicFile::new("/data/a".into());
+        assert_eq!(trace(new(), None, "Remove"), "Remove Open Sync CloseFile Rename SyncDir");
+        assert_eq!(trace(new().resumed(), Some(8), ""), "Open Sync CloseFile Open CloseFile Rename SyncDir");
+        assert_eq!(trace(new(), Some(9), ""), "Remove Open Sync CloseFile Open CloseFile Remove");
+        assert_eq!(trace(new(), None, "Sync"), "Remove Open Sync CloseFile Remove");
+        assert_eq!(trace(new(), None, "CloseFile"), "Remove Open Sync CloseFile Remove");
+    }
+}
