@@ -4,8 +4,8 @@ use super::MachineFactory;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
+use crate::replica::Machine;
 use crate::replica::core_machine::CoreMachine;
-use crate::replica::{Machine, snapshot_files};
 use crate::services::ApplyThreads;
 use std::collections::BTreeMap;
 use tidelog_metadata::Core;
@@ -27,10 +27,10 @@ impl Machines {
     /// Makes the state machine of a partition, if it has one.
     pub(super) fn make(&mut self, options: &Options, cluster: u32, name: &PartitionName) -> Option<Machine> {
         let machine: Box<dyn StateMachine> = match name.id {
-            PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault)),
+            PartitionId::CORE => Box::new(CoreMachine::new(Core::default(), options.core_fault())),
             _ => (self.factory)(name)?,
         };
-        let dir = snapshot_files::dir(&options.data_dir, name.id);
+        let dir = options.data_dir.snapshots(name.id);
         Some(Machine::new(machine, self.threads.lane(name.id), (cluster, name.id), dir))
     }
 

@@ -104,7 +104,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Observation, Replica};
-use tidelog_io::{Completion, Io, IoClass, IoTag, Op, Output, Wait};
+use tidelog_io::{Completion, Io, IoClass, IoTag, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs, ShardId, filled};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
@@ -185,7 +185,7 @@ impl Shard {
         machines: MachineFactory,
     ) -> Shard {
         let clock = io.clock();
-        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max);
+        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
@@ -759,7 +759,7 @@ impl Shard {
         let (now, wal) = (self.clock.now, self.state.open().map(|open| &open.wal));
         let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
         if self.space.begin_query(now, is_short) {
-            io.submit(IoTag::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
+            io.submit(IoTag::engine(SPACE_QUERY), self.options.data_dir.free_space());
             self.state.open_mut().into_iter().for_each(|open| open.wal.check_segment(io));
         }
         if let Some(OpenWal { wal, .. }) = self.state.open()
