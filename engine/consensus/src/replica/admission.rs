@@ -339,10 +339,9 @@ impl Replica {
 }
 
 #[cfg(test)]
-mod session_tests;
-
-#[cfg(test)]
 pub(super) mod tests {
+    mod sessions;
+
     use super::*;
     use crate::config::Config;
     use crate::effects::ReadOutcome;

@@ -218,6 +218,8 @@ async fn seal(desk: &Desk, partition: &Partition) {
     })
     .await;
     desk.did(Deed::Sealed);
+    // Few other appends would meet the seal before the log is deleted.
+    writer::append(desk, partition).await;
 }
 
 /// Sets or deletes a cursor. Half of the cursors expire.

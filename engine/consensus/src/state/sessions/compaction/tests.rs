@@ -70,8 +70,11 @@ fn the_fullest_table_has_exactly_the_bytes_of_the_bound() {
         }
     }
     let sessions = Vec::from_iter(last.into_iter().chain((1..SESSIONS_MAX).map(|_| table.open(0, None))));
-    table.append(&sessions, 8);
     for token in 1..=FENCES_MAX as u64 {
+        // A running table keeps the history of its newest entries, so appends and fences are both among those.
+        if token == FENCES_MAX as u64 - 8 {
+            table.append(&sessions, 8);
+        }
         let fence = Some(Fence { resource: ResourceId::named(token.into()), token });
         table.push(|index| EntryMeta { fence, ..entry(index, RecordKind::Data) });
     }

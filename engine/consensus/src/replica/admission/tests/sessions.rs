@@ -1,10 +1,6 @@
 //! Producers that come and go: closing, eviction and take-overs, at a single voter.
 
-use super::tests::config;
 use super::*;
-use crate::state::restored::Restored;
-use crate::state::sessions::SESSIONS_MAX;
-use tidelog_types::{BatchHead, EntryMeta, Monotonic, Sequence, WallMs};
 
 const HOUR_MS: u64 = 3_600_000;
 const MAX: u128 = SESSIONS_MAX as u128;
