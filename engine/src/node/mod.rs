@@ -147,6 +147,11 @@ impl Node {
         &self.shard
     }
 
+    #[cfg(test)]
+    pub(crate) fn shard_mut(&mut self) -> &mut Shard {
+        &mut self.shard
+    }
+
     /// See [`Shard::end_machines`].
     pub(crate) fn end_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.shard.end_machines(io)

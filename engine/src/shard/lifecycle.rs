@@ -229,6 +229,15 @@ impl Shard {
         for completion in others {
             self.complete(io, completion);
         }
+        self.drop_failed_wal(io);
+    }
+
+    /// Fails the shard if its WAL has reported an error. No input may reach the replicas between the two.
+    #[inline]
+    pub(super) fn drop_failed_wal(&mut self, io: &mut dyn Io) {
+        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
+            self.fail(io, &why);
+        }
     }
 
     /// Handles the completions that arrived during such a wait, except those that concern a WAL.

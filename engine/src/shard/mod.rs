@@ -521,9 +521,7 @@ impl Shard {
         self.steady.tick(io, || newest_timestamp(self.state.open()));
         self.watch_disk();
         self.heed_failed_machine()?;
-        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
-            self.fail(io, &why);
-        }
+        self.drop_failed_wal(io);
         self.drain(io)?;
         self.watch_space(io);
         Ok(())

@@ -84,6 +84,25 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     }
 }
 
+/// Regression: a write failed while a state machine was opened, and the replicas took inputs for another turn.
+#[test]
+fn a_write_that_fails_during_a_wait_ends_the_wal_at_once() {
+    let world = World::new(1);
+    let mut life = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    life.run_for(Duration::from_secs(5)).unwrap();
+    world.fail_next(1, DiskFault::WriteError);
+    let _append = life.inbox.request(append_of(Bytes::from_static(b"one")));
+    life.wait = Wait::No;
+    life.turn().unwrap();
+    let (mut others, until) = (Vec::new(), life.io.clock().now.after(Duration::from_millis(100)));
+    while life.io.clock().now < until {
+        life.io.poll(Wait::Until(until), &mut others);
+    }
+    assert!(life.node.shard().wal().is_some());
+    life.node.shard_mut().take_back(&mut life.io, others);
+    assert!(life.node.shard().wal().is_none());
+}
+
 /// Regression: a node wrote more than twice its payload, because freed segments were deleted and new ones zero-filled.
 #[test]
 fn a_node_in_steady_state_writes_little_more_than_its_payload() {
