@@ -113,8 +113,9 @@ fn records_that_the_log_has_lost_do_not_enter_a_later_backup() {
     place.restore(&mut old, Selection { until, ..only("default", "cut") }).unwrap();
     let cut = old.run(old.client().cluster().open_log("cut")).unwrap();
     append(&mut old, &cut.partition(0), 3, 20);
+    let original = old.run(old.client().cluster().open_log("default")).unwrap();
     for (path, content) in place.files() {
-        place.set(&path.replace(&log.id().to_string(), &cut.id().to_string()), Some(content));
+        place.set(&path.replace(&original.id().to_string(), &cut.id().to_string()), Some(content));
     }
     place.back_up(&mut old);
     place.restore(&mut old, only("cut", "copy")).unwrap();
