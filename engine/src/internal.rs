@@ -7,7 +7,7 @@ pub use crate::mailbox::inbox::Commands;
 pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
-pub use crate::node::data_dir::MAP_VERSION;
+pub use crate::node::directory_checks::MAP_VERSION;
 pub use crate::shard::{Shard, Turn};
 pub use tidelog_protocol as request;
 
@@ -23,7 +23,7 @@ pub mod adoption {
 
 /// The data directory.
 pub mod directory {
-    pub use crate::node::data_dir::*;
+    pub use crate::node::directory_checks::*;
 }
 
 /// The engine on the caller's transport, and handles of a node that the caller drives itself.

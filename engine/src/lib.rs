@@ -52,7 +52,7 @@ pub use mailbox::marks::{Leadership, Marks};
 pub use model::error::{Error as EngineError, RecoveryReason};
 pub use model::partition_name::PartitionName;
 pub use model::state_machine::{self, StateMachine};
-pub use node::data_dir::init;
+pub use node::directory_checks::init;
 pub use runtime::{Ready, Shard, UnstartedShard, io_plan};
 pub use shard::MachineFactory;
 #[doc(inline)]

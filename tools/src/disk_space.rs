@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 use tidelog::config::unit::size_text;
 use tidelog::internal::Options;
-use tidelog::internal::space::{Need, about};
+use tidelog::internal::space::{SpaceRequirement, about};
 use tidelog_io::{IoError, Space};
 
 /// The findings, as they are shown and reported.
@@ -36,7 +36,7 @@ impl DiskSpace {
         let dir = &config.node.data_dir;
         let directory = nearest(dir);
         let space: Space = tidelog_io::space(directory)?;
-        let need = Need::of_node(&Options::from(config));
+        let need = SpaceRequirement::of_node(&Options::from(config));
         let taken = bytes_of(wal_files(dir));
         Ok(DiskSpace {
             directory: directory.to_owned(),

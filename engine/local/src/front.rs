@@ -85,7 +85,7 @@ pub(crate) struct DiskRead {
 
 /// The entries of a read, or the promise of them.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum Lookup {
     Now(Vec<Bytes>),
     Later(oneshot::Receiver<Entries>),
 }
@@ -243,11 +243,11 @@ impl Front {
     }
 
     /// Begins a read. Its entries are fixed here: no later write changes them.
-    pub(crate) fn read(&self, id: u64, range: Range<u64>, bytes_max: usize) -> Result<Found, Error> {
+    pub(crate) fn read(&self, id: u64, range: Range<u64>, bytes_max: usize) -> Result<Lookup, Error> {
         let mut guard = self.lock_open()?;
         let state = &mut *guard;
         let Some(group) = state.table.group(id).filter(|_| !range.is_empty()) else {
-            return Ok(Found::Now(Vec::new()));
+            return Ok(Lookup::Now(Vec::new()));
         };
         if range.start < group.bounds().start {
             return Err(Error::Purged { group: id, first: group.bounds().start });
@@ -263,7 +263,7 @@ impl Front {
             }
         }
         if extents.is_empty() {
-            return Ok(Found::Now(found.entries));
+            return Ok(Lookup::Now(found.entries));
         }
         if state.reads >= READS_MAX {
             return Err(Error::TooManyReads);
@@ -280,7 +280,7 @@ impl Front {
         });
         drop(guard);
         self.bell.wake();
-        Ok(Found::Later(later))
+        Ok(Lookup::Later(later))
     }
 
     /// Refuses further calls. The log's thread ends when it has done its work.

@@ -1,7 +1,7 @@
 //! The handle of a log, its thread, and the futures of its calls.
 
 use crate::driver::Driver;
-use crate::front::{Found, Front, Waiter};
+use crate::front::{Front, Lookup, Waiter};
 use crate::{Batch, Error, Options, identity};
 use bytes::Bytes;
 use std::ops::Range;
@@ -261,7 +261,7 @@ impl Future for Durable {
 #[must_use = "the entries are the result of this future"]
 pub struct Reading {
     front: Arc<Front>,
-    found: Result<Found, Error>,
+    found: Result<Lookup, Error>,
 }
 
 impl Reading {
@@ -281,8 +281,8 @@ impl Future for Reading {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Reading { front, found } = self.get_mut();
         Poll::Ready(match found {
-            Ok(Found::Now(entries)) => Ok(std::mem::take(entries)),
-            Ok(Found::Later(answer)) => {
+            Ok(Lookup::Now(entries)) => Ok(std::mem::take(entries)),
+            Ok(Lookup::Later(answer)) => {
                 ready!(Pin::new(answer).poll(cx)).unwrap_or_else(|_| Err(front.end_reason()))
             }
             Err(error) => Err(error.clone()),

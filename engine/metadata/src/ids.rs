@@ -21,7 +21,7 @@ const DRAWN: u64 = 1 << 47;
 
 /// The judgement of one state of the core about a partition's id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Fate {
+pub enum PartitionLifecycle {
     /// The partition exists. Its deletion may have begun.
     Live,
     /// The partition was deleted. Its replicas are to be dropped.
@@ -163,12 +163,12 @@ impl IdSource {
     }
 
     /// Judges an id that no live partition has.
-    pub(crate) fn fate_of_absent(&self, PartitionId(id): PartitionId) -> Fate {
+    pub(crate) fn fate_of_absent(&self, PartitionId(id): PartitionId) -> PartitionLifecycle {
         let range = self.issued.get(self.issued.partition_point(|(_, end)| *end <= id));
         match range {
-            Some((first, _)) if *first <= id => Fate::Deleted,
-            _ if id >= self.next => Fate::Unknown,
-            _ => Fate::Orphan,
+            Some((first, _)) if *first <= id => PartitionLifecycle::Deleted,
+            _ if id >= self.next => PartitionLifecycle::Unknown,
+            _ => PartitionLifecycle::Orphan,
         }
     }
 }

@@ -63,7 +63,7 @@ pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use history::Change;
-pub use ids::{Fate, PartitionIds};
+pub use ids::{PartitionIds, PartitionLifecycle};
 pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, share_of};
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leases::{
@@ -82,7 +82,7 @@ pub use register::{Register, Registered, Stated, Statement};
 pub use ring::Ring;
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;
-pub use table::{Eras, Held};
+pub use table::{Eras, PartitionEntry};
 pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
 
 use keys::Keys;

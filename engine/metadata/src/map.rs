@@ -13,14 +13,14 @@ use crate::access::Access;
 use crate::catalog::{Catalog, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
-use crate::ids::{Fate, IdSource, PartitionIds};
+use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
 use crate::machines::{MachineReport, Machines};
 use crate::order::{Order, Reason};
 use crate::pages::Pages;
 use crate::plan::Planned;
 use crate::query::NodeView;
 use crate::register::{Register, Registered, Stated, Statement};
-use crate::table::{Held, Table};
+use crate::table::{PartitionEntry, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
@@ -150,7 +150,12 @@ impl Map {
         for voters in placement {
             let initial = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
             let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
-            let held = Held { replicas, reported, pending: false, ..Held::new(LogId(0), count, 0, initial) };
+            let held = PartitionEntry {
+                replicas,
+                reported,
+                pending: false,
+                ..PartitionEntry::new(LogId(0), count, 0, initial)
+            };
             table.insert(PartitionId(count.into()), held);
             count += 1;
         }
@@ -168,12 +173,16 @@ impl Map {
     }
 
     /// The partitions and the logs, for a snapshot.
-    pub(crate) fn pages(&self) -> (&Pages<Held, PartitionId>, &Pages<LogInfo, LogId>) {
+    pub(crate) fn pages(&self) -> (&Pages<PartitionEntry, PartitionId>, &Pages<LogInfo, LogId>) {
         (self.table.pages(), self.catalog.pages())
     }
 
     /// Takes the partitions and the logs of a snapshot.
-    pub(crate) fn restore(&mut self, partitions: Pages<Held, PartitionId>, logs: Pages<LogInfo, LogId>) {
+    pub(crate) fn restore(
+        &mut self,
+        partitions: Pages<PartitionEntry, PartitionId>,
+        logs: Pages<LogInfo, LogId>,
+    ) {
         self.table = Table::of(partitions);
         self.catalog.restore(logs);
     }
@@ -185,7 +194,10 @@ impl Map {
         for view in &told.partitions {
             let (members, reported, replicas) = (plain(&view.members), view.reported, view.replicas);
             let machines = view.machines.clone();
-            table.insert(view.partition, Held { members, reported, replicas, machines, ..Held::default() });
+            table.insert(
+                view.partition,
+                PartitionEntry { members, reported, replicas, machines, ..PartitionEntry::default() },
+            );
         }
         let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
         let marks = |view: &NodeView| {
@@ -251,17 +263,17 @@ impl Map {
     }
 
     /// Returns a partition's entry, or `None` if there is no such partition.
-    pub fn held(&self, partition: PartitionId) -> Option<&Held> {
+    pub fn held(&self, partition: PartitionId) -> Option<&PartitionEntry> {
         self.table.pages().get(&partition)
     }
 
     /// All partitions, in order.
-    pub fn all(&self) -> impl Iterator<Item = (PartitionId, &Held)> {
+    pub fn all(&self) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
         self.from(PartitionId(0))
     }
 
     /// The partitions from this id on, in order.
-    pub fn from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &Held)> {
+    pub fn from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
         self.table.pages().starting_at(&first).map(|(partition, held)| (*partition, held))
     }
 
@@ -272,9 +284,9 @@ impl Map {
     }
 
     /// Judges a partition's id.
-    pub fn fate(&self, partition: PartitionId) -> Fate {
+    pub fn fate(&self, partition: PartitionId) -> PartitionLifecycle {
         match partition == PartitionId::CORE || self.held(partition).is_some() {
-            true => Fate::Live,
+            true => PartitionLifecycle::Live,
             false => self.ids.fate_of_absent(partition),
         }
     }

@@ -29,7 +29,7 @@
 use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
 use crate::ring::Ring;
-use crate::table::Held;
+use crate::table::PartitionEntry;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{NodeId, PartitionId, Position};
@@ -155,7 +155,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the partitions whose members are reported and not changing.
-    fn settled(&self) -> impl Iterator<Item = (PartitionId, &'a Held)> + use<'a> {
+    fn settled(&self) -> impl Iterator<Item = (PartitionId, &'a PartitionEntry)> + use<'a> {
         let map = self.map;
         map.all().filter(move |(partition, held)| held.reported && map.order(*partition).is_none())
     }
@@ -282,7 +282,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether an order would not have been given with the present knowledge of plain nodes.
-    fn wastes_copy(&self, held: &Held, order: &Order) -> bool {
+    fn wastes_copy(&self, held: &PartitionEntry, order: &Order) -> bool {
         let (machines, (come, go)) = (&held.machines, order.moved());
         let Some(&from) = go.first().filter(|_| !machines.plain.is_empty()) else { return false };
         let is_loss = |to: &NodeId| machines.is_loss(from, *to);
@@ -333,7 +333,7 @@ impl<'a> Planner<'a> {
 
     /// Removes a voter beyond a lowered number of replicas: the least fit one, then the one whose zone the partition needs
     /// least, then the one on the most loaded node. Returns false if there is none to remove.
-    fn shrink(&mut self, partition: PartitionId, held: &Held) -> bool {
+    fn shrink(&mut self, partition: PartitionId, held: &PartitionEntry) -> bool {
         let (map, now) = (self.map, &held.members);
         if !held.shrinks || !held.has_spare_voters() || map.is_frozen() {
             return false;
@@ -357,14 +357,14 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether a drained node gives up its replica of a partition even if no other node takes it.
-    fn may_drop(&self, node: NodeId, held: &Held) -> bool {
+    fn may_drop(&self, node: NodeId, held: &PartitionEntry) -> bool {
         let forced = self.map.marks(node).is_some_and(|marks| marks.forced);
         let has_other_copy = |other: &NodeId| *other != node && !held.machines.is_plain(*other);
         held.can_spare(node) || forced && held.members.voters.iter().any(has_other_copy)
     }
 
     /// Plans to replace a lost data directory by its node's new one. Returns false if there is none to replace.
-    fn renew(&mut self, partition: PartitionId, held: &Held) -> bool {
+    fn renew(&mut self, partition: PartitionId, held: &PartitionEntry) -> bool {
         let now = &held.members;
         let stays = |node: NodeId| {
             !self.map.is_drained(node)
@@ -385,7 +385,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds a replica that a partition lacks. False if it lacks none, or no node can take it now.
-    fn add_missing(&mut self, partition: PartitionId, held: &Held) -> bool {
+    fn add_missing(&mut self, partition: PartitionId, held: &PartitionEntry) -> bool {
         let now = &held.members;
         if !held.lacks_voters() || self.map.is_frozen() {
             return false;
@@ -399,7 +399,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Moves a replica off a drained node.
-    fn drain(&mut self, partition: PartitionId, held: &Held) {
+    fn drain(&mut self, partition: PartitionId, held: &PartitionEntry) {
         let now = &held.members;
         let leavers = now.voters.iter().copied().filter(|node| self.map.is_drained(*node));
         // Prefer a voter that can go without a replacement, then the one whose zone the partition needs least.
@@ -422,12 +422,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the settled partitions that are not in this plan yet.
-    fn free(&self) -> Vec<(PartitionId, &'a Held)> {
+    fn free(&self) -> Vec<(PartitionId, &'a PartitionEntry)> {
         self.settled().filter(|(partition, _)| !self.voters.contains_key(partition)).collect()
     }
 
     /// Returns the free partitions that have all their replicas and are not pending.
-    fn complete(&self) -> Vec<(PartitionId, &'a Held)> {
+    fn complete(&self) -> Vec<(PartitionId, &'a PartitionEntry)> {
         let mut free = self.free();
         free.retain(|(_, held)| !held.lacks_voters() && !held.pending);
         free
@@ -485,7 +485,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the next move that balances the loads: the partition, its source and its destination.
-    fn unlevel(&self, free: &[(PartitionId, &Held)]) -> Option<(PartitionId, NodeId, NodeId)> {
+    fn unlevel(&self, free: &[(PartitionId, &PartitionEntry)]) -> Option<(PartitionId, NodeId, NodeId)> {
         let load = |node: &NodeId| self.loads.get(node).copied().unwrap_or(0);
         let mut nodes: Vec<NodeId> = self.open.iter().copied().filter(|node| self.has_time(*node)).collect();
         nodes.sort_by_key(|node| (load(node), *node));
@@ -494,7 +494,7 @@ impl<'a> Planner<'a> {
                 if self.absent.contains(to) {
                     continue;
                 }
-                let moves = |(partition, held): &&(PartitionId, &Held)| {
+                let moves = |(partition, held): &&(PartitionId, &PartitionEntry)| {
                     let voters = &held.members.voters;
                     voters.contains(from)
                         && !voters.contains(to)
@@ -502,7 +502,7 @@ impl<'a> Planner<'a> {
                         && self.has_room(*partition, *to)
                         && self.zone_pairs(*partition, Some(*from), Some(*to)) <= self.map.zone_pairs(voters)
                 };
-                let rank = |(partition, _): &&(PartitionId, &Held)| {
+                let rank = |(partition, _): &&(PartitionId, &PartitionEntry)| {
                     self.ring.preference(*partition).position(|node| node == *to).unwrap_or(usize::MAX)
                 };
                 if let Some((partition, _)) = free.iter().filter(moves).take(CHOICE).min_by_key(rank) {

@@ -5,7 +5,7 @@ use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
 use crate::groups::Task;
 use crate::history::{self, Change};
-use crate::ids::Fate;
+use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::machines::Machines;
@@ -153,7 +153,7 @@ pub enum Answer {
         more: bool,
     },
     /// The fates of partitions, in the order of the query.
-    Fates(Vec<Fate>),
+    Fates(Vec<PartitionLifecycle>),
     /// Some accounts.
     Accounts {
         /// The accounts, in the order of their ids.

@@ -3,7 +3,7 @@
 use crate::map::Map;
 use crate::order::Reason;
 use crate::plan::Site;
-use crate::table::Held;
+use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -31,7 +31,7 @@ pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (Par
     let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
     let open: Vec<NodeId> =
         sites.keys().copied().filter(|node| is_up(*node) && !map.is_drained(*node)).collect();
-    let stall_of = |partition, held: &Held| {
+    let stall_of = |partition, held: &PartitionEntry| {
         let now = &held.members;
         if let Some(order) = map.order(partition) {
             return match order.reason {

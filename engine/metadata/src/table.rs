@@ -10,7 +10,7 @@ use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId};
 
 /// The map's entry for a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Held {
+pub struct PartitionEntry {
     /// Its log.
     pub log: LogId,
     /// Its number in that log.
@@ -59,13 +59,18 @@ impl Eras {
     }
 }
 
-impl Held {
+impl PartitionEntry {
     /// Returns the entry of a new partition.
-    pub(crate) fn new(log: LogId, number: u32, since: u64, initial: Vec<(NodeId, Incarnation)>) -> Held {
+    pub(crate) fn new(
+        log: LogId,
+        number: u32,
+        since: u64,
+        initial: Vec<(NodeId, Incarnation)>,
+    ) -> PartitionEntry {
         let tag = |node| initial.iter().find(|(of, _)| *of == node).map_or(0, |(_, it)| tag_of(*it));
         let members = Members::new(initial.iter().map(|(node, _)| *node).collect(), Vec::new(), tag);
         let replicas = u32::try_from(initial.len()).unwrap_or(u32::MAX);
-        Held {
+        PartitionEntry {
             log,
             number,
             since,
@@ -136,7 +141,7 @@ pub(crate) struct Load {
 /// The live partitions. Copies share what has not changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Table {
-    held: Pages<Held, PartitionId>,
+    held: Pages<PartitionEntry, PartitionId>,
     len: usize,
     /// No load is zero.
     loads: BTreeMap<NodeId, Load>,
@@ -144,13 +149,13 @@ pub(crate) struct Table {
 
 impl Table {
     /// Returns the table of a snapshot.
-    pub(crate) fn of(held: Pages<Held, PartitionId>) -> Table {
+    pub(crate) fn of(held: Pages<PartitionEntry, PartitionId>) -> Table {
         let mut loads = BTreeMap::new();
         let len = held.iter().map(|(_, held)| count(&mut loads, held, 1)).count();
         Table { held, len, loads }
     }
 
-    pub(crate) fn pages(&self) -> &Pages<Held, PartitionId> {
+    pub(crate) fn pages(&self) -> &Pages<PartitionEntry, PartitionId> {
         &self.held
     }
 
@@ -163,14 +168,14 @@ impl Table {
     }
 
     /// Adds a partition, or replaces it.
-    pub(crate) fn insert(&mut self, partition: PartitionId, held: Held) {
+    pub(crate) fn insert(&mut self, partition: PartitionId, held: PartitionEntry) {
         self.remove(partition);
         count(&mut self.loads, &held, 1);
         self.held.insert(partition, held);
         self.len += 1;
     }
 
-    pub(crate) fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut Held)) {
+    pub(crate) fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionEntry)) {
         self.held.change(&partition, |held| {
             count(&mut self.loads, held, -1);
             change(held);
@@ -187,7 +192,7 @@ impl Table {
 }
 
 /// Adds a partition to the loads of its members, or takes it out.
-fn count(loads: &mut BTreeMap<NodeId, Load>, held: &Held, step: i32) {
+fn count(loads: &mut BTreeMap<NodeId, Load>, held: &PartitionEntry, step: i32) {
     for node in held.members.all() {
         let load = loads.entry(node).or_default();
         load.replicas = load.replicas.saturating_add_signed(step);

@@ -5,7 +5,7 @@
 
 mod file;
 
-pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name};
+pub use file::{Copy, FileError, Flaw, Found, LoadedIdentity, file_name};
 
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::openings::{OPENINGS_MAX, Opening};

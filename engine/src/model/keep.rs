@@ -11,7 +11,7 @@ pub(crate) const CORE_LOG_BYTES: u64 = 1 << 20;
 
 /// The settings, the same for all partitions of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Keep {
+pub struct RetentionOptions {
     /// Bytes applied after which a state machine is asked for a snapshot, or a state on disk for a flush.
     pub snapshot_every: u64,
     /// Time after which a snapshot is requested, if anything was applied. `None` disables this trigger.
@@ -26,11 +26,13 @@ pub struct Keep {
     pub removed_age: Duration,
 }
 
-impl Keep {
+impl RetentionOptions {
     /// The settings for one partition.
-    pub(crate) fn of(self, partition: PartitionId) -> Keep {
+    pub(crate) fn of(self, partition: PartitionId) -> RetentionOptions {
         match partition {
-            PartitionId::CORE => Keep { follower_bytes: self.follower_bytes.min(CORE_LOG_BYTES), ..self },
+            PartitionId::CORE => {
+                RetentionOptions { follower_bytes: self.follower_bytes.min(CORE_LOG_BYTES), ..self }
+            }
             _ => self,
         }
     }

@@ -80,7 +80,7 @@ pub type Log = (NodeId, ShardId);
 pub type Directory = (Log, Incarnation);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-struct Known {
+struct KnownOpening {
     incarnation: Incarnation,
     epoch: u32,
     name: u64,
@@ -92,7 +92,7 @@ struct Known {
 /// The newest known opening of each peer's WAL.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerOpenings {
-    known: BTreeMap<Log, Known>,
+    known: BTreeMap<Log, KnownOpening>,
 }
 
 impl PeerOpenings {
@@ -102,7 +102,7 @@ impl PeerOpenings {
     /// If the node's directory was rolled back, or the list is out of date.
     pub fn judge(&self, (log, incarnation): Directory, openings: &[Opening]) -> Result<(), Contradiction> {
         let known = self.known.get(&log).filter(|known| known.incarnation == incarnation);
-        let Some(&Known { epoch, name, durable, .. }) = known else { return Ok(()) };
+        let Some(&KnownOpening { epoch, name, durable, .. }) = known else { return Ok(()) };
         let listed = openings.iter().find(|opening| opening.epoch == epoch);
         match listed {
             Some(opening) if opening.name != name => Err(Contradiction::Opening { epoch }),
@@ -122,13 +122,14 @@ impl PeerOpenings {
     /// Records the newest opening of an accepted node. Returns `true` if it is new, so that the file must be written.
     pub fn note(&mut self, (log, incarnation): Directory, openings: &[Opening]) -> bool {
         let Some(&Opening { epoch, name, .. }) = openings.last() else { return false };
-        let same = |known: &Known| (known.incarnation, known.epoch, known.name) == (incarnation, epoch, name);
+        let same =
+            |known: &KnownOpening| (known.incarnation, known.epoch, known.name) == (incarnation, epoch, name);
         if self.known.get(&log).is_some_and(same)
             || self.known.len() >= PEERS_MAX && !self.known.contains_key(&log)
         {
             return false;
         }
-        self.known.insert(log, Known { incarnation, epoch, name, durable: 0 });
+        self.known.insert(log, KnownOpening { incarnation, epoch, name, durable: 0 });
         true
     }
 
@@ -146,7 +147,7 @@ impl PeerOpenings {
 
     /// Decodes the file. Returns `None` if it is damaged or has an unknown version.
     pub fn decode(file: &[u8]) -> Option<PeerOpenings> {
-        let known: BTreeMap<Log, Known> = FORMAT.decode(file).ok()?;
+        let known: BTreeMap<Log, KnownOpening> = FORMAT.decode(file).ok()?;
         (known.len() <= PEERS_MAX).then_some(PeerOpenings { known })
     }
 }

@@ -3,7 +3,7 @@
 use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::keep::Keep;
+use crate::model::keep::RetentionOptions;
 use crate::model::router;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -126,7 +126,7 @@ pub struct Options {
     #[cfg(feature = "testing")]
     pub core_fault: Option<fn(&[u8])>,
     /// The snapshot and retention settings.
-    pub keep: Keep,
+    pub keep: RetentionOptions,
 }
 
 /// The minimum share of a memory limit for one shard. A batch or a message must fit into it.
@@ -295,7 +295,7 @@ impl From<&Config> for Options {
             core_fault: None,
             #[cfg(feature = "testing")]
             call_delay_max: Duration::ZERO,
-            keep: Keep {
+            keep: RetentionOptions {
                 snapshot_every: config.snapshot.every,
                 snapshot_interval: some(config.snapshot.interval),
                 follower_bytes: retention.follower_bytes,

@@ -7,7 +7,7 @@ use tidelog_io::Space;
 
 /// The space that a node needs on its data directory's file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Need {
+pub struct SpaceRequirement {
     /// The minimum: the current segment, the next one, and those reserved for votes on a full disk. With less, the node
     /// fills at most its first segment.
     pub least_bytes: u64,
@@ -18,12 +18,12 @@ pub struct Need {
     segment_bytes: u64,
 }
 
-impl Need {
+impl SpaceRequirement {
     /// Returns the need of all shards of a node with these settings.
-    pub fn of_node(options: &Options) -> Need {
+    pub fn of_node(options: &Options) -> SpaceRequirement {
         let shards = u64::from(options.shards.max(1));
-        let one = Need::of(&Options { shards: 1, ..options.clone() });
-        Need {
+        let one = SpaceRequirement::of(&Options { shards: 1, ..options.clone() });
+        SpaceRequirement {
             least_bytes: one.least_bytes * shards,
             segment_bytes: one.segment_bytes * shards,
             kept_bytes: one.kept_bytes,
@@ -31,10 +31,10 @@ impl Need {
     }
 
     /// Returns the need of one shard with these settings.
-    pub fn of(options: &Options) -> Need {
+    pub fn of(options: &Options) -> SpaceRequirement {
         let least_bytes = tidelog_wal::Options::least_bytes(options.segment_bytes);
         let kept_bytes = options.retention_bytes.map(|bytes| bytes.saturating_mul(held(options)));
-        Need { least_bytes, kept_bytes, segment_bytes: options.segment_bytes }
+        SpaceRequirement { least_bytes, kept_bytes, segment_bytes: options.segment_bytes }
     }
 
     /// Returns the bytes needed in operation: the prepared segments, the retained bytes plus a quarter, and one segment
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    fn need(retention: u64) -> Need {
+    fn need(retention: u64) -> SpaceRequirement {
         let mut config = Config::single("/nowhere");
         config.wal.segment_size = 16 << 20;
         config.retention.bytes = retention;
         config.cluster.partitions = 4;
-        Need::of(&Options::from(&config))
+        SpaceRequirement::of(&Options::from(&config))
     }
 
     #[test]

@@ -115,7 +115,7 @@ pub enum SnapshotMessage {
 /// The two replicas of a message, each identified by the entry that added it to the partition. A node that left a
 /// partition and came back has a new replica of it, which must not get messages for the earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Ends {
+pub struct ReplicaPair {
     /// The entry that added the sender, or [`Position::ZERO`] for an initial replica.
     pub from: Position,
     /// The entry that added the receiver.
@@ -131,7 +131,7 @@ pub struct PeerMessage {
     /// The partition.
     pub partition: PartitionId,
     /// The two replicas.
-    pub ends: Ends,
+    pub ends: ReplicaPair,
     /// The message itself.
     pub message: PeerBody,
     /// For an append or a repair, the records back to back, in one or more pieces (exactly one when received). For a

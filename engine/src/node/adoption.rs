@@ -6,8 +6,8 @@
 
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::identity::{Identity, Loaded};
-use crate::node::data_dir::is_same_place;
+use crate::model::identity::{Identity, LoadedIdentity};
+use crate::node::directory_checks::is_same_place;
 use std::path::Path;
 use tidelog_io::{Foreground, Io, Place};
 use tidelog_types::ShardId;
@@ -42,7 +42,7 @@ pub struct Adoption {
 /// If there is no valid identity, or it cannot be written.
 pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Adoption, Error> {
     let (mut fg, dir) = (Foreground::new(io), &DataDir::new(dir));
-    let Some(Loaded { found, place }) = Identity::load(&mut fg, dir)? else {
+    let Some(LoadedIdentity { found, place }) = Identity::load(&mut fg, dir)? else {
         let why = "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir";
         return Err(dir.refusal(why.into()));
     };
@@ -51,7 +51,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
     let mut in_place = written.is_some_and(|written| is_same_place(written, place)) && found.flaw.is_none();
     let mut logs = Vec::new();
     for shard in (1..identity.shard_count).map(ShardId) {
-        let Some(Loaded { found, place }) = Identity::load_of(&mut fg, dir, shard)? else { continue };
+        let Some(LoadedIdentity { found, place }) = Identity::load_of(&mut fg, dir, shard)? else { continue };
         in_place &= found.identity.place.is_some_and(|written| is_same_place(written, place));
         logs.push((shard, found.identity));
     }

@@ -4,7 +4,7 @@
 //! ([`crate::model::bootstrap`]), keeps the address book, and reports whether the node serves. It handles the events of
 //! all shards, and publishes a new [`NodeView`] when something changes.
 
-use super::data_dir;
+use super::directory_checks;
 use super::shard_identity::ShardIdentity;
 use crate::mailbox::inbox::Commands;
 use crate::mailbox::life_cycle::{LifeCycle, Serving};
@@ -67,7 +67,7 @@ impl Coordinator {
         inbox: Commands,
         machines: MachineFactory,
     ) -> Result<(Coordinator, Shard), Error> {
-        let identity = data_dir::open(io, &options)?;
+        let identity = directory_checks::open(io, &options)?;
         let options = options.of_shard(ShardId(0), identity.shard_count);
         let known = peer_memory::load(io, &options)?;
         let book = peer_memory::load_book(io, &options)?;
@@ -241,7 +241,7 @@ impl Coordinator {
         let book = Arc::new(self.book.clone());
         self.publish(shard, |view| view.book = book);
         shard.introduce(io, &self.record.identity);
-        shard.meet(io);
+        shard.apply_addresses(io);
         let file = self.book.encode();
         // A node without peers and without a roster does not need the file.
         let is_needed = self.record.identity.bootstrapped.is_some()
@@ -289,7 +289,7 @@ impl Coordinator {
             view.identity = Some(self.record.identity.clone());
         }
         self.view = Arc::new(view);
-        shard.see(Arc::clone(&self.view));
+        shard.apply_view(Arc::clone(&self.view));
         self.shared_view.iter().for_each(|shared_view| shared_view.post(&self.view));
     }
 

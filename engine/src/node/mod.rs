@@ -9,7 +9,7 @@
 
 pub(crate) mod adoption;
 mod coordinator;
-pub(crate) mod data_dir;
+pub(crate) mod directory_checks;
 mod shard_identity;
 mod subscriber;
 
@@ -99,7 +99,7 @@ impl Node {
             Duty::Coordinator(coordinator) => coordinator.end_turn(io, shard, events)?,
             Duty::Subscriber(subscriber) => subscriber.end_turn(io, shard, events)?,
         };
-        Ok(if again { Turn::Until(shard.hurry(io)) } else { turn })
+        Ok(if again { Turn::Until(shard.request_turn(io)) } else { turn })
     }
 
     /// Whether a view or an event of another shard waits. A caller without threads must then run a turn.

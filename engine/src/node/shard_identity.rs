@@ -5,10 +5,10 @@
 
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::identity::{Identity, Loaded, file_name};
+use crate::model::identity::{Identity, LoadedIdentity, file_name};
 use crate::model::openings;
 use crate::model::options::Options;
-use crate::node::data_dir::is_in_place;
+use crate::node::directory_checks::is_in_place;
 use crate::shard::Shard;
 use tidelog_io::{Foreground, Io, IoErrorKind};
 use tidelog_types::ShardId;
@@ -56,7 +56,7 @@ impl ShardIdentity {
         let mut fg = Foreground::new(io);
         let loaded = Identity::load_of(&mut fg, &options.data_dir, options.shard)?;
         drop(fg.finish());
-        let Some(Loaded { found, place: lies }) = loaded else {
+        let Some(LoadedIdentity { found, place: lies }) = loaded else {
             let why = format!(
                 "its file `{}` is missing, which says how new the WAL of shard {} is. Restore it from a backup of this directory, or replace the node",
                 file_name(options.shard),
@@ -92,7 +92,7 @@ impl ShardIdentity {
         let mut fg = Foreground::new(io);
         let stored = self.identity.store_of(&mut fg, &self.data_dir, self.shard, self.place_checked);
         let others = fg.finish();
-        shard.take_back(io, others);
+        shard.complete_all(io, others);
         stored
     }
 

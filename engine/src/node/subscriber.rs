@@ -42,7 +42,7 @@ impl Subscriber {
         events: &mut Vec<ShardEvent>,
         view: Arc<NodeView>,
     ) -> Result<(), Error> {
-        shard.see(Arc::clone(&view));
+        shard.apply_view(Arc::clone(&view));
         let Some(identity) = &view.identity else { return Ok(()) };
         let Some(record) = &mut self.record else {
             let record = self.record.insert(ShardIdentity::of_sibling(io, identity, &self.options)?);
@@ -62,9 +62,9 @@ impl Subscriber {
         if bootstrapped && !before.0 {
             record.open_wal(io, shard)?;
         }
-        shard.meet(io);
+        shard.apply_addresses(io);
         shard.introduce(io, &record.identity);
-        shard.hurry(io);
+        shard.request_turn(io);
         Ok(())
     }
 

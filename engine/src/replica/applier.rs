@@ -8,7 +8,7 @@
 use super::machine::Machine;
 use super::stall::Stall;
 use super::waiters::WaitingList;
-use super::{Asked, Waiter};
+use super::{AwaitedEntry, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
@@ -29,7 +29,7 @@ pub(super) type Answers = (Index, Vec<(u64, Response)>);
 
 /// The state machine of one replica, if it has one, and the appends that wait for their answers.
 pub(super) struct Applier {
-    machine: Option<Box<Held>>,
+    machine: Option<Box<HostedMachine>>,
     /// The last entry that the log cannot give to the state machine. Without one: everything that could have been applied.
     floor: Index,
     /// Whether a disk read for the state machine is in flight.
@@ -38,7 +38,7 @@ pub(super) struct Applier {
 }
 
 /// A state machine, and what its replica keeps for it.
-struct Held {
+struct HostedMachine {
     machine: Machine,
     /// The queries that are with the apply threads.
     asking: Option<Task<Answers>>,
@@ -67,7 +67,7 @@ impl Applier {
     /// Creates the applier of a log whose entries up to `floor` were removed.
     pub(super) fn new(machine: Option<Machine>, floor: Index) -> Applier {
         let machine = machine.map(|machine| {
-            Box::new(Held { machine, asking: None, told_of_long: false, batch_began: Monotonic(0) })
+            Box::new(HostedMachine { machine, asking: None, told_of_long: false, batch_began: Monotonic(0) })
         });
         let mut applier = Applier { machine, floor, reading: false, waiting: WaitingList::new() };
         applier.pass_over(floor);
@@ -215,7 +215,7 @@ impl Applier {
         // A batch may have begun before the WAL was reopened, and its entries be committed only in the earlier log.
         self.waiting.take(last.min(self.waiting.committed_to()), |position, waiter| {
             let index = position.index;
-            let result = results.get(index).filter(|_| matches!(waiter.asked, Asked::Append(_)));
+            let result = results.get(index).filter(|_| matches!(waiter.asked, AwaitedEntry::Append(_)));
             if results.has(index) && results.get(index).is_none() && !std::mem::replace(&mut held.told_of_long, true) {
                 tracing::warn!(
                     %index, limit = RESULT_BYTES_MAX,
@@ -242,7 +242,7 @@ impl Applier {
     /// See [`Machine::advance`]. Answers the appends of a batch that has ended.
     pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl Host) {
         let floor = self.floor;
-        let Some(Held { machine, batch_began, .. }) = self.machine.as_deref_mut() else { return };
+        let Some(HostedMachine { machine, batch_began, .. }) = self.machine.as_deref_mut() else { return };
         if let Some(results) = machine.advance(replica, floor, now) {
             host.applied_in(now.since(*batch_began));
             let last = machine.applied();
@@ -350,7 +350,7 @@ impl Applier {
 
     /// Queues numbered queries. [`Self::take_answers`] returns their answers.
     pub(super) fn ask(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
-        let Some(Held { machine, asking, .. }) = self.machine.as_deref_mut() else { return };
+        let Some(HostedMachine { machine, asking, .. }) = self.machine.as_deref_mut() else { return };
         let applied = machine.applied();
         *asking = Some(machine.slot().call("query", move |guarded| {
             // The queries of a state that has just failed stay in their queue.
@@ -457,7 +457,7 @@ mod tests {
         for index in 1..=4 {
             let waiter = Waiter {
                 origin: Origin::Node,
-                asked: Asked::Append(Default::default()),
+                asked: AwaitedEntry::Append(Default::default()),
                 since: Monotonic(0),
             };
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);

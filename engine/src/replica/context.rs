@@ -2,11 +2,11 @@
 
 use super::applier::Host;
 use super::apply_share::Applying;
-use super::{Asked, Outbox, Waiter};
+use super::{AwaitedEntry, Outbox, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
-use crate::model::transport::{Ends, PeerBody, PeerMessage, SnapshotMessage, Transport};
+use crate::model::transport::{PeerBody, PeerMessage, ReplicaPair, SnapshotMessage, Transport};
 use crate::request::{AdminReply, Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
 use bytes::Bytes;
@@ -82,7 +82,7 @@ impl Context<'_> {
         let joined_node = || replica.configuration().joined_node(to.node);
         let joined_node = if to.added == Position::ZERO { None } else { joined_node() };
         let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);
-        let ends = Ends { from: replica.member().added, to: to.added, directory };
+        let ends = ReplicaPair { from: replica.member().added, to: to.added, directory };
         let message = PeerMessage { partition: replica.status().partition, ends, message, records };
         self.transport.send(to.node, message)
     }
@@ -116,9 +116,9 @@ impl Host for Context<'_> {
             self.returning.answered(self.clock.now, self.wal.last_write());
         }
         let reply = match waiter.asked {
-            Asked::Session(session) => Reply::SessionOpened { session, position },
-            Asked::Append(offsets) => Reply::Appended { offsets, position, result },
-            Asked::Members => Reply::Admin(AdminReply::Reconfigured { position }),
+            AwaitedEntry::Session(session) => Reply::SessionOpened { session, position },
+            AwaitedEntry::Append(offsets) => Reply::Appended { offsets, position, result },
+            AwaitedEntry::Members => Reply::Admin(AdminReply::Reconfigured { position }),
         };
         self.respond(waiter.origin, Ok(reply));
     }

@@ -69,7 +69,7 @@ impl Heartbeats<'_> {
     /// Quiesces a follower whose leader's shard sends shard heartbeats, so that it needs no other contact with the
     /// leader. Called at the end of a turn that involved this replica.
     #[inline]
-    pub(crate) fn rely_on(&mut self, liveness: &Liveness, now: Monotonic) {
+    pub(crate) fn quiesce_if_led(&mut self, liveness: &Liveness, now: Monotonic) {
         if let Some(leader) = self.replica.leader()
             && !self.replica.is_leader()
             && liveness.quiesces(leader, self.id)
@@ -80,7 +80,7 @@ impl Heartbeats<'_> {
 
     /// Whether this replica leads peers, so that its high-water mark may have to go with the next shard heartbeat.
     #[inline]
-    pub(crate) fn tells_marks(&self) -> bool {
+    pub(crate) fn leads_peers(&self) -> bool {
         self.replica.is_leader() && !self.replica.peers().is_empty()
     }
 

@@ -76,12 +76,12 @@ pub(crate) use machine::{Captured, Machine};
 pub(crate) use outbox::{Measures, Outbox};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
 pub(crate) use repairer::give_run;
-pub(crate) use snapshots::{Beginning, Begun, Heard, Offer};
+pub(crate) use snapshots::{Offer, ReceivedSnapshotMessage, SnapshotInput, SnapshotStart};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
 use crate::mailbox::origin::Origin;
-use crate::model::keep::{HeldBy, Keep};
+use crate::model::keep::{HeldBy, RetentionOptions};
 use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::ReadFor;
@@ -121,13 +121,13 @@ const _: () = assert!(size_of::<PartitionReplica>() <= 1280, "a part that few re
 #[derive(Debug)]
 struct Waiter {
     origin: Origin,
-    asked: Asked,
+    asked: AwaitedEntry,
     since: Monotonic,
 }
 
 /// The kind of request for which an awaited entry was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asked {
+enum AwaitedEntry {
     Append(Offsets),
     Session(SessionId),
     Members,
@@ -162,7 +162,7 @@ impl PartitionReplica {
         replica: Replica,
         machine: Option<Machine>,
         marks: Arc<SharedMarks>,
-        keep: Keep,
+        keep: RetentionOptions,
         clock: Clock,
     ) -> PartitionReplica {
         // Entries below the low-water mark were applied earlier.
@@ -300,7 +300,7 @@ impl PartitionReplica {
     }
 
     /// Whether the partition's configuration has changed since the last call.
-    pub(crate) fn has_other_members(&mut self) -> bool {
+    pub(crate) fn take_members_changed(&mut self) -> bool {
         let now = Some(self.replica.log().configured_at());
         std::mem::replace(&mut self.configured, now) != now
     }
@@ -325,7 +325,7 @@ impl PartitionReplica {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
         self.settle(cx, Source::None);
-        self.look_after_transfer(cx);
+        self.poll_transfer(cx);
         self.transfer_if_stalled(cx);
         if self.replica.environment().is_plain {
             copies::tick_plain(self, cx);
@@ -475,7 +475,7 @@ impl PartitionReplica {
                 "role"
             );
             self.advance_machine(cx);
-            self.look_after_transfer(cx);
+            self.poll_transfer(cx);
         }
     }
 
@@ -568,7 +568,7 @@ impl PartitionReplica {
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
         self.advance_machine(cx);
         let applied = self.applier.seen_to();
-        let limit = self.replica.applicable_behind(applied);
+        let limit = self.replica.applicable_after(applied);
         while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
             && cx.applying.may(self.id, cx.io.moment())
         {
@@ -753,7 +753,7 @@ impl PartitionReplica {
     }
 
     /// See [`tidelog_consensus::Replica::share`].
-    pub(crate) fn share(&mut self, common: &mut Common, keep: &mut Option<Arc<Keep>>) {
+    pub(crate) fn share(&mut self, common: &mut Common, keep: &mut Option<Arc<RetentionOptions>>) {
         self.replica.share(common);
         self.retainer.share(keep);
     }

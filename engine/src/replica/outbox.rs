@@ -3,7 +3,7 @@
 //! The shard takes each kind of notice in the phase of its turn that can act on it. For example, it ends removed
 //! replicas before it takes requests, and closes the channels of an excluded node before it sends anything.
 
-use super::Heard;
+use super::ReceivedSnapshotMessage;
 use crate::model::error::Error;
 use crate::model::identity::Excluded;
 use crate::request::Histogram;
@@ -22,7 +22,7 @@ pub(crate) struct Outbox {
     exclusion: Option<Excluded>,
     removed: Vec<PartitionId>,
     added: Vec<(PartitionId, Position)>,
-    snapshot_messages: Vec<Heard>,
+    snapshot_messages: Vec<ReceivedSnapshotMessage>,
     failure: Option<Error>,
     pub(crate) measures: Measures,
 }
@@ -160,11 +160,11 @@ impl Outbox {
     }
 
     /// Passes on a peer's message about a snapshot.
-    pub(super) fn snapshot_message(&mut self, message: Heard) {
+    pub(super) fn snapshot_message(&mut self, message: ReceivedSnapshotMessage) {
         self.snapshot_messages.push(message);
     }
 
-    pub(crate) fn take_snapshot_messages(&mut self) -> Vec<Heard> {
+    pub(crate) fn take_snapshot_messages(&mut self) -> Vec<ReceivedSnapshotMessage> {
         take(&mut self.snapshot_messages)
     }
 

@@ -11,7 +11,7 @@ use super::heartbeats::Heartbeats;
 use super::log_writer::Source;
 use super::repairer::{self, Step};
 use super::replicator::send_base;
-use super::{Context, Heard, PartitionReplica, copies};
+use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, SnapshotMessage};
 use crate::request::Request;
@@ -53,7 +53,12 @@ impl PartitionReplica {
                 self.handle(cx, Input::Committed(from, committed));
             }
             let bytes = message.records.pop().unwrap_or_default();
-            cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
+            cx.outbox.snapshot_message(ReceivedSnapshotMessage {
+                partition: self.id,
+                from,
+                message: said,
+                bytes,
+            });
             return true;
         }
         if let PeerBody::Copy { asked, copy } = message.message {
@@ -194,7 +199,7 @@ impl PartitionReplica {
     /// for the WAL's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
         // One read-index request serves all reads that came in this turn.
-        if let Some(Outgoing { to, message }) = self.replica.take_question(cx.clock) {
+        if let Some(Outgoing { to, message }) = self.replica.take_read_index_request(cx.clock) {
             cx.send(&self.replica, to, PeerBody::Raft(Message::Free(message)), Pieces::new());
         }
         if !self.replica.is_leader() || self.replica.is_alone() {

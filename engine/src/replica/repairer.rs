@@ -189,7 +189,7 @@ impl Repairer {
     #[cold]
     pub(super) fn truncate_torn_write(&self, Step { id, replica, clock, effects, .. }: Step<'_>) -> bool {
         if replica.log().is_damaged()
-            && (replica.peers().is_empty() || self.hopeless(replica).is_some())
+            && (replica.peers().is_empty() || self.unrepairable(replica).is_some())
             && let Some(first) = replica.truncate_torn_write(clock, effects)
         {
             tracing::warn!(partition = %id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
@@ -394,7 +394,7 @@ impl Repairer {
 
     /// The first damaged range, if every peer has answered that it lacks the first entry of it. That entry is
     /// unrecoverable, unless a reply with it is in flight.
-    pub(super) fn hopeless(&self, replica: &Replica) -> Option<DamagedRange> {
+    pub(super) fn unrepairable(&self, replica: &Replica) -> Option<DamagedRange> {
         let (first, by) = &self.denied;
         let lost = replica.repair_wanted(Index(1))?;
         (lost.first == *first && replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
@@ -403,7 +403,7 @@ impl Repairer {
     /// Sends a peer the entries that it lost, as far as they are intact here.
     pub(super) fn give(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, lost: DamagedRange) {
         let (id, DamagedRange { first, last, generation }) = (replica.status().partition, lost);
-        let Some((from, last)) = replica.can_give_of(first, last, generation) else {
+        let Some((from, last)) = replica.intact_run(first, last, generation) else {
             self.lacking.remove(&to.node);
             let damaged = !replica.log().denies(Position::new(first, generation));
             let promised = replica.status().durable_generation;
@@ -443,7 +443,7 @@ impl Repairer {
     #[inline]
     fn wants_base(&self, replica: &Replica) -> bool {
         let wanted = replica.base_wanted().is_some() && !replica.is_alone();
-        wanted && (!replica.log().is_damaged() || self.hopeless(replica).is_some())
+        wanted && (!replica.log().is_damaged() || self.unrepairable(replica).is_some())
     }
 
     /// Whether it is time to ask for a base.
@@ -576,12 +576,12 @@ mod tests {
         let (mut replica, mut repairer) = (damaged(&[3, 7]), Repairer::default());
         repairer.note_lacked(&replica, NodeId(2), Index(3));
         repairer.note_lacked(&replica, NodeId(3), Index(7));
-        assert!(repairer.hopeless(&replica).is_none());
+        assert!(repairer.unrepairable(&replica).is_none());
         repairer.note_lacked(&replica, NodeId(3), Index(3));
-        assert_eq!(repairer.hopeless(&replica).map(|lost| lost.first), Some(Index(3)));
+        assert_eq!(repairer.unrepairable(&replica).map(|lost| lost.first), Some(Index(3)));
         let further = DamagedRange { first: Index(9), last: Index(9), generation: Generation(1) };
         step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.found(step, further));
-        assert!(repairer.hopeless(&replica).is_none());
+        assert!(repairer.unrepairable(&replica).is_none());
     }
 
     #[test]

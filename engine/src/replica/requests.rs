@@ -4,7 +4,7 @@
 use super::log_writer::Source;
 use super::stall::Stall;
 use super::transfer::{Transfer, WAITING_MAX, reason};
-use super::{Asked, Context, PartitionReplica, Waiter, copies};
+use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
@@ -110,7 +110,7 @@ impl PartitionReplica {
                 self.prepare_recovery(cx, origin, generation, chosen)
             }
             Request::Admin(Admin::Recover { end, prepared, ref kept, .. }) => {
-                self.go_on_alone(cx, origin, end, prepared, kept)
+                self.recover_alone(cx, origin, end, prepared, kept)
             }
             // The shard answers all others itself.
             _ => {
@@ -173,7 +173,7 @@ impl PartitionReplica {
         let (members, connected) =
             ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
         let copies = copies::check(self, cx.clock.now, members, cx.catalog, &connected);
-        let changed = self.replica.change_if(cx.clock, change, copies, &mut cx.scratch.effects);
+        let changed = self.replica.propose_members(cx.clock, change, copies, &mut cx.scratch.effects);
         if matches!(changed, Err(ChangeRefused::Copies { .. })) {
             copies::ask(self, cx);
         }
@@ -183,8 +183,10 @@ impl PartitionReplica {
             }
             Ok(position) => {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
-                self.applier
-                    .await_new(position, Waiter { origin, asked: Asked::Members, since: cx.clock.now });
+                self.applier.await_new(
+                    position,
+                    Waiter { origin, asked: AwaitedEntry::Members, since: cx.clock.now },
+                );
                 self.settle(cx, Source::None);
             }
             Err(ChangeRefused::NotLeader { hint }) => {
@@ -255,7 +257,7 @@ impl PartitionReplica {
     }
 
     /// Handles an operator's request to continue with this replica as the only voter, after the quorum was lost.
-    fn go_on_alone(
+    fn recover_alone(
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
@@ -264,7 +266,7 @@ impl PartitionReplica {
         kept: &[NodeId],
     ) {
         let node = self.replica.member().node;
-        match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
+        match self.replica.recover_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
             Ok(position) => {
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
@@ -345,7 +347,7 @@ impl PartitionReplica {
     }
 
     /// Answers the waiting requests if the next leader is known, or the deadline has passed.
-    pub(super) fn look_after_transfer(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn poll_transfer(&mut self, cx: &mut Context<'_>) {
         let Some(transfer) = &self.transfer else { return };
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         let Some(outcome) = transfer.outcome(leader, generation, cx.clock.now) else { return };

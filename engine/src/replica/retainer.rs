@@ -22,7 +22,7 @@ use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
 use super::machine::Machine;
 use super::repairer::Repairer;
-use crate::model::keep::{CORE_LOG_BYTES, HeldBy, Keep};
+use crate::model::keep::{CORE_LOG_BYTES, HeldBy, RetentionOptions};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ const KEPT_FOR: Duration = Duration::from_secs(10);
 /// The retention of one replica's log.
 #[derive(Debug)]
 pub(super) struct Retainer {
-    keep: Arc<Keep>,
+    keep: Arc<RetentionOptions>,
     /// The time of the last check for entries to apply or to remove.
     upkeep_at: Monotonic,
     /// The time at which the last snapshot began.
@@ -76,7 +76,7 @@ pub(crate) struct View<'a> {
 }
 
 impl Retainer {
-    pub(super) fn new(keep: Keep, now: Monotonic) -> Retainer {
+    pub(super) fn new(keep: RetentionOptions, now: Monotonic) -> Retainer {
         Retainer {
             keep: Arc::new(keep),
             upkeep_at: Monotonic(0),
@@ -109,7 +109,7 @@ impl Retainer {
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
         let reached = view.applier.reached();
-        if reached < view.replica.applicable_behind(reached) || view.applier.is_away() {
+        if reached < view.replica.applicable_after(reached) || view.applier.is_away() {
             return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }
         // A state on disk is flushed for a log start, and a periodic snapshot is due at its time.
@@ -129,7 +129,7 @@ impl Retainer {
         let mark = view.replica.log().snapshot().index;
         let news = machine.applied() > mark && !view.applier.is_away();
         // A snapshot replaces damaged entries that are applied and that no replica has.
-        if view.is_damaged() && view.hopeless().is_some_and(|lost| lost.last <= machine.applied()) {
+        if view.is_damaged() && view.unrepairable().is_some_and(|lost| lost.last <= machine.applied()) {
             return news;
         }
         let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
@@ -222,9 +222,9 @@ impl Retainer {
         // lead again, even after a restart.
         let kept = view.replica.marks().low_water.max(Index(1));
         // Entries that no replica has are skipped; later ones may still be repaired.
-        let hopeless =
-            view.hopeless().filter(|lost| view.replica.log().unknown_from(kept) == Some(lost.first));
-        let kept = hopeless.map_or(kept, |lost| lost.last.next());
+        let unrepairable =
+            view.unrepairable().filter(|lost| view.replica.log().unknown_from(kept) == Some(lost.first));
+        let kept = unrepairable.map_or(kept, |lost| lost.last.next());
         if let Some(at) = view.replica.log().unknown_from(kept) {
             hold(at, HeldBy::Repair);
         }
@@ -394,7 +394,7 @@ impl Retainer {
     }
 
     /// Shares the settings with the replicas before it, of which `last` has the most recent ones.
-    pub(super) fn share(&mut self, last: &mut Option<Arc<Keep>>) {
+    pub(super) fn share(&mut self, last: &mut Option<Arc<RetentionOptions>>) {
         match last {
             Some(same) if *same == self.keep => self.keep = Arc::clone(same),
             _ => *last = Some(Arc::clone(&self.keep)),
@@ -422,8 +422,8 @@ impl View<'_> {
         self.replica.log().is_damaged()
     }
 
-    pub(super) fn hopeless(&self) -> Option<DamagedRange> {
-        self.repairer.hopeless(self.replica)
+    pub(super) fn unrepairable(&self) -> Option<DamagedRange> {
+        self.repairer.unrepairable(self.replica)
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
@@ -443,7 +443,7 @@ impl View<'_> {
     /// it.
     fn replaced_by(&self, snapshot: Index) -> Index {
         // The replica could never lead again with damaged entries that no replica has.
-        let lost = self.hopeless().filter(|lost| lost.last < snapshot);
+        let lost = self.unrepairable().filter(|lost| lost.last < snapshot);
         let lost = lost.map_or(Index::ZERO, |lost| lost.last.next());
         let free = if self.keeps_entries() { Index::ZERO } else { snapshot };
         free.max(lost).min(snapshot)
@@ -475,7 +475,7 @@ impl View<'_> {
     /// removed with everything before them, since no replica could catch up across them from this log anyway.
     fn given_up(&self, may: Index, reader: Option<Index>) -> Index {
         let Some(lost) =
-            self.hopeless().filter(|lost| lost.first < may && self.replica.log().knows(lost.first))
+            self.unrepairable().filter(|lost| lost.first < may && self.replica.log().knows(lost.first))
         else {
             return Index::ZERO;
         };

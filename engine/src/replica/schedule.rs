@@ -5,7 +5,7 @@
 //! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
 //! else is promised about it.
 
-use crate::model::keep::Keep;
+use crate::model::keep::RetentionOptions;
 use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) struct Partitions {
     ids: BTreeSet<PartitionId>,
     /// The values that the replicas share.
     common: Common,
-    keep: Option<Arc<Keep>>,
+    keep: Option<Arc<RetentionOptions>>,
 }
 
 impl Partitions {

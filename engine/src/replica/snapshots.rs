@@ -27,37 +27,37 @@ pub(crate) struct Snapshotter<'a> {
 
 impl Snapshotter<'_> {
     /// Begins a snapshot for this node's disk, of what is applied now. A state on disk is only flushed.
-    pub(crate) fn begin(&mut self, now: Monotonic) -> Beginning {
-        let Some(machine) = self.applier.machine() else { return Beginning::Never };
+    pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
+        let Some(machine) = self.applier.machine() else { return SnapshotStart::Never };
         let (is_on_disk, last) = (machine.is_on_disk(), self.replica.log().snapshot());
         let covered = machine.covers(Purpose::Restart);
         if let Some(why) = self.applier.trouble(self.replica) {
-            return Beginning::Failed(format!("the state machine {why}"));
+            return SnapshotStart::Failed(format!("the state machine {why}"));
         } else if covered <= last.index && !self.applier.is_away() {
-            return Beginning::Same(last);
+            return SnapshotStart::Same(last);
         }
         // The current snapshot stays while a peer fetches it.
         let is_fetched = !is_on_disk && self.retainer.is_fetched(self.view(), now);
         if is_fetched || self.view().lacks_snapshot().is_some() || self.replica.status().marking {
-            return Beginning::Later;
+            return SnapshotStart::Later;
         }
-        let Some(begun) = self.capture(Purpose::Restart) else { return Beginning::Later };
+        let Some(begun) = self.capture(Purpose::Restart) else { return SnapshotStart::Later };
         self.retainer.snapshot_begun(now);
-        Beginning::From(begun)
+        SnapshotStart::From(begun)
     }
 
     /// Begins a snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn begin_stream(&mut self, above: Index) -> Option<Begun> {
+    pub(crate) fn begin_stream(&mut self, above: Index) -> Option<SnapshotInput> {
         self.applier.machine().filter(|machine| machine.covers(Purpose::Peer) >= above)?;
         self.capture(Purpose::Peer)
     }
 
     /// Returns the input of a snapshot, or `None` if there can be none now.
-    fn capture(&mut self, purpose: Purpose) -> Option<Begun> {
+    fn capture(&mut self, purpose: Purpose) -> Option<SnapshotInput> {
         // A mark would release entries whose effect the state machine does not have yet.
         self.applier.machine().filter(|machine| machine.awaited(self.replica).is_none())?;
         let covered = self.applier.machine()?.covers(purpose);
-        let applicable = self.replica.applicable_behind(covered);
+        let applicable = self.replica.applicable_after(covered);
         // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.
         if self.applier.is_away() || covered > applicable {
             return None;
@@ -66,7 +66,7 @@ impl Snapshotter<'_> {
         let base = [covered, applicable].into_iter().find_map(|at| self.replica.snapshot_meta_at(at))?;
         let (covered, machine) = (base.position(), self.applier.machine_mut()?);
         let (state, lane) = (machine.order(covered.index, purpose)?, machine.slot().lane().for_snapshots());
-        Some(Begun { covered, base: base.encode(), state, lane })
+        Some(SnapshotInput { covered, base: base.encode(), state, lane })
     }
 
     /// Returns the snapshot for a peer that needs the entry `above` covered.
@@ -149,7 +149,7 @@ impl View<'_> {
         }
         // No replica has the entries that the state machine needs next.
         let machine = self.applier.machine().filter(|_| self.is_damaged())?;
-        self.hopeless().filter(|lost| machine.applied() < lost.last).map(|lost| lost.last)
+        self.unrepairable().filter(|lost| machine.applied() < lost.last).map(|lost| lost.last)
     }
 
     /// Whether a fetched snapshot must wait until the log has its entries, which are under way.
@@ -163,7 +163,7 @@ impl View<'_> {
     /// Whether a base will drop the damaged entries, or a leader may still truncate them. Installing the snapshot would
     /// also drop records that the log keeps.
     fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
-        let lost = self.hopeless().filter(|_| !self.replica.status().needs_snapshot);
+        let lost = self.unrepairable().filter(|_| !self.replica.status().needs_snapshot);
         let Some(lost) = lost.filter(|_| meta.state().keeps_entries()) else { return false };
         let is_committed =
             lost.first <= self.replica.marks().high_water || self.replica.takes_snapshot(meta.position());
@@ -200,9 +200,9 @@ pub(super) enum Installation {
 }
 
 /// A partition's answer to a request to begin a snapshot.
-pub(crate) enum Beginning {
+pub(crate) enum SnapshotStart {
     /// The snapshot has begun, from this input.
-    From(Begun),
+    From(SnapshotInput),
     /// Nothing was applied since the snapshot that covers this position.
     Same(Position),
     /// The snapshot cannot begin right now.
@@ -214,7 +214,7 @@ pub(crate) enum Beginning {
 }
 
 /// The input of a snapshot.
-pub(crate) struct Begun {
+pub(crate) struct SnapshotInput {
     /// The last entry covered.
     pub(crate) covered: Position,
     /// The protocol's state of the log up to `covered`.
@@ -237,7 +237,7 @@ pub(crate) enum Offer {
 
 /// A peer's message about a snapshot, for the shard.
 #[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct ReceivedSnapshotMessage {
     pub(crate) partition: PartitionId,
     pub(crate) from: Member,
     pub(crate) message: SnapshotMessage,

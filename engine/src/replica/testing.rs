@@ -1,6 +1,6 @@
 //! Logs and records for the unit tests of a replica's parts.
 
-use crate::model::keep::Keep;
+use crate::model::keep::RetentionOptions;
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, Restored};
 use tidelog_types::{
@@ -67,9 +67,9 @@ pub(super) fn follower(more: impl FnOnce(&mut Restored)) -> Replica {
 }
 
 /// Settings with which no snapshot is ever due.
-pub(super) fn keep(follower_bytes: u64) -> Keep {
+pub(super) fn keep(follower_bytes: u64) -> RetentionOptions {
     let hour = Duration::from_secs(3600);
-    Keep {
+    RetentionOptions {
         snapshot_every: u64::MAX,
         snapshot_interval: None,
         follower_bytes,

@@ -7,7 +7,7 @@
 use super::fencing::{Standing, standing};
 use super::log_writer::Source;
 use super::read_queue::{Awaited, READS_WAITING_MAX, Round};
-use super::{Asked, Context, PartitionReplica, Waiter};
+use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
@@ -104,7 +104,7 @@ impl PartitionReplica {
                 let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
                 let waiter = Waiter {
                     origin,
-                    asked: Asked::Append(Offsets::new(receipt.offset, receipt.count)),
+                    asked: AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count)),
                     since: cx.clock.now,
                 };
                 self.await_entry(cx, waiter, &admitted, payload, in_place);
@@ -128,7 +128,7 @@ impl PartitionReplica {
         }
         match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
-                let asked = Asked::Session(self.replica.session_id(admitted.receipt().position));
+                let asked = AwaitedEntry::Session(self.replica.session_id(admitted.receipt().position));
                 self.await_entry(
                     cx,
                     Waiter { origin, asked, since: cx.clock.now },

@@ -6,7 +6,7 @@ use super::{MakeTransport, back_end};
 use crate::config::Config;
 use crate::model::error::Error;
 use crate::model::options::Options;
-use crate::node::data_dir;
+use crate::node::directory_checks;
 use tidelog_io::{BackEnd, Io, IoOptions, IoPlan, open_back_end};
 use tidelog_types::ShardId;
 
@@ -69,9 +69,9 @@ pub(super) fn run(
     })?;
     // A node that is started twice also finds its address taken, so the lock is the refusal to report.
     options.data_dir.check_unlocked()?;
-    let shards = data_dir::inspect(&mut *io, options).and_then(|found| match found {
+    let shards = directory_checks::inspect(&mut *io, options).and_then(|found| match found {
         Some(identity) => Ok(identity.shard_count),
-        None => data_dir::may_create(options).map(|()| options.shards_of_new()),
+        None => directory_checks::may_create(options).map(|()| options.shards_of_new()),
     });
     let shards = shards.or_else(|error| refuse(error).map(|()| options.shards_of_new()))?;
     config.check_shards(shards).or_else(|error| refuse(Error::Config { why: error.to_string() }))?;

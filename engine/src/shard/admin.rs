@@ -26,7 +26,7 @@ impl Shard {
             let routes = self.routes(around);
             return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
         }
-        let Some((origin, request)) = self.pass_on(origin, request) else { return };
+        let Some((origin, request)) = self.route_to_shard(origin, request) else { return };
         let response = match request {
             Request::Read(Read::Status { first, partitions_max }) => {
                 Ok(Reply::Status(Box::new(self.status().page(first, partitions_max))))
@@ -47,7 +47,7 @@ impl Shard {
     }
 
     /// Combines the answers of the other shards and this one into the answer of the whole node.
-    pub(super) fn put_together(
+    pub(super) fn merge_replies(
         &mut self,
         request: &Request,
         parts: Vec<Response>,

@@ -131,7 +131,7 @@ mod tests {
         };
         PeerMessage {
             partition: PartitionId(0),
-            ends: crate::model::transport::Ends::default(),
+            ends: crate::model::transport::ReplicaPair::default(),
             message: PeerBody::Raft(Message::Free(Free::Append(append))),
             records: records.iter().map(|piece| Bytes::from_static(piece)).collect(),
         }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use tidelog_metadata::{Fate, Held, Map};
+use tidelog_metadata::{Map, PartitionEntry, PartitionLifecycle};
 use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Position};
 
 /// The durable part of a shard's progress.
@@ -97,11 +97,11 @@ impl CatalogFollower {
     pub(super) fn awaits(&self, id: PartitionId) -> bool {
         self.map().is_none_or(|map| match map.held(id) {
             Some(held) => self.is_to_begin(held),
-            None => map.fate(id) == Fate::Unknown,
+            None => map.fate(id) == PartitionLifecycle::Unknown,
         })
     }
 
-    fn is_to_begin(&self, held: &Held) -> bool {
+    fn is_to_begin(&self, held: &PartitionEntry) -> bool {
         held.since > self.mark.version && held.begins_on(self.own.0, self.own.1)
     }
 
@@ -118,11 +118,12 @@ impl CatalogFollower {
                 (Presence::Absent, _) if map.held(id).is_some_and(|held| self.is_to_begin(held)) => {
                     self.steps.push_back(CatalogStep::Begin(id));
                 }
-                (Presence::OtherShard | Presence::Absent, _) | (Presence::Present, Fate::Live) => {}
-                (Presence::Dormant, Fate::Live) if map.version() >= self.mark.version => {
+                (Presence::OtherShard | Presence::Absent, _)
+                | (Presence::Present, PartitionLifecycle::Live) => {}
+                (Presence::Dormant, PartitionLifecycle::Live) if map.version() >= self.mark.version => {
                     self.steps.push_back(CatalogStep::Wake(id));
                 }
-                (_, Fate::Deleted) => drops.push(CatalogStep::Drop(id)),
+                (_, PartitionLifecycle::Deleted) => drops.push(CatalogStep::Drop(id)),
                 _ => _ = self.unlisted.insert(id),
             }
         }
@@ -136,7 +137,7 @@ impl CatalogFollower {
 
     /// Records a partition that a leader's message has brought to the shard.
     pub(super) fn note_joined(&mut self, id: PartitionId) {
-        if self.map().is_none_or(|map| map.fate(id) != Fate::Live) {
+        if self.map().is_none_or(|map| map.fate(id) != PartitionLifecycle::Live) {
             self.unlisted.insert(id);
         }
     }

@@ -101,7 +101,7 @@ impl ControlHost<'_> {
     }
 
     /// Runs the controller's checks that are due. Each check sees the replicas as the one before has left them.
-    pub(super) fn tend_core(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+    pub(super) fn run_controller(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if self.stop.refuses_work() {
             return self.plane.controller.suspend();
         }
@@ -116,7 +116,7 @@ impl ControlHost<'_> {
         }
         let Some(map) = &self.node.map else { return self.plane.controller.await_map(now) };
         if self.plane.controller.leaders_are_due(now) {
-            self.tend_leaders(io, map);
+            self.check_leaders(io, map);
         }
         // A node that is alone has no other place for its replicas, and no space to waste on saying so.
         let node_full = self.node.full.filter(|full| !full || self.addresses.iter().nth(1).is_some());
@@ -127,7 +127,7 @@ impl ControlHost<'_> {
     }
 
     /// Runs the checks for the partitions that this shard leads.
-    fn tend_leaders(&mut self, io: &mut dyn Io, map: &Map) {
+    fn check_leaders(&mut self, io: &mut dyn Io, map: &Map) {
         let now = self.clock.now;
         self.pursue_goals(io, map);
         let replicas = self.state.open().map(|open| &open.replicas.partitions);

@@ -86,7 +86,7 @@ impl Shard {
         let options = crate::shard::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
         let opened = Wal::open_beside(io, options, &mut recovering, &mut others);
-        self.hand_out(io, others);
+        self.complete_except_wal(io, others);
         match opened {
             Ok((wal, report)) => {
                 tracing::info!(found = crate::shard::recovery::describe(&report), "WAL opened");
@@ -113,7 +113,7 @@ impl Shard {
     /// Closes a WAL that was opened but cannot be used for lack of space.
     pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, why: String) {
         let others = opened.wal.close(io).others;
-        self.hand_out(io, others);
+        self.complete_except_wal(io, others);
         self.wait_for_space(why);
     }
 
@@ -211,7 +211,7 @@ impl Shard {
         let (is_first, lacked_space) =
             (matches!(self.state, State::Unopened), self.state.lacks_space_since());
         self.state = State::Open(open);
-        self.hand_out(io, others);
+        self.complete_except_wal(io, others);
         if let Some(since) = lacked_space {
             let waited = self.clock.now.since(since);
             tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the WAL is open");
@@ -223,7 +223,7 @@ impl Shard {
     }
 
     /// Handles the completions that arrived while the node waited for an operation of its own.
-    pub(crate) fn take_back(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
+    pub(crate) fn complete_all(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
@@ -241,7 +241,7 @@ impl Shard {
     }
 
     /// Handles the completions that arrived during such a wait, except those that concern a WAL.
-    pub(super) fn hand_out(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
+    pub(super) fn complete_except_wal(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
@@ -294,7 +294,7 @@ impl Shard {
             && let Some(mut draining) = self.state.take_draining()
         {
             let others = draining.wal_mut().close(io).others;
-            self.hand_out(io, others);
+            self.complete_except_wal(io, others);
             return draining.into_result();
         }
         Ok(())
@@ -349,12 +349,12 @@ impl Shard {
                 self.wal_events.extend(reported);
                 self.handle_wal_events(io);
             }
-            self.hand_out(io, closed.others);
+            self.complete_except_wal(io, closed.others);
         }
         if let Some(mut draining) = self.state.take_draining() {
             let closed = draining.wal_mut().close_until(io, Some(until));
             unfinished += closed.unfinished;
-            self.hand_out(io, closed.others);
+            self.complete_except_wal(io, closed.others);
         }
         self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
         self.drop_replicas();

@@ -12,7 +12,7 @@ use tidelog_types::{PartitionId, Position};
 
 /// A replica that has left its partition.
 #[derive(Debug)]
-pub(super) struct Former {
+pub(super) struct FormerReplica {
     /// The entry that had added the replica.
     pub(super) added: Position,
     /// The replica's state, encoded as in checkpoints.
@@ -21,13 +21,13 @@ pub(super) struct Former {
     pub(super) last: Option<Configuration>,
 }
 
-impl Former {
-    pub(super) fn of(restored: &Restored) -> Former {
+impl FormerReplica {
+    pub(super) fn of(restored: &Restored) -> FormerReplica {
         let mut state = Vec::new();
         restored.save(&mut state);
-        Former { added: restored.added(), state, last: restored.last_configuration().cloned() }
+        FormerReplica { added: restored.added(), state, last: restored.last_configuration().cloned() }
     }
 }
 
 /// The replicas that have left, by partition.
-pub(super) type FormerReplicas = BTreeMap<PartitionId, Former>;
+pub(super) type FormerReplicas = BTreeMap<PartitionId, FormerReplica>;

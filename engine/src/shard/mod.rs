@@ -70,11 +70,11 @@ mod write_queue;
 
 use control::ControlHost;
 use machines::Machines;
-use monitor::Scene;
+use monitor::SymptomInputs;
 use open_wal::{OpenWal, split};
 use replicas::{Change, Replicas};
 use requests::answer;
-use siblings::{Gathering, Siblings};
+use siblings::{NodeRequest, Siblings};
 use state::State;
 use status::StatusView;
 use stop::Stop;
@@ -90,7 +90,7 @@ use crate::model::identity::{Excluded, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
-use crate::model::space::Need;
+use crate::model::space::SpaceRequirement;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, PeerShard, Queue, Transport};
 use crate::model::view::{NodeView, ShardEvent};
@@ -237,7 +237,7 @@ impl Shard {
         identity: &Identity,
         known: PeerOpenings,
     ) -> Result<Option<SocketAddr>, Error> {
-        self.meet(io);
+        self.apply_addresses(io);
         let hello = self.hello(identity);
         self.transport.remember(known);
         let address = self.transport.start(io, hello)?;
@@ -283,7 +283,7 @@ impl Shard {
     }
 
     /// Applies a new view of the node.
-    pub(crate) fn see(&mut self, node: Arc<NodeView>) {
+    pub(crate) fn apply_view(&mut self, node: Arc<NodeView>) {
         let before = std::mem::replace(&mut self.node, node);
         self.control_host().follow_core(&before);
     }
@@ -294,7 +294,7 @@ impl Shard {
     }
 
     /// Applies the node's address book, if it has changed.
-    pub(crate) fn meet(&mut self, io: &mut dyn Io) {
+    pub(crate) fn apply_addresses(&mut self, io: &mut dyn Io) {
         if Arc::ptr_eq(&self.addresses, &self.node.book) {
             return;
         }
@@ -326,7 +326,7 @@ impl Shard {
     }
 
     /// Requests an immediate turn after the node changed this shard. That turn visits all of its replicas.
-    pub(crate) fn hurry(&mut self, io: &mut dyn Io) -> Monotonic {
+    pub(crate) fn request_turn(&mut self, io: &mut dyn Io) -> Monotonic {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
         self.wanted
@@ -479,17 +479,17 @@ impl Shard {
         self.poll(io, wait);
         // A failed WAL is dropped before any further input can reach its replicas.
         self.maintain(io)?;
-        self.hear_machines(io)?;
+        self.poll_machines(io)?;
         // A new partition begins before the inputs for it are taken.
         self.follow_catalog(io)?;
         self.take_inputs(io, shard_events);
         // The replicas' timers run after the inputs, so that a peer whose message has arrived does not count as silent.
         self.run_due_work(io, shard_events);
         // An exclusion closes the channels before the messages of this turn can leave.
-        self.heed_trouble(io, shard_events);
+        self.handle_violations(io, shard_events);
         // Everything that the turn has appended goes into one batch.
         self.write_and_send(io);
-        self.heed_failed_machine()?;
+        self.check_machines()?;
         self.wake_answered();
         if let Stop::Finishing { until } = self.stop
             && (self.drained() || self.clock.now >= until)
@@ -540,7 +540,7 @@ impl Shard {
         self.address_file.tick(io);
         self.steady.tick(io, || newest_timestamp(self.state.open()));
         self.watch_disk();
-        self.heed_failed_machine()?;
+        self.check_machines()?;
         self.drop_failed_wal(io);
         self.drain(io)?;
         self.watch_space(io);
@@ -549,7 +549,7 @@ impl Shard {
 
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
     fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        self.tend_early(io);
+        self.poll_new_partitions(io);
         if !self.events.is_empty() {
             self.handle_events(io, shard_events);
         }
@@ -563,10 +563,10 @@ impl Shard {
             replicas.hear_heartbeats(cx);
         });
         self.follow_members(io);
-        self.tend_early(io);
+        self.poll_new_partitions(io);
         self.wake_answered();
         self.take_commands(io);
-        self.hear_siblings();
+        self.poll_siblings();
     }
 
     /// Runs the work that depends on time or has waited for its share of a turn.
@@ -584,7 +584,7 @@ impl Shard {
         }
         let mut host = self.control_host();
         host.balance_leaders(io);
-        host.tend_core(io, shard_events);
+        host.run_controller(io, shard_events);
         self.send_commands(io);
         if let Some(open) = self.state.open_mut()
             && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
@@ -668,12 +668,12 @@ impl Shard {
     }
 
     /// Passes the answers of the other shards back.
-    fn hear_siblings(&mut self) {
+    fn poll_siblings(&mut self) {
         let Some(siblings) = &mut self.siblings else { return };
         let gathered =
             siblings.poll(self.clock.now, |origin, response| answer(&mut *self.transport, origin, response));
-        for Gathering { origin, request, parts, missing, .. } in gathered {
-            let response = self.put_together(&request, parts, missing);
+        for NodeRequest { origin, request, parts, missing, .. } in gathered {
+            let response = self.merge_replies(&request, parts, missing);
             answer(&mut *self.transport, origin, response);
         }
     }
@@ -682,7 +682,7 @@ impl Shard {
     ///
     /// # Errors
     /// If a call has panicked.
-    fn hear_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+    fn poll_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let (threads, now) = (&mut self.machines.threads, self.clock.now);
         threads.watch(now, |&Running { partition, call, .. }| {
             tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
@@ -691,7 +691,7 @@ impl Shard {
         if threads.deadline(now).is_some_and(|at| at <= now) {
             let mut others = Vec::new();
             let done = threads.take_done(io, &mut others)?;
-            self.take_back(io, others);
+            self.complete_all(io, others);
             self.with_replicas(io, |replicas, cx| replicas.apply(cx, done));
         }
         Ok(())
@@ -782,7 +782,7 @@ impl Shard {
             open.wal.note_space(space);
         }
         if self.space.report(self.clock.now, space, self.wal().is_some_and(Wal::is_full)) {
-            let need = Need::of(&self.options);
+            let need = SpaceRequirement::of(&self.options);
             match need.lacks(space, self.status().log_bytes()) {
                 None => tracing::info!("disk space: {}", need.beside(space)),
                 Some(lacks) => tracing::warn!("disk space: {}. It is {lacks}", need.beside(space)),
@@ -817,13 +817,13 @@ impl Shard {
 
     /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
     /// effect is that of a killed process, and waiting requests get *unknown*.
-    fn heed_failed_machine(&mut self) -> Result<(), Error> {
+    fn check_machines(&mut self) -> Result<(), Error> {
         let open = self.state.open_mut().filter(|open| open.outbox.has_news());
         open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
     }
 
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
-    fn heed_trouble(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+    fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if let Some(level) = self.control.level_raise.take_accepted() {
             shard_events.push(ShardEvent::Raise(level));
         }
@@ -971,7 +971,7 @@ impl Shard {
             queues: self.status().shard_bounds(),
             ..self.meter.report(open)
         });
-        let scene = Scene {
+        let scene = SymptomInputs {
             now,
             open,
             steady: &self.steady,

@@ -33,7 +33,7 @@ const MOVE_STANDS_MAX: Duration = Duration::from_secs(10);
 const RENEW_HOURS: u64 = 14 * 24;
 
 /// The parts of the shard that are judged beside its report.
-pub(super) struct Scene<'a> {
+pub(super) struct SymptomInputs<'a> {
     pub(super) now: Monotonic,
     pub(super) open: Option<&'a OpenWal>,
     pub(super) steady: &'a SteadyClock,
@@ -117,7 +117,11 @@ impl Monitor {
     }
 
     /// Adds the replicas, the peers and the symptoms to a report, and logs the symptoms that begin or end.
-    pub(super) fn complete(&mut self, mut report: ShardReport, scene: &Scene<'_>) -> &Arc<ShardReport> {
+    pub(super) fn complete(
+        &mut self,
+        mut report: ShardReport,
+        scene: &SymptomInputs<'_>,
+    ) -> &Arc<ShardReport> {
         self.delays.truncate(WINDOW - 1);
         self.delays.push_front(scene.delays);
         report.replicas = self.census.last.replicas;
@@ -175,7 +179,7 @@ impl Monitor {
     }
 
     /// Takes the round trips and the clocks of the peers from their last answers.
-    fn hear_peers(&mut self, report: &mut ShardReport, scene: &Scene<'_>) {
+    fn hear_peers(&mut self, report: &mut ShardReport, scene: &SymptomInputs<'_>) {
         report.peers.clone_from(&self.census.last.peers);
         self.answers.retain(|node, _| report.peers.iter().any(|peer| peer.node == *node));
         let mut leads = Vec::new();
@@ -267,7 +271,7 @@ impl Monitor {
         ))
     }
 
-    fn stuck_move(&mut self, scene: &Scene<'_>) -> Option<String> {
+    fn stuck_move(&mut self, scene: &SymptomInputs<'_>) -> Option<String> {
         let (before, open, mut stuck) = (std::mem::take(&mut self.moves), scene.open?, None);
         // An idle move may only wait for its turn. Its leader reports any other reason.
         for wait in scene.moves.iter().filter(|wait| wait.kind != "move_idle") {
@@ -290,7 +294,7 @@ impl Monitor {
         Some(format!("{subject} has waited {} s for {waits_for}; way out: `{command}`", waited_ms / 1000))
     }
 
-    fn cursor(&self, scene: &Scene<'_>) -> Option<String> {
+    fn cursor(&self, scene: &SymptomInputs<'_>) -> Option<String> {
         let bytes = self.census.last.replicas.cursor_bytes;
         let (id, name) = self.census.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
         let origin = scene.open?.replicas.origins.get(&id)?;

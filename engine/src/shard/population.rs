@@ -10,7 +10,7 @@ use crate::model::error::Error;
 use crate::replica::PartitionReplica;
 use tidelog_consensus::{Observation, Restored};
 use tidelog_io::Io;
-use tidelog_metadata::Fate;
+use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{Generation, PartitionId, Position};
 
 /// The maximum number of the catalog's steps in one turn.
@@ -134,7 +134,7 @@ impl Shard {
             let mut others = Vec::new();
             let partition = starter.resume(io, (id, &origin), restored, &mut others)?;
             self.insert(partition);
-            self.take_back(io, others);
+            self.complete_all(io, others);
         }
         Ok(true)
     }
@@ -188,7 +188,7 @@ impl Shard {
 impl OpenWal {
     /// Whether the shard knows that a partition was deleted.
     pub(super) fn is_deleted(&self, id: PartitionId) -> bool {
-        self.catalog.map().is_some_and(|map| map.fate(id) == Fate::Deleted)
+        self.catalog.map().is_some_and(|map| map.fate(id) == PartitionLifecycle::Deleted)
     }
 
     /// Returns the origin of a partition for which a leader's message may begin a replica, and stores it if it is new.

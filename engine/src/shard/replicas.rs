@@ -9,7 +9,7 @@ use super::arrivals::Arrivals;
 use super::catalog::Presence;
 use super::early::EarlyMessages;
 use super::kept_logs::KeptLogs;
-use super::members::{Former, FormerReplicas};
+use super::members::{FormerReplica, FormerReplicas};
 use super::origins::{Origins, PartitionOrigin};
 use super::write_queue::{Blocked, Lack, QueuedRequest, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
@@ -85,7 +85,7 @@ pub(super) struct Replicas {
     pub(super) strays: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
     kept_logs: KeptLogs,
-    /// This node's data directory as messages name it: [`crate::model::transport::Ends::directory`].
+    /// This node's data directory as messages name it: [`crate::model::transport::ReplicaPair::directory`].
     directory: Incarnation,
 }
 
@@ -213,7 +213,7 @@ impl Replicas {
     /// Passes the collected writes to their replicas, as far as the growing batch takes them.
     pub(super) fn pass_writes(&mut self, cx: &mut Context<'_>) {
         if self.writes.next_run().is_some() && !self.pass_runs(cx) {
-            self.turn_away(cx);
+            self.bypass_stopped_line(cx);
         }
     }
 
@@ -230,7 +230,7 @@ impl Replicas {
                 .writes
                 .release_configured(cx.clock.now, is_ready, |origin, error| cx.respond(origin, Err(error)));
         if !self.pass_runs(cx) && has_grown {
-            self.turn_away(cx);
+            self.bypass_stopped_line(cx);
             // An append from before the disk filled up must not keep a trim waiting.
             if self.full {
                 self.refuse_for_space(cx);
@@ -268,7 +268,7 @@ impl Replicas {
 
     /// Takes the requests that need no room out of a stopped line, such as writes to partitions that another node leads.
     #[cold]
-    fn turn_away(&mut self, cx: &mut Context<'_>) {
+    fn bypass_stopped_line(&mut self, cx: &mut Context<'_>) {
         for queued in self.writes.remove(|queued| !stays_in_line(&self.partitions, queued)) {
             self.bypass(cx, queued);
         }
@@ -735,11 +735,11 @@ impl Replicas {
                 led_otherwise = true;
                 changed(id, Change::Leadership(p.leadership()));
             }
-            if p.has_other_members() {
+            if p.take_members_changed() {
                 changed(id, Change::Members);
             }
-            p.heartbeats().rely_on(cx.liveness, now);
-            if p.heartbeats().tells_marks() {
+            p.heartbeats().quiesce_if_led(cx.liveness, now);
+            if p.heartbeats().leads_peers() {
                 self.marked.insert(id);
             }
             if !self.candidates.is_empty() && p.replica().status().role != Role::Candidate {
@@ -765,7 +765,7 @@ impl Replicas {
         }
         self.visited = touched;
         if led_otherwise {
-            self.turn_away(cx);
+            self.bypass_stopped_line(cx);
         }
         assert!(cx.scratch.is_settled(), "what a step of one replica asks for is done before the next one's");
         period_ended
@@ -868,7 +868,7 @@ impl Replicas {
         restored: &Restored,
         kept_until: Option<Monotonic>,
     ) {
-        self.former.insert(id, Former::of(restored));
+        self.former.insert(id, FormerReplica::of(restored));
         if let Some(until) = kept_until {
             self.kept_logs.keep(id, restored.added(), until);
         }
@@ -889,7 +889,7 @@ impl Replicas {
         let mut restored = Restored::joining(added, Ticket(0), cx.wal.hard_state(id));
         restored.learn_members(partition.replica());
         restored.remove();
-        self.former.insert(id, Former::of(&restored));
+        self.former.insert(id, FormerReplica::of(&restored));
         self.kept_logs.keep(id, added, cx.clock.now.after(removed_age));
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
     }

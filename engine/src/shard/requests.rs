@@ -8,7 +8,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::transport::Transport;
 use crate::request::{Read, Request, RequestError};
 use tidelog_io::Io;
-use tidelog_metadata::Fate;
+use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{Monotonic, PartitionId, ShardId};
 
 /// The maximum number of commands taken from the inbox in one turn.
@@ -42,7 +42,7 @@ impl Shard {
     }
 
     /// Returns a request that this shard must answer itself, and forwards all others.
-    pub(super) fn pass_on(&mut self, origin: Origin, request: Request) -> Option<(Origin, Request)> {
+    pub(super) fn route_to_shard(&mut self, origin: Origin, request: Request) -> Option<(Origin, Request)> {
         let Some(siblings) = &mut self.siblings else { return Some((origin, request)) };
         // A shard has no address before all shards listen, and without a network.
         let address = |shard: ShardId| {
@@ -88,7 +88,7 @@ impl Shard {
             _ => return self.administer(io, origin, request),
         };
         if self.siblings.is_some() && !self.options.is_here(partition) {
-            return drop(self.pass_on(origin, request));
+            return drop(self.route_to_shard(origin, request));
         }
         let refusal = self.refusals().of(partition, &request);
         let queued = QueuedRequest { origin, partition, request };
@@ -120,8 +120,9 @@ impl Shard {
         let Some(open) = self.state.open() else { return false };
         // No client knows of a partition before the core's leader does.
         let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
-        let is_unheard_of = core
-            .is_some_and(|core| core.map().is_bootstrapped() && core.map().fate(partition) == Fate::Unknown);
+        let is_unheard_of = core.is_some_and(|core| {
+            core.map().is_bootstrapped() && core.map().fate(partition) == PartitionLifecycle::Unknown
+        });
         open.replicas.writes.is_held(partition, Lack::Leader)
             || open.awaits(partition) && !is_unheard_of && !self.stop.refuses_work()
     }
@@ -133,7 +134,7 @@ impl Shard {
 
     /// Holds this turn's messages for partitions that may begin soon, and passes on the inputs that need not wait longer.
     #[inline]
-    pub(super) fn tend_early(&mut self, io: &mut dyn Io) {
+    pub(super) fn poll_new_partitions(&mut self, io: &mut dyn Io) {
         if self.state.open().is_some_and(|open| {
             open.replicas.writes.has_holds()
                 || !open.replicas.early.is_empty()

@@ -50,25 +50,25 @@ pub(super) struct Siblings {
     answers: Answers,
     bell: Waker,
     /// The receiver of each outstanding answer, by tag.
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, ForwardedRequest>,
     /// The number of forwarded reads that may wait.
     patient: usize,
     last: u64,
     /// Requests to all shards, by the tag of their first part.
-    gathering: BTreeMap<u64, Gathering>,
+    gathering: BTreeMap<u64, NodeRequest>,
     /// Shards that have queued requests and were not woken yet.
     unrung: BTreeSet<ShardId>,
     /// The time at which each client connection was first redirected for a partition.
     told: BTreeMap<(u64, PartitionId), Monotonic>,
 }
 
-enum Asked {
+enum ForwardedRequest {
     One { origin: Origin, is_patient: bool },
     Part { of: u64 },
 }
 
 /// A request that every shard answers.
-pub(super) struct Gathering {
+pub(super) struct NodeRequest {
     pub(super) origin: Origin,
     pub(super) request: Request,
     /// The answers of the other shards.
@@ -99,7 +99,7 @@ impl Siblings {
     }
 
     /// Forwards a request to a shard. A full inbox answers *busy*.
-    fn ask(&mut self, shard: ShardId, request: Request, asked: Asked) -> u64 {
+    fn ask(&mut self, shard: ShardId, request: Request, asked: ForwardedRequest) -> u64 {
         self.last += 1;
         self.asked.insert(self.last, asked);
         let asker = self.answers.asker(self.last);
@@ -170,10 +170,10 @@ impl Siblings {
             let until = now.after(PATIENCE);
             let of = self.last + 1;
             for shard in (1..options.shards).map(ShardId) {
-                self.ask(shard, request.clone(), Asked::Part { of });
+                self.ask(shard, request.clone(), ForwardedRequest::Part { of });
             }
             let missing = options.shards as usize - 1;
-            let gathering = Gathering { origin, request, parts: Vec::new(), missing, until };
+            let gathering = NodeRequest { origin, request, parts: Vec::new(), missing, until };
             self.gathering.insert(of, gathering);
             return None;
         }
@@ -197,7 +197,7 @@ impl Siblings {
             refuse(origin, error);
         } else {
             self.patient += usize::from(is_patient);
-            self.ask(to, request, Asked::One { origin, is_patient });
+            self.ask(to, request, ForwardedRequest::One { origin, is_patient });
         }
         None
     }
@@ -208,7 +208,7 @@ impl Siblings {
         &mut self,
         now: Monotonic,
         mut answer: impl FnMut(Origin, Response),
-    ) -> Vec<Gathering> {
+    ) -> Vec<NodeRequest> {
         for shard in std::mem::take(&mut self.unrung) {
             self.shared_view.inbox(shard).into_iter().for_each(|inbox| inbox.ring());
         }
@@ -221,11 +221,11 @@ impl Siblings {
                 |error: tidelog_api::Error| error.refusal().cloned().unwrap_or(RequestError::Unknown);
             let (tag, response) = (completed.tag, completed.outcome.map_err(refusal));
             match self.asked.remove(&tag) {
-                Some(Asked::One { origin, is_patient }) => {
+                Some(ForwardedRequest::One { origin, is_patient }) => {
                     self.patient -= usize::from(is_patient);
                     answer(origin, response);
                 }
-                Some(Asked::Part { of }) => {
+                Some(ForwardedRequest::Part { of }) => {
                     if let Some(gathering) = self.gathering.get_mut(&of) {
                         gathering.parts.push(response);
                         gathering.missing -= 1;
@@ -234,7 +234,7 @@ impl Siblings {
                 None => {}
             }
         }
-        let done = |_: &u64, gathering: &mut Gathering| gathering.missing == 0 || now >= gathering.until;
+        let done = |_: &u64, gathering: &mut NodeRequest| gathering.missing == 0 || now >= gathering.until;
         self.gathering.extract_if(.., done).map(|(_, gathering)| gathering).collect()
     }
 }

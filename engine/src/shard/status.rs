@@ -7,7 +7,7 @@ use super::state::State;
 use super::steady_clock::SteadyClock;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
-use crate::model::space::Need;
+use crate::model::space::SpaceRequirement;
 use crate::model::transport::{PeerShard, Queue, Transport};
 use crate::model::view::NodeView;
 use crate::replica::{PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
@@ -169,7 +169,7 @@ impl<'a> StatusView<'a> {
             stalls: self.disk.stalls(),
             waiting_bytes: self.state.open().map_or(0, |open| open.replicas.waiting_bytes() as u64),
             disk_free_bytes: self.space.reported().map(|space| space.free_bytes),
-            disk_needed_bytes: Need::of(self.options).bytes(),
+            disk_needed_bytes: SpaceRequirement::of(self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
             slow_batches: self
@@ -209,8 +209,10 @@ impl<'a> StatusView<'a> {
         if let Some(why) = self.state.lacks_space() {
             return Some(format!("the WAL is not open for lack of disk space: {why}"));
         }
-        let lacks =
-            self.space.reported().and_then(|space| Need::of(self.options).lacks(space, self.log_bytes()));
+        let lacks = self
+            .space
+            .reported()
+            .and_then(|space| SpaceRequirement::of(self.options).lacks(space, self.log_bytes()));
         let full = self.state.open().is_some_and(|open| open.wal.is_full());
         match (full, lacks) {
             (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),

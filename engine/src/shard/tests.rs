@@ -101,7 +101,7 @@ fn a_write_that_fails_during_a_wait_ends_the_wal_at_once() {
         life.io.poll(Wait::Until(until), &mut others);
     }
     assert!(life.node.shard().wal().is_some());
-    life.node.shard_mut().take_back(&mut life.io, others);
+    life.node.shard_mut().complete_all(&mut life.io, others);
     assert!(life.node.shard().wal().is_none());
 }
 

@@ -7,7 +7,7 @@
 use super::export::Exports;
 use super::format::Header;
 use super::give::{SnapshotSender, WantedPiece};
-use super::job::{Job, Wants};
+use super::job::{Job, JobStep};
 use super::pace::{Pace, piece_bytes};
 use super::remove::SnapshotRemover;
 use super::stream::Streams;
@@ -17,7 +17,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Beginning, Context, Heard, Offer};
+use crate::replica::{Context, Offer, ReceivedSnapshotMessage, SnapshotStart};
 use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -202,7 +202,9 @@ impl Snapshots {
 
     /// Handles the peers' snapshot messages since the last turn.
     fn hear(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
-        for Heard { partition: id, from, message, bytes } in cx.outbox.take_snapshot_messages() {
+        for ReceivedSnapshotMessage { partition: id, from, message, bytes } in
+            cx.outbox.take_snapshot_messages()
+        {
             let Some(partition) = partitions.get_mut(id) else { continue };
             let SnapshotMessage::Fetch { covered, at, above, .. } = message else {
                 self.taking.hear(cx, id, from, message, bytes);
@@ -269,7 +271,7 @@ impl Snapshots {
             }
             self.resume = Some(now);
             match job.wants(&cx.io.buffers(), piece_bytes(cx.load, now)) {
-                Wants::Piece => {
+                JobStep::Piece => {
                     self.resume = None;
                     if self.park_at.take_if(|at| now >= *at).is_none() || self.parked.len() >= PARKED_MAX {
                         self.park_at.get_or_insert(now.after(PARK_AFTER));
@@ -277,11 +279,11 @@ impl Snapshots {
                     }
                     self.parked.extend(self.job.take());
                 }
-                Wants::Op(op) => {
+                JobStep::Op(op) => {
                     self.park_at = None;
                     self.in_flight = Some((self.tags.submit(cx.io, op), now));
                 }
-                Wants::Mark if !job.ordered => {
+                JobStep::Mark if !job.ordered => {
                     if partition.view().may_mark(job.covered) {
                         partition.handle(cx, tidelog_consensus::Input::SnapshotTaken(job.covered));
                         job.ordered = true;
@@ -290,14 +292,14 @@ impl Snapshots {
                     }
                     job.give_up("the log has moved on past it".into());
                 }
-                Wants::Mark if partition.replica().log().snapshot() >= job.covered => {
+                JobStep::Mark if partition.replica().log().snapshot() >= job.covered => {
                     job.ordered = false;
                     job.marked();
                     partition.shorten(cx);
                     touched(job.partition);
                 }
-                Wants::Mark => return,
-                Wants::Nothing(outcome) => {
+                JobStep::Mark => return,
+                JobStep::Nothing(outcome) => {
                     if let Some(job) = self.job.take() {
                         self.end(cx, job, outcome);
                     }
@@ -317,24 +319,24 @@ impl Snapshots {
         self.last = id;
         self.not_before.remove(&id);
         let askers = self.wanted.remove(&id).unwrap_or_default();
-        let beginning = partitions.get_mut(id).map_or(Beginning::Never, |p| p.snapshots().begin(now));
+        let beginning = partitions.get_mut(id).map_or(SnapshotStart::Never, |p| p.snapshots().begin(now));
         match beginning {
-            Beginning::From(begun) => {
+            SnapshotStart::From(begun) => {
                 tracing::info!(partition = %id, covered = ?begun.covered, "snapshot begins");
                 let header = Header { partition: id, covered: begun.covered, cluster: cx.cluster };
                 self.job = Some(Job::new(&self.data_dir, header, begun, askers, now));
                 self.resume = Some(now);
             }
-            Beginning::Same(covered) => {
+            SnapshotStart::Same(covered) => {
                 for asker in askers {
                     cx.respond(asker, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes: 0 })));
                 }
             }
-            Beginning::Later => {
+            SnapshotStart::Later => {
                 self.wanted.insert(id, askers);
                 self.not_before.insert(id, now.after(LATER));
             }
-            Beginning::Never => {
+            SnapshotStart::Never => {
                 let why = format!(
                     "partition {id} has no state machine on this node, so there is nothing to take a snapshot of. The settings of its log decide which of its records are kept"
                 );
@@ -342,7 +344,7 @@ impl Snapshots {
                     cx.respond(asker, Err(RequestError::invalid(InvalidReason::NoStateMachine, why.clone())));
                 }
             }
-            Beginning::Failed(why) => self.failed(cx, id, askers, &why),
+            SnapshotStart::Failed(why) => self.failed(cx, id, askers, &why),
         }
         true
     }

@@ -17,7 +17,7 @@ use super::source::Source;
 use crate::mailbox::origin::Origin;
 use crate::model::atomic_file::{AtomicFile, Content, FileStep};
 use crate::model::data_dir::DataDir;
-use crate::replica::Begun;
+use crate::replica::SnapshotInput;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use tidelog_io::{BufferPool, IoError, Op, Output};
@@ -35,7 +35,7 @@ enum JobStage {
 }
 
 /// The next action that a job needs.
-pub(super) enum Wants {
+pub(super) enum JobStep {
     /// Submit this operation, and pass its result to [`Job::done`].
     Op(Op),
     /// Ask again when an apply thread has ended a call.
@@ -71,7 +71,7 @@ impl Job {
     pub(super) fn new(
         data_dir: &DataDir,
         header: Header,
-        begun: Begun,
+        begun: SnapshotInput,
         askers: Vec<Origin>,
         now: Monotonic,
     ) -> Job {
@@ -107,7 +107,7 @@ impl Job {
     }
 
     /// Returns the next action, which moves at most `bytes_max` bytes.
-    pub(super) fn wants(&mut self, buffers: &BufferPool, bytes_max: usize) -> Wants {
+    pub(super) fn wants(&mut self, buffers: &BufferPool, bytes_max: usize) -> JobStep {
         loop {
             match self.next(buffers, bytes_max) {
                 Ok(Some(wants)) => return wants,
@@ -117,7 +117,7 @@ impl Job {
         }
     }
 
-    fn next(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<Wants>, String> {
+    fn next(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<JobStep>, String> {
         let op = match &mut self.step {
             JobStage::CreateDirs(ops) => match ops.pop_front() {
                 Some(op) => op,
@@ -131,7 +131,7 @@ impl Job {
                 FileStep::Write(file) => {
                     let source = self.source.as_mut().ok_or("it has no further piece")?;
                     let Some(made) = source.poll(buffers.clone(), bytes_max)? else {
-                        return Ok(Some(Wants::Piece));
+                        return Ok(Some(JobStep::Piece));
                     };
                     if let Some(totals) = made.totals {
                         (self.source, self.totals) = (None, totals);
@@ -147,7 +147,7 @@ impl Job {
                     return Ok(None);
                 }
             },
-            JobStage::Mark => return Ok(Some(Wants::Mark)),
+            JobStage::Mark => return Ok(Some(JobStep::Mark)),
             JobStage::List => Op::List { path: self.dir.clone() },
             JobStage::Remove(paths) => match paths.front() {
                 Some(path) => Op::Remove { path: path.clone() },
@@ -156,13 +156,13 @@ impl Job {
                     return Ok(None);
                 }
             },
-            JobStage::Done => return Ok(Some(Wants::Nothing(Ok(self.totals)))),
+            JobStage::Done => return Ok(Some(JobStep::Nothing(Ok(self.totals)))),
             JobStage::GiveUp(ops, why) => match ops.pop_front() {
                 Some(op) => op,
-                None => return Ok(Some(Wants::Nothing(Err(why.clone())))),
+                None => return Ok(Some(JobStep::Nothing(Err(why.clone())))),
             },
         };
-        Ok(Some(Wants::Op(op)))
+        Ok(Some(JobStep::Op(op)))
     }
 
     /// Handles the result of the job's operation.

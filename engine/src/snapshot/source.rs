@@ -5,7 +5,7 @@
 
 use super::format::{CHUNK_BYTES, CHUNK_PAYLOAD_MAX, Header, Part, Totals, Writer, payload_of};
 use crate::model::state_machine::Snapshot;
-use crate::replica::{Begun, Captured};
+use crate::replica::{Captured, SnapshotInput};
 use crate::services::{Lane, Task};
 use bytes::Bytes;
 use std::io::{self, Cursor, Read};
@@ -37,7 +37,7 @@ enum Stage {
 }
 
 impl Source {
-    pub(super) fn new(header: Header, salt: u64, begun: Begun) -> Source {
+    pub(super) fn new(header: Header, salt: u64, begun: SnapshotInput) -> Source {
         Source { lane: begun.lane, stage: Stage::Capturing(begun.state, header, salt, begun.base) }
     }
 

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::keep::Keep;
+use crate::model::keep::RetentionOptions;
 use crate::model::options::Options;
 use crate::model::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use crate::model::transport::NoTransport;
@@ -85,14 +85,14 @@ impl StateMachine for Machine {
     }
 }
 
-pub(crate) fn options(keep: Keep) -> Options {
+pub(crate) fn options(keep: RetentionOptions) -> Options {
     // No scrubbing and no early roll, because tests count the WAL's operations and expect a fault at one of them to hit a write.
     let options = Options { scrub_rate: 0, starts_small: false, ..Options::from(&Config::single(DIR)) };
     Options { segment_bytes: 8192 + (10 << 20), keep, ..options }
 }
 
-pub(crate) fn keep() -> Keep {
-    Keep {
+pub(crate) fn keep() -> RetentionOptions {
+    RetentionOptions {
         snapshot_every: u64::MAX,
         snapshot_interval: None,
         follower_bytes: 0,
@@ -113,7 +113,7 @@ pub(crate) struct Process {
 
 impl Process {
     /// Opens the node, and waits until everything is applied. Returns `None` if the machine lost power meanwhile.
-    fn open(world: &World, keep: Keep, machines: bool) -> Option<Result<Process, Error>> {
+    fn open(world: &World, keep: RetentionOptions, machines: bool) -> Option<Result<Process, Error>> {
         Process::open_with(world, options(keep), machines)
     }
 
@@ -291,7 +291,7 @@ fn snapshots(world: &World) -> Vec<String> {
     world.files(1).into_iter().filter_map(of).collect()
 }
 
-fn opened(world: &World, keep: Keep) -> Process {
+fn opened(world: &World, keep: RetentionOptions) -> Process {
     Process::open(world, keep, true).expect("it has power").expect("it opens")
 }
 
@@ -530,7 +530,7 @@ fn an_idle_log_expires_by_age() {
 #[test]
 fn a_state_machine_keeps_what_no_snapshot_covers() {
     let world = World::new(7);
-    let keep = Keep { snapshot_every: 100_000, ..keep() };
+    let keep = RetentionOptions { snapshot_every: 100_000, ..keep() };
     let options = Options { retention_bytes: Some(10_000), ..options(keep) };
     let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
     let mut acked = Vec::new();

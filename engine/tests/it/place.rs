@@ -3,7 +3,7 @@
 use std::path::Path;
 use tidelog::config::Config;
 use tidelog::internal::adoption::adopt;
-use tidelog::internal::identity::{Identity, Loaded};
+use tidelog::internal::identity::{Identity, LoadedIdentity};
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Commands, DataDir, Node, Options};
 use tidelog::no_machines;
@@ -25,7 +25,7 @@ fn start(world: &World, options: Options) -> Result<(), String> {
     opened.map(drop).map_err(|error| error.to_string())
 }
 
-fn load(world: &World) -> Loaded {
+fn load(world: &World) -> LoadedIdentity {
     let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR));
     world.crash(NODE);
     loaded.unwrap().unwrap()

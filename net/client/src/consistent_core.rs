@@ -49,7 +49,7 @@ impl ConsistentCore {
         &self,
         node: NodeId,
         ids: Vec<PartitionId>,
-    ) -> Pending<Vec<tidelog_metadata::Fate>> {
+    ) -> Pending<Vec<tidelog_metadata::PartitionLifecycle>> {
         self.all_at((Level::Local, Target::Node(node)), Query::Fates(ids), |answer| match answer {
             Answer::Fates(fates) => Some((fates, None)),
             _ => None,

@@ -10,13 +10,13 @@ mod needs;
 use crate::audit;
 use crate::wire::RefusalCode;
 use core::time::Duration;
-use needs::{Need, Subject};
+use needs::{Requirement, Subject};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::Proven;
-use tidelog_metadata::{Account, Command, Fate, Grant, Map, Quota, Right};
+use tidelog_metadata::{Account, Command, Grant, Map, PartitionLifecycle, Quota, Right};
 use tidelog_protocol::{Audited, Operation, Read, Request, RequestError, UnavailableReason, Write};
 use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 
@@ -252,7 +252,7 @@ impl Gate {
     }
 
     #[cold]
-    fn audit(&self, caller: &mut Caller, need: &Need, request: &Request) {
+    fn audit(&self, caller: &mut Caller, need: &Requirement, request: &Request) {
         let details = match request {
             Request::Write(Write::Command { command }) => {
                 Command::decode(command).iter().map(|it| format!("{it:?}")).collect()
@@ -279,15 +279,15 @@ impl Gate {
 }
 
 /// Checks the rights of a client that is no admin.
-fn check(account: &Account, need: &Need, map: &Map) -> Result<(), RequestError> {
+fn check(account: &Account, need: &Requirement, map: &Map) -> Result<(), RequestError> {
     // For a log that this node does not know, any grant is enough. The core checks commands again, and only those who
     // could open the log have its random id.
     let name = name_of(&need.subject, map);
     let is_allowed = need.rights.iter().any(|right| account.has(*right, name));
     let right = match need.subject {
         Subject::Partition(id) if name.is_none() && is_allowed => match map.fate(id) {
-            Fate::Deleted => return Err(RequestError::LogDeleted),
-            Fate::Live => Right::Admin, // the core's own log
+            PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
+            PartitionLifecycle::Live => Right::Admin, // the core's own log
             _ => return Err(not_yet("the log of this partition")),
         },
         _ if is_allowed => return Ok(()),

@@ -22,7 +22,7 @@ pub(super) enum Subject {
 
 /// A row of the table.
 #[derive(Debug)]
-pub(super) struct Need {
+pub(super) struct Requirement {
     /// The request, as it follows "may not".
     pub(super) verb: &'static str,
     /// One of these rights is enough, and so is [`Right::Admin`]. If there is none, nobody may send the request.
@@ -36,19 +36,19 @@ const SEE_RESOURCE: &[Right] = &[ReadResources, WriteResources, Observe];
 const ANY: &[Right] =
     &[Observe, ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
-fn need(verb: &'static str, rights: &'static [Right], subject: Subject) -> Need {
-    Need { verb, rights, subject, audited: Audited::Never }
+fn need(verb: &'static str, rights: &'static [Right], subject: Subject) -> Requirement {
+    Requirement { verb, rights, subject, audited: Audited::Never }
 }
 
-fn own(verb: &'static str, subject: Subject) -> Need {
-    Need { verb, rights: &[OwnLogs], subject, audited: Audited::Always }
+fn own(verb: &'static str, subject: Subject) -> Requirement {
+    Requirement { verb, rights: &[OwnLogs], subject, audited: Audited::Always }
 }
 
-fn admin(verb: &'static str) -> Need {
-    Need { verb, rights: &[Admin], subject: Subject::Any, audited: Audited::Always }
+fn admin(verb: &'static str) -> Requirement {
+    Requirement { verb, rights: &[Admin], subject: Subject::Any, audited: Audited::Always }
 }
 
-fn nobody(verb: &'static str) -> Need {
+fn nobody(verb: &'static str) -> Requirement {
     need(verb, &[], Subject::Any)
 }
 
@@ -56,7 +56,7 @@ fn named(name: impl Into<Vec<u8>>) -> Subject {
     Subject::Name(name.into())
 }
 
-pub(super) fn of_request(request: &Request) -> Need {
+pub(super) fn of_request(request: &Request) -> Requirement {
     let Profile { verb, permission, audited, partition, .. } = request.profile();
     let log = partition.map_or(Subject::Any, Subject::Partition);
     let (rights, subject): (&[Right], _) = match permission {
@@ -70,11 +70,11 @@ pub(super) fn of_request(request: &Request) -> Need {
         Permission::OfCommand(command) => return Command::decode(command).map_or(nobody(verb), of_command),
         Permission::OfQuery(query) => return Query::decode(query).map_or(nobody(verb), of_query),
     };
-    Need { verb, rights, subject, audited }
+    Requirement { verb, rights, subject, audited }
 }
 
 /// The core also checks that a lease is the client's own.
-fn of_command(command: Command) -> Need {
+fn of_command(command: Command) -> Requirement {
     match command {
         Command::Put { key, .. } => need("set a key", &[WriteKeys], named(key)),
         Command::Delete { key, .. } => need("delete a key", &[WriteKeys], named(key)),
@@ -83,9 +83,10 @@ fn of_command(command: Command) -> Need {
             need("hold tasks", &[WriteResources], named(group))
         }
         Command::Keep(_) => need("renew a lease", &[WriteResources], Subject::Any),
-        Command::Revoke(_) => {
-            Need { audited: Audited::ForAdmins, ..need("end a lease", &[WriteResources], Subject::Any) }
-        }
+        Command::Revoke(_) => Requirement {
+            audited: Audited::ForAdmins,
+            ..need("end a lease", &[WriteResources], Subject::Any)
+        },
         Command::CreateLog { name, .. } => own("create a log", named(name)),
         Command::AlterLog { log, .. } | Command::GrowLog { log, .. } => own("alter a log", Subject::Log(log)),
         Command::DeleteLog { log, .. } => own("delete a log", Subject::Log(log)),
@@ -115,7 +116,7 @@ fn of_command(command: Command) -> Need {
     }
 }
 
-fn of_query(query: Query) -> Need {
+fn of_query(query: Query) -> Requirement {
     match query {
         // No key is empty. A watch begins with this query.
         Query::Get(key) if key.is_empty() => {

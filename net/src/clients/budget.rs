@@ -19,7 +19,7 @@ const READERS_MIN: usize = 16;
 
 /// Bytes that a connection holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct ClientMemory {
     /// The buffer of a large request that is arriving.
     pub(crate) upload: usize,
     /// Reads and their answers.
@@ -28,7 +28,7 @@ pub(crate) struct Held {
     pub(crate) others: usize,
 }
 
-impl Held {
+impl ClientMemory {
     pub(crate) fn all(self) -> usize {
         self.upload + self.reads + self.others
     }
@@ -62,12 +62,12 @@ pub(crate) fn cost(header: &FrameHeader) -> (Share, usize) {
 #[derive(Debug)]
 pub(crate) struct Budget {
     bytes_max: usize,
-    held: Held,
+    held: ClientMemory,
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: usize) -> Budget {
-        Budget { bytes_max, held: Held::default() }
+        Budget { bytes_max, held: ClientMemory::default() }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -80,8 +80,8 @@ impl Budget {
     }
 
     /// Records that a connection holds `now` instead of `before`.
-    pub(crate) fn change(&mut self, before: Held, now: Held) {
-        let Held { upload, reads, others } = &mut self.held;
+    pub(crate) fn change(&mut self, before: ClientMemory, now: ClientMemory) {
+        let ClientMemory { upload, reads, others } = &mut self.held;
         *upload = *upload - before.upload + now.upload;
         *reads = *reads - before.reads + now.reads;
         *others = *others - before.others + now.others;
@@ -116,21 +116,22 @@ mod tests {
     #[test]
     fn no_share_takes_what_another_needs() {
         let mut budget = Budget::new(1000);
-        let mut held = Held::default();
-        let mut hold = |budget: &mut Budget, now: Held| budget.change(std::mem::replace(&mut held, now), now);
+        let mut held = ClientMemory::default();
+        let mut hold =
+            |budget: &mut Budget, now: ClientMemory| budget.change(std::mem::replace(&mut held, now), now);
         assert!(
             budget.takes(Share::Reads, 5000) && budget.takes(Share::Others, 5000),
             "nothing else is in flight"
         );
-        hold(&mut budget, Held { reads: 400, ..Held::default() });
+        hold(&mut budget, ClientMemory { reads: 400, ..ClientMemory::default() });
         assert!(budget.takes(Share::Reads, 100) && !budget.takes(Share::Reads, 101));
         assert!(budget.takes_upload(0, 250) && !budget.takes_upload(0, 251));
-        hold(&mut budget, Held { reads: 500, upload: 250, others: 0 });
+        hold(&mut budget, ClientMemory { reads: 500, upload: 250, others: 0 });
         assert!(budget.takes(Share::Others, 250), "there is always room for what is small");
-        hold(&mut budget, Held { reads: 500, upload: 250, others: 200 });
+        hold(&mut budget, ClientMemory { reads: 500, upload: 250, others: 200 });
         assert!(budget.takes(Share::Others, 50) && !budget.takes(Share::Others, 51));
         assert!(budget.takes_upload(250, 250) && !budget.takes_upload(250, 251));
-        hold(&mut budget, Held::default());
+        hold(&mut budget, ClientMemory::default());
         assert_eq!(budget.bytes(), 0);
     }
 }

@@ -4,7 +4,7 @@
 //! sent: the node stops reading from a client that does not read its answers. Small answers that are queued
 //! together are sent in one frame.
 
-use super::budget::{ANSWER_BYTES, Held};
+use super::budget::{ANSWER_BYTES, ClientMemory};
 use crate::wire::{
     ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_status,
     records_head,
@@ -24,7 +24,7 @@ const OPENED_MAX: usize = 4096;
 const KEPT_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     number: u64,
     charge: usize,
     reads: bool,
@@ -34,16 +34,16 @@ struct Asked {
 }
 
 #[derive(Debug)]
-enum Large {
+enum LargeAnswer {
     Records { fields: [u64; 5], meta: [[u8; 8]; 4], records: Vec<Bytes>, bytes: usize },
     Status { number: u64, json: Vec<u8> },
 }
 
-impl Large {
+impl LargeAnswer {
     fn bytes(&self) -> usize {
         match self {
-            Large::Records { bytes, .. } => 2 * HEADER_BYTES + bytes,
-            Large::Status { json, .. } => HEADER_BYTES + json.len(),
+            LargeAnswer::Records { bytes, .. } => 2 * HEADER_BYTES + bytes,
+            LargeAnswer::Status { json, .. } => HEADER_BYTES + json.len(),
         }
     }
 }
@@ -51,7 +51,7 @@ impl Large {
 /// A client's connection.
 #[derive(Debug)]
 pub(crate) struct ClientConnection {
-    asked: Slab<Asked>,
+    asked: Slab<PendingRequest>,
     /// Reads that wait for memory, in order. Later requests do not wait for them. Each is in `asked` with the
     /// least size of its answer.
     aside: VecDeque<(Key, Request)>,
@@ -60,7 +60,7 @@ pub(crate) struct ClientConnection {
     /// Small answers, encoded back to back, and the end of each.
     small: Vec<u8>,
     ends: VecDeque<usize>,
-    large: VecDeque<Large>,
+    large: VecDeque<LargeAnswer>,
     gather: Gather,
     /// Answers queued or being sent, and their bytes.
     answers: usize,
@@ -115,9 +115,9 @@ impl ClientConnection {
     }
 
     /// Returns the bytes in flight, split by share.
-    pub(crate) fn held(&self) -> Held {
+    pub(crate) fn held(&self) -> ClientMemory {
         let reads = self.read_bytes;
-        Held { upload: 0, reads, others: self.in_flight_bytes() - reads }
+        ClientMemory { upload: 0, reads, others: self.in_flight_bytes() - reads }
     }
 
     /// Returns the time of the last request, or `None` while anything is in flight.
@@ -184,7 +184,7 @@ impl ClientConnection {
             Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero()
         );
         let is_command = matches!(call.request, Request::Write(Write::Command { .. }));
-        let key = self.asked.insert(Asked {
+        let key = self.asked.insert(PendingRequest {
             number: call.number,
             charge,
             reads,
@@ -212,7 +212,7 @@ impl ClientConnection {
     pub(crate) fn put_aside(&mut self, call: ClientCall, now: Monotonic) {
         self.asked_bytes += ANSWER_BYTES;
         self.asked_at = now;
-        let asked = Asked {
+        let asked = PendingRequest {
             number: call.number,
             charge: ANSWER_BYTES,
             reads: false,
@@ -263,7 +263,7 @@ impl ClientConnection {
                     self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
                 } else {
                     let (fields, meta) = records_head(number, &r);
-                    let large = Large::Records { fields, meta, records: r.records, bytes };
+                    let large = LargeAnswer::Records { fields, meta, records: r.records, bytes };
                     let bytes = large.bytes();
                     self.large.push_back(large);
                     self.read_bytes += bytes;
@@ -273,7 +273,7 @@ impl ClientConnection {
             Ok(Reply::Status(status)) => match encode_status(&status) {
                 Some(json) => {
                     let bytes = HEADER_BYTES + json.len();
-                    self.large.push_back(Large::Status { number, json });
+                    self.large.push_back(LargeAnswer::Status { number, json });
                     self.read_bytes += bytes;
                     bytes
                 }
@@ -327,7 +327,8 @@ impl ClientConnection {
             self.ends.iter_mut().for_each(|end| *end -= from);
         }
         while let Some(large) = self.large.pop_front() {
-            let pieces = if let Large::Records { records, .. } = &large { 2 * records.len() } else { 0 };
+            let pieces =
+                if let LargeAnswer::Records { records, .. } = &large { 2 * records.len() } else { 0 };
             let fits = gather.bytes() + large.bytes() <= SEND_BYTES_MAX
                 && gather.pieces() + pieces <= SEND_PIECES_MAX;
             if !fits && !gather.is_empty() {
@@ -338,10 +339,10 @@ impl ClientConnection {
             self.sending_bytes += large.bytes();
             self.sending_read_bytes += large.bytes();
             match large {
-                Large::Records { fields, meta, records, .. } => {
+                LargeAnswer::Records { fields, meta, records, .. } => {
                     gather.frame_with(FrameKind::Records, fields, meta.as_flattened(), records);
                 }
-                Large::Status { number, json } => {
+                LargeAnswer::Status { number, json } => {
                     gather.frame(FrameKind::StatusAnswer, [number, 0, 0, 0, 0], &json);
                 }
             }
@@ -490,7 +491,10 @@ mod tests {
             asked.push(connection.ask(&ClientCall { number, request }, Monotonic(0)));
         }
         assert!(connection.in_flight_bytes() >= 4 << 20);
-        assert_eq!(connection.held(), Held { reads: connection.in_flight_bytes(), ..Held::default() });
+        assert_eq!(
+            connection.held(),
+            ClientMemory { reads: connection.in_flight_bytes(), ..ClientMemory::default() }
+        );
         for request in asked {
             let records = vec![Bytes::from(vec![7u8; 300 << 10])];
             connection.answer(

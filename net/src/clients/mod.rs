@@ -13,7 +13,7 @@ use crate::access::{Caller, Gate};
 use crate::connections::{CLIENT_BUFFER, Connections, Context};
 use crate::options::Limits;
 use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
-use budget::{Budget, Held, Share, cost};
+use budget::{Budget, ClientMemory, Share, cost};
 use bytes::Bytes;
 use connection::ClientConnection;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -57,7 +57,7 @@ struct Client {
     /// Whether the client is in `waiting_reads`.
     reads_wait: bool,
     /// The bytes that the client is charged in the budget.
-    charged: Held,
+    charged: ClientMemory,
     /// The client's key in `uploads`, while a large request is arriving.
     upload: Option<u64>,
 }
@@ -81,7 +81,7 @@ impl Client {
     fn charge(&mut self, budget: &mut Budget, pipe: &Pipe) {
         let buffer = pipe.inbound.holds();
         let upload = if buffer > CLIENT_BUFFER.1 { buffer } else { 0 };
-        let now = Held { upload, ..self.requests.held() };
+        let now = ClientMemory { upload, ..self.requests.held() };
         budget.change(std::mem::replace(&mut self.charged, now), now);
     }
 
@@ -176,7 +176,7 @@ impl ClientServer {
             caller,
             hold: Hold::No,
             reads_wait: false,
-            charged: Held::default(),
+            charged: ClientMemory::default(),
             upload: None,
         };
         self.clients.insert(key, client);
@@ -233,7 +233,7 @@ impl ClientServer {
     /// Releases the memory of a client whose connection has ended, and tells the shard.
     fn remove(&mut self, cx: &mut Context<'_>, key: Key) {
         let Some(client) = self.clients.remove(key) else { return };
-        self.budget.change(client.charged, Held::default());
+        self.budget.change(client.charged, ClientMemory::default());
         self.gate.leave(&client.caller);
         if let Hold::Paused(until) = client.hold {
             self.paused.remove(&(until, key));

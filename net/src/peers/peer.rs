@@ -9,7 +9,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Ends, PeerShard};
+use tidelog::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_connection::{Key, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
@@ -233,7 +233,7 @@ impl Channel {
 
     /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of the
     /// consistent core.
-    pub(crate) fn speaks_as(&self, partition: PartitionId, ends: Ends) -> Result<(), WireError> {
+    pub(crate) fn speaks_as(&self, partition: PartitionId, ends: ReplicaPair) -> Result<(), WireError> {
         let joined = self.hello.as_ref().is_some_and(|hello| hello.joined);
         match joined && ends.from == Position::ZERO && partition == PartitionId::CORE {
             true => Err(WireError::Field("sending replica")),

@@ -8,7 +8,7 @@
 //! payload are its records. The last one has the rest.
 
 use bytes::Bytes;
-use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage};
+use tidelog::internal::transport::{PeerBody, ReplicaPair, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_protocol::frame::{Reader, WireError};
 use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
@@ -99,10 +99,10 @@ pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
 }
 
 /// Encodes the slot that precedes a message and names its two replicas. Returns `None` if both are initial replicas.
-pub fn encode_ends(partition: PartitionId, ends: Ends) -> Option<[u8; SLOT_BYTES]> {
-    let Ends { from, to, directory } = ends;
+pub fn encode_ends(partition: PartitionId, ends: ReplicaPair) -> Option<[u8; SLOT_BYTES]> {
+    let ReplicaPair { from, to, directory } = ends;
     let words = [from.index.0, to.index.0, to.generation.0, directory.0, 0];
-    (ends != Ends::default()).then(|| encode(partition, (ENDS, false, from.generation, words)))
+    (ends != ReplicaPair::default()).then(|| encode(partition, (ENDS, false, from.generation, words)))
 }
 
 fn encode(partition: PartitionId, (code, granted, generation, words): Fields) -> [u8; SLOT_BYTES] {
@@ -135,30 +135,32 @@ pub(super) fn health_of(code: u64) -> Result<Health, WireError> {
 }
 
 /// A message of a partition, and its two replicas.
-pub type Told = (PartitionId, Ends, PeerBody);
+pub type AddressedMessage = (PartitionId, ReplicaPair, PeerBody);
 
 /// The content of one 64-byte slot.
 enum Slot {
     /// A message and its share.
     Message(PeerBody, usize),
-    Ends(Ends),
+    ReplicaPair(ReplicaPair),
 }
 
 /// Takes the first message off `slots`, and returns it with its share.
-fn take_told(slots: &mut &[u8]) -> Result<(Told, usize), WireError> {
+fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
     let mut next = || decode_slot(slots.split_off(..SLOT_BYTES).ok_or(WireError::Short)?);
     match next()? {
-        (partition, Slot::Message(message, share)) => Ok(((partition, Ends::default(), message), share)),
-        (partition, Slot::Ends(ends)) => match next()? {
+        (partition, Slot::Message(message, share)) => {
+            Ok(((partition, ReplicaPair::default(), message), share))
+        }
+        (partition, Slot::ReplicaPair(ends)) => match next()? {
             (of, Slot::Message(message, share)) if of == partition => Ok(((partition, ends, message), share)),
             _ => Err(WireError::Field("message behind its replicas")),
         },
     }
 }
 
-/// Like [`take_told`], in a frame whose payload is not shared.
-fn take_unshared(slots: &mut &[u8]) -> Result<Told, WireError> {
-    match take_told(slots)? {
+/// Like [`take_addressed`], in a frame whose payload is not shared.
+fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
+    match take_addressed(slots)? {
         (told, 0) => Ok(told),
         _ => Err(WireError::Field("share of a message")),
     }
@@ -180,12 +182,12 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     let [a, b, c, d, e] = words;
     if code == ENDS {
         let (from, to) = (Position::new(Index(a), generation), Position::new(Index(b), Generation(c)));
-        let ends = Ends { from, to, directory: Incarnation(d) };
+        let ends = ReplicaPair { from, to, directory: Incarnation(d) };
         // A directory is named only for a replica that an entry has added.
-        if share != 0 || e != 0 || d != 0 && to == Position::ZERO || ends == Ends::default() {
+        if share != 0 || e != 0 || d != 0 && to == Position::ZERO || ends == ReplicaPair::default() {
             return Err(WireError::Field("replicas of a message"));
         }
-        return Ok((partition, Slot::Ends(ends)));
+        return Ok((partition, Slot::ReplicaPair(ends)));
     }
     let (message, unused) = match code {
         RARE => (decode_rare(partition, slot)?, 0),
@@ -246,7 +248,7 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
 ///
 /// # Errors
 /// At the first one that is not valid.
-pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<Told, WireError>> + use<'_> {
+pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<AddressedMessage, WireError>> + use<'_> {
     until_invalid(meta, take_unshared)
 }
 
@@ -254,7 +256,7 @@ pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<Told, WireErr
 ///
 /// # Errors
 /// If it is not one such message.
-pub fn decode_fetched(mut meta: &[u8]) -> Result<Told, WireError> {
+pub fn decode_fetched(mut meta: &[u8]) -> Result<AddressedMessage, WireError> {
     match take_unshared(&mut meta)? {
         _ if !meta.is_empty() => Err(WireError::Short),
         found @ (_, _, PeerBody::Repair(Repair::Fetched { .. } | Repair::Base)) => Ok(found),
@@ -270,10 +272,10 @@ pub fn decode_fetched(mut meta: &[u8]) -> Result<Told, WireError> {
 pub fn decode_appends(
     meta: &[u8],
     mut payload: Bytes,
-) -> impl Iterator<Item = Result<(Told, Bytes), WireError>> + use<'_> {
+) -> impl Iterator<Item = Result<(AddressedMessage, Bytes), WireError>> + use<'_> {
     let none = meta.is_empty().then_some(Err(WireError::Short));
     none.into_iter().chain(until_invalid(meta, move |slots| {
-        let (told, share) = take_told(slots)?;
+        let (told, share) = take_addressed(slots)?;
         if !matches!(told.2, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. }))) {
             return Err(WireError::Field("type of an append's message"));
         }

@@ -11,7 +11,8 @@ mod shard_heartbeat;
 
 pub use hello::PeerHello;
 pub use message::{
-    SLOT_BYTES, Told, decode_appends, decode_fetched, decode_messages, encode_ends, encode_message, set_share,
+    AddressedMessage, SLOT_BYTES, decode_appends, decode_fetched, decode_messages, encode_ends,
+    encode_message, set_share,
 };
 pub use shard_heartbeat::{decode_shard_heartbeat, encode_shard_heartbeat, shard_heartbeat_fields};
 pub use tidelog_protocol::frame::*;

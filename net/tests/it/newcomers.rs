@@ -4,7 +4,7 @@ use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Ends, Event, Learned, PeerMessage, Transport};
+use tidelog::internal::transport::{Event, Learned, PeerMessage, ReplicaPair, Transport};
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, Core, Stated, Statement};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello, Refusal, RefusalCode};
@@ -143,7 +143,7 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
 
     // The joined node may send as a replica that an entry has added, but not as an initial replica of the core.
     let added = Position::new(Index(1), Generation(1));
-    let ends = Ends { from: added, ..Ends::default() };
+    let ends = ReplicaPair { from: added, ..ReplicaPair::default() };
     cluster.send(4, 1, PeerMessage { ends, ..heartbeat(7) });
     assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [7]));
     let downs = cluster.nodes[&1].downs;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
-use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage, StateCopy};
+use tidelog::internal::transport::{PeerBody, ReplicaPair, ShardHeartbeat, SnapshotMessage, StateCopy};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
@@ -61,7 +61,7 @@ fn the_documented_vote() {
         bytes[64..]
     );
     assert_eq!(header.encode(), bytes[..64]);
-    assert_eq!(decoded, [(PartitionId(2), Ends::default(), PeerBody::Raft(Message::Asserting(vote)))]);
+    assert_eq!(decoded, [(PartitionId(2), ReplicaPair::default(), PeerBody::Raft(Message::Asserting(vote)))]);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn the_documented_fetch() {
     assert_eq!(bytes[80..85], [1, 0, 6, 12, 15], "tags, generation, first and last index");
     let fetch = Repair::Fetch { generation: Generation(6), first: Index(12), last: Index(15) };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
-    assert_eq!(decoded, [(PartitionId(3), Ends::default(), PeerBody::Repair(fetch))]);
+    assert_eq!(decoded, [(PartitionId(3), ReplicaPair::default(), PeerBody::Repair(fetch))]);
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
 }
@@ -238,10 +238,10 @@ fn message() -> impl Strategy<Value = PeerBody> {
 }
 
 /// Generates the replica names of a message, often those of initial replicas.
-fn ends() -> impl Strategy<Value = Ends> {
+fn ends() -> impl Strategy<Value = ReplicaPair> {
     prop_oneof![
-        Just(Ends::default()),
-        any::<[u64; 5]>().prop_map(|[a, b, c, d, e]| Ends {
+        Just(ReplicaPair::default()),
+        any::<[u64; 5]>().prop_map(|[a, b, c, d, e]| ReplicaPair {
             from: Position::new(Index(a), Generation(b)),
             to: Position::new(Index(c), Generation(d)),
             directory: Incarnation(if e % 2 == 0 || (c, d) == (0, 0) { 0 } else { e }),
@@ -313,7 +313,7 @@ fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
 proptest! {
     #[test]
     fn messages_round_trip(messages in prop::collection::vec((any::<u64>().prop_map(PartitionId), ends(), message()), 0..20)) {
-        let slots = |(p, ends, m): &(PartitionId, Ends, PeerBody)| {
+        let slots = |(p, ends, m): &(PartitionId, ReplicaPair, PeerBody)| {
             let ends = wire::encode_ends(*p, *ends).into_iter().flatten();
             ends.chain(wire::encode_message(*p, m)).collect::<Vec<u8>>()
         };

@@ -80,7 +80,7 @@ struct Backup<'a> {
 }
 
 /// A partition whose missing records are held.
-struct Held {
+struct HeldPartition {
     remote: Remote,
     dir: String,
     bounds: Bounds,
@@ -92,7 +92,7 @@ struct Held {
     bytes: u64,
 }
 
-impl Held {
+impl HeldPartition {
     /// Returns the stored chunk with which the backup goes on at `next`. Only the first one may begin earlier.
     fn chunk_at(&self, next: Offset, is_first: bool) -> Option<&Chunk> {
         let before = self.chunks.range(if is_first { Offset::ZERO } else { next }..=next);
@@ -210,7 +210,12 @@ impl Backup<'_> {
         Ok(file)
     }
 
-    async fn hold(&self, remote: &Remote, dir: &str, before: Option<&SavedPartition>) -> Result<Held> {
+    async fn hold(
+        &self,
+        remote: &Remote,
+        dir: &str,
+        before: Option<&SavedPartition>,
+    ) -> Result<HeldPartition> {
         let files = self.store.files(dir).await?;
         let first = remote.read(Start::First, None, 1).await?;
         let bounds = Bounds { start: first.offsets.start, ..first.bounds };
@@ -223,15 +228,18 @@ impl Backup<'_> {
         let state =
             state.filter(|it| it.end == bounds.end && it.pieces.iter().all(|piece| files.contains(piece)));
         let chunks = shared_chunks(remote, &files, before, bounds).await?;
-        let held = Held { remote: remote.clone(), dir: dir.into(), bounds, chunks, state, bytes: 0 };
+        let held = HeldPartition { remote: remote.clone(), dir: dir.into(), bounds, chunks, state, bytes: 0 };
         let missing = held.first_missing();
         self.holds.hold(remote, missing).await?;
         let cursors = remote.describe().await?.cursors;
-        Ok(Held { bytes: cursors.iter().find(|it| it.offset == missing).map_or(0, |it| it.bytes), ..held })
+        Ok(HeldPartition {
+            bytes: cursors.iter().find(|it| it.offset == missing).map_or(0, |it| it.bytes),
+            ..held
+        })
     }
 
     /// `fed` says that the partition feeds a state machine. Its leader may not know that yet.
-    async fn save(&self, held: &Held, fed: bool) -> Result<SavedPartition> {
+    async fn save(&self, held: &HeldPartition, fed: bool) -> Result<SavedPartition> {
         let remote = &held.remote;
         let state = match &held.state {
             Some(state) => Some(state.clone()),
@@ -295,7 +303,7 @@ impl Backup<'_> {
     }
 
     /// Reads the data entries that have the first of the `wanted` records.
-    async fn read_chunk(&self, held: &Held, wanted: Offsets) -> Result<(Chunk, Bytes)> {
+    async fn read_chunk(&self, held: &HeldPartition, wanted: Offsets) -> Result<(Chunk, Bytes)> {
         let remote = &held.remote;
         let read = |from: Offset| remote.read(from.into(), Some(wanted.end), READ_BYTES);
         let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
@@ -325,7 +333,7 @@ impl Backup<'_> {
     }
 
     /// Returns `None` if the partition has no state machine, or has never had a record.
-    async fn save_state(&self, held: &Held) -> Result<Option<State>> {
+    async fn save_state(&self, held: &HeldPartition) -> Result<Option<State>> {
         if held.bounds.end == Offset::ZERO {
             return Ok(None);
         }

@@ -5,7 +5,7 @@ use crate::machine::States;
 use crate::program::Programs;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::keep::Keep;
+use tidelog::internal::keep::RetentionOptions;
 use tidelog::internal::{DataDir, Options};
 
 use tidelog_net::internal::Limits;
@@ -537,9 +537,9 @@ impl Profile {
     }
 
     /// Returns the settings by which nodes keep entries.
-    fn keep(&self) -> Keep {
+    fn keep(&self) -> RetentionOptions {
         let (follower_bytes, follower_age) = self.patience_with_peers.unwrap_or((u64::MAX, Duration::MAX));
-        Keep {
+        RetentionOptions {
             snapshot_every: if self.machines { 96 << 10 } else { u64::MAX },
             snapshot_interval: if self.machines { Some(Duration::from_secs(3)) } else { None },
 

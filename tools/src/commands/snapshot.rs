@@ -72,7 +72,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let client = Client::connect(options).map_err(Failure::failed)?;
     let partition = args.log.id(&client, args.partition)?;
     let mut queue = client.raw_queue();
-    let mut asked: Vec<Asked> = args.cluster.cluster.iter().cloned().map(Asked::new).collect();
+    let mut asked: Vec<AskedNode> = args.cluster.cluster.iter().cloned().map(AskedNode::new).collect();
     for (tag, node) in (0..).zip(&asked) {
         let request = ClientRequest::snapshot(PartitionId(partition), node.target());
         submit(&mut queue, tag, request.within(args.timeout))?;
@@ -109,7 +109,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 /// Requests the status of the unfinished nodes, for the next line of [`Progress`]. The tags follow those of the
 /// snapshot requests.
-fn ask_how_they_are(queue: &mut RequestQueue<Reply>, asked: &[Asked]) -> Result<(), Failure> {
+fn ask_how_they_are(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
     for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
         submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
     }
@@ -123,7 +123,7 @@ fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> 
 }
 
 /// A node that was asked.
-struct Asked {
+struct AskedNode {
     address: Address,
     /// The result of the snapshot request, once it is known.
     line: Option<Line>,
@@ -131,9 +131,9 @@ struct Asked {
     seen: Option<Result<Reply, Error>>,
 }
 
-impl Asked {
-    fn new(address: Address) -> Asked {
-        Asked { address, line: None, seen: None }
+impl AskedNode {
+    fn new(address: Address) -> AskedNode {
+        AskedNode { address, line: None, seen: None }
     }
 
     fn target(&self) -> Target {
@@ -177,11 +177,11 @@ impl Progress {
         clock::now().since(self.told) >= self.step
     }
 
-    fn tell(&mut self, partition: u64, asked: &[Asked]) {
+    fn tell(&mut self, partition: u64, asked: &[AskedNode]) {
         self.told = clock::now();
         let (for_now, most) = (self.told.since(self.begun).as_secs(), self.timeout.as_secs_f64());
         let waits: Vec<String> =
-            asked.iter().filter(|node| node.line.is_none()).map(Asked::waits_for).collect();
+            asked.iter().filter(|node| node.line.is_none()).map(AskedNode::waits_for).collect();
         let line = format!(
             "waiting for a snapshot of partition {partition} for {for_now} s of {most} s: {}",
             waits.join("; ")

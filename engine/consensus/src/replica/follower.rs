@@ -265,7 +265,7 @@ impl Replica {
     /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
     /// serves all reads of the turn.
     #[inline]
-    pub fn take_question(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
+    pub fn take_read_index_request(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
         let to = self.answerer()?;
         let Settings { heartbeat, election_timeout, .. } = *self.config;
         let number =

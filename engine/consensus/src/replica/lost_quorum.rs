@@ -141,7 +141,7 @@ impl Replica {
     ///
     /// # Errors
     /// The reason for the refusal. Nothing has changed then.
-    pub fn go_on_alone(
+    pub fn recover_alone(
         &mut self,
         clock: Clock,
         end: Position,
@@ -265,7 +265,7 @@ mod tests {
         clock.now = clock.now.after(Duration::from_secs(1));
         let prepared = Generation::ZERO.plus_eras(2);
         replica.prepare_recovery(clock, prepared, NodeId(1), effects).unwrap();
-        let mut go_on = |kept| replica.go_on_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
+        let mut go_on = |kept| replica.recover_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
         assert_eq!(go_on(2..=67), Err(NoRecovery::TooMany));
         assert_eq!(go_on(2..=65), Ok(Position::new(Index(1), prepared.plus_eras(1))));
     }

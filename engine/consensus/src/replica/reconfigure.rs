@@ -82,7 +82,7 @@ impl Replica {
     ///
     /// # Errors
     /// The reason for the refusal, which says what must happen first. If the protocol has none, the caller's `verdict`.
-    pub fn change_if(
+    pub fn propose_members(
         &mut self,
         clock: Clock,
         change: &Change,

@@ -162,7 +162,7 @@ impl Replica {
     /// Returns the last entry that a state machine at `applied` may apply: committed, durable here, and with no damage
     /// in between. Damage to entries that are already applied does not matter.
     #[inline]
-    pub fn applicable_behind(&self, applied: Index) -> Index {
+    pub fn applicable_after(&self, applied: Index) -> Index {
         let end = self.log.high_water().min(self.counted());
         self.log.damaged_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
     }
@@ -182,7 +182,7 @@ impl Replica {
     /// Returns the first run of the requested entries that this replica can supply: durable, undamaged and of
     /// `generation`. Leading entries that are removed or damaged here are skipped, because the peer needs the later
     /// ones too.
-    pub fn can_give_of(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
+    pub fn intact_run(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
         let mut from = first.max(self.log.base().index.next());
         if let Some((_, end)) = self.log.damage().run_from(from).filter(|(lost, _)| *lost == from) {
             from = end.next();

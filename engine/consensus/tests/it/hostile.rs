@@ -305,7 +305,7 @@ fn play(events: Vec<Event>) -> Replica {
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
                 let expect = replica.log().configured_at().index;
                 let change = Change { expect, voters, learners, joined_nodes: Vec::new(), renews: false };
-                let _ = replica.change_if(clock, &change, Ok(()), &mut effects);
+                let _ = replica.propose_members(clock, &change, Ok(()), &mut effects);
             }
             Event::Read => {
                 reads += 1;
@@ -320,7 +320,9 @@ fn play(events: Vec<Event>) -> Replica {
             Event::Channel(node, true) => replica.observe(clock.now, Observation::ChannelUp(NodeId(node))),
             Event::Channel(node, false) => replica.observe(clock.now, Observation::ChannelDown(NodeId(node))),
         }
-        if let Some(Outgoing { message: Free::ReadIndex { life, .. }, .. }) = replica.take_question(clock) {
+        if let Some(Outgoing { message: Free::ReadIndex { life, .. }, .. }) =
+            replica.take_read_index_request(clock)
+        {
             asked_as = life;
         }
         for op in &effects.append {

@@ -114,7 +114,7 @@ impl Script {
                 }
             }
             ["go-on-alone", node, "from", prepared, "keeps", kept, refused @ ..] => {
-                match (self.world.go_on_alone(number(node)?, number(prepared)?, &list(kept)?), refused) {
+                match (self.world.recover_alone(number(node)?, number(prepared)?, &list(kept)?), refused) {
                     (Some(Ok(_)), []) | (Some(Err(_)), ["refused"]) => {}
                     (other, _) => return Err(format!("the answer is: {other:?}")),
                 }

@@ -9,7 +9,7 @@ use crate::catalog::{FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState,
 use crate::command::{ITEMS_MAX, Outcome};
 use crate::plan::Site;
 use crate::query::LogView;
-use crate::table::Held;
+use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::limits::{CURSORS_MAX, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalId};
@@ -132,7 +132,7 @@ impl Map {
             }
             log.partitions.push(first, added);
             for (partition, number) in (first.get()..).map(PartitionId).zip(before..spec.partitions) {
-                let held = Held::new(log.id, number, self.version, self.place(&hosts, replicas));
+                let held = PartitionEntry::new(log.id, number, self.version, self.place(&hosts, replicas));
                 self.table.insert(partition, held);
             }
         }

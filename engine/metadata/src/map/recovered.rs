@@ -3,8 +3,8 @@
 use super::{Map, directory_tag};
 use crate::catalog::{LogInfo, LogRefusal, LogState, OrphanPartition, check_log_name};
 use crate::command::ITEMS_MAX;
-use crate::ids::Fate;
-use crate::table::{Eras, Held};
+use crate::ids::PartitionLifecycle;
+use crate::table::{Eras, PartitionEntry};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId, PrincipalId, Suspended};
 
@@ -14,7 +14,7 @@ impl Map {
     /// An acknowledged alteration is in the catalog and in every partition. If both have lost their ends, it may be gone,
     /// and may have ended the retention. So the retention waits for an operator.
     pub(super) fn note_eras(&mut self, partition: PartitionId, era: Era) -> bool {
-        let Some(&Held { log, compared, .. }) = self.held(partition) else { return false };
+        let Some(&PartitionEntry { log, compared, .. }) = self.held(partition) else { return false };
         let now = Eras { partition: era, core: self.era() };
         if era < compared.partition || !now.any_after(compared) {
             return false;
@@ -73,16 +73,20 @@ impl Map {
         if orphans.len() as u64 > free {
             return Err(LogRefusal::TooManyPartitions { wanted: orphans.len() as u64, free });
         }
-        let mut entries: Vec<(PartitionId, Held)> = Vec::new();
+        let mut entries: Vec<(PartitionId, PartitionEntry)> = Vec::new();
         for (orphan, number) in orphans.iter().zip(first..) {
             let initial =
                 orphan.initial.iter().map(|&(node, tag)| (node, self.directory_of(node, tag))).collect();
             // No initial replica begins: it may have existed, and voted.
-            let held =
-                Held { reported: false, replicas: log.replicas, ..Held::new(log.id, number, 0, initial) };
+            let held = PartitionEntry {
+                reported: false,
+                replicas: log.replicas,
+                ..PartitionEntry::new(log.id, number, 0, initial)
+            };
             let is_next =
                 entries.last().is_none_or(|(last, _)| *last < orphan.id) && log.partitions.can_grow();
-            if self.fate(orphan.id) != Fate::Orphan || !is_next || !held.members.are_possible() {
+            if self.fate(orphan.id) != PartitionLifecycle::Orphan || !is_next || !held.members.are_possible()
+            {
                 return invalid(format!("partition {} is no orphan that can be number {number}", orphan.id));
             }
             log.partitions.push(orphan.id, 1);

@@ -86,7 +86,7 @@ impl Cluster {
 
     fn clashes(&self) -> usize {
         let zone = |node: &NodeId| self.map.marks(*node).map(|marks| marks.zone.clone());
-        let clash = |held: &Held| {
+        let clash = |held: &PartitionEntry| {
             let zones: BTreeSet<_> = held.members.voters.iter().filter_map(zone).collect();
             held.members.voters.len() - zones.len()
         };

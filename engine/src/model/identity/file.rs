@@ -56,7 +56,7 @@ pub struct Found {
 
 /// An identity file and its current place.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Loaded {
+pub struct LoadedIdentity {
     /// The content of the file.
     pub found: Found,
     /// The current place of the file. [`Identity::place`] is where it was written.
@@ -153,7 +153,7 @@ impl Identity {
     ///
     /// # Errors
     /// If the file cannot be read or is not a valid identity.
-    pub fn load(fg: &mut Foreground<'_>, directory: &DataDir) -> Result<Option<Loaded>, Error> {
+    pub fn load(fg: &mut Foreground<'_>, directory: &DataDir) -> Result<Option<LoadedIdentity>, Error> {
         Identity::load_of(fg, directory, ShardId(0))
     }
 
@@ -165,7 +165,7 @@ impl Identity {
         fg: &mut Foreground<'_>,
         directory: &DataDir,
         shard: ShardId,
-    ) -> Result<Option<Loaded>, Error> {
+    ) -> Result<Option<LoadedIdentity>, Error> {
         let name = file_name(shard);
         let path = directory.file(STEM, shard);
         let (file, bytes) = match fg.run(Op::Open { path: path.clone(), mode: OpenMode::Read }) {
@@ -203,7 +203,7 @@ impl Identity {
             let why = format!("the file `{name}` is not valid: {why}. {next}");
             directory.refusal(why)
         })?;
-        Ok(Some(Loaded { found, place }))
+        Ok(Some(LoadedIdentity { found, place }))
     }
 
     /// Durably stores both copies of this identity in `directory`, and records the file's place.
@@ -369,7 +369,7 @@ mod tests {
     /// Loads the identity, ignoring its place.
     fn load(world: &World) -> Result<Option<Found>, Error> {
         let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR))?;
-        Ok(loaded.map(|Loaded { mut found, place }| {
+        Ok(loaded.map(|LoadedIdentity { mut found, place }| {
             assert_eq!(found.identity.place, Some(place), "it names its own place");
             found.identity.place = sample().place;
             found

@@ -286,7 +286,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
 #[test]
 fn a_snapshot_is_due_by_time() {
     let world = World::new(11);
-    let keep = Keep { snapshot_interval: Some(Duration::from_secs(60)), ..keep() };
+    let keep = RetentionOptions { snapshot_interval: Some(Duration::from_secs(60)), ..keep() };
     let mut life = opened(&world, keep);
     let mut acked = Vec::new();
     append_all(&mut life, &mut acked, 10).unwrap();

@@ -19,7 +19,7 @@ use crate::scan::directory::{finding, newest_in_use, sources_as_they_are, survey
 use crate::scan::disk::Disk;
 use crate::scan::epochs::kept;
 use crate::scan::salvage::Lost;
-use crate::scan::scanner::{Found, Scanner, Source, footer_of, records_of};
+use crate::scan::scanner::{ScanEvent, Scanner, Source, footer_of, records_of};
 use crate::scan::verdict::verdict;
 use crate::state::log_state::State;
 use crate::state::replay::Replay;
@@ -327,16 +327,16 @@ impl Walk<'_> {
                 };
                 if let Some(source) = scanner.here()
                     && segment != Some(source.header.base)
-                    && !matches!(found, Found::End)
+                    && !matches!(found, ScanEvent::End)
                 {
                     segment = Some(source.header.base);
                     self.report.segments += 1;
                     (self.visit)(Item::Segment { file: &source.path, header: &source.header });
                 }
                 match found {
-                    Found::End => break,
-                    Found::Good(header) => self.good(disk, &mut scanner, &header)?,
-                    Found::Invalid(invalid) => {
+                    ScanEvent::End => break,
+                    ScanEvent::Good(header) => self.good(disk, &mut scanner, &header)?,
+                    ScanEvent::Invalid(invalid) => {
                         let evidence = scanner.evidence(disk, &invalid)?;
                         let damaged = matches!(verdict(&evidence), Verdict::Damaged | Verdict::Unknown);
                         if damaged && again.replace(invalid.lsn).is_none_or(|at| at != invalid.lsn) {

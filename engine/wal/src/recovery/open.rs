@@ -24,7 +24,7 @@ use crate::scan::directory::{Directory, Named, chain_of, finding, foreign, newes
 use crate::scan::disk::Disk;
 use crate::scan::epochs::{Chain, From};
 use crate::scan::salvage::{self, Piece as Part};
-use crate::scan::scanner::{Found, Scanner, Source};
+use crate::scan::scanner::{ScanEvent, Scanner, Source};
 use crate::scan::verdict::verdict;
 use crate::segment::allocator::RESERVED_SEGMENTS;
 use crate::state::log_state::{InvalidBatch, State};
@@ -89,7 +89,7 @@ pub(crate) struct ScanResult {
     /// The last batch before `end`.
     pub(crate) link: Link,
     /// The batches after the proven end.
-    pub(crate) window: Vec<Held>,
+    pub(crate) window: Vec<UnprovenBatch>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments at the end in which nothing was ever written.
@@ -101,7 +101,7 @@ pub(crate) struct ScanResult {
 }
 
 /// A batch of the newest epoch that is not proven yet.
-pub(crate) struct Held {
+pub(crate) struct UnprovenBatch {
     /// The batch may stay in place once everything before this position is proven. That covers the batch itself and, if
     /// only an echo gives its contents, the batch with the echo. The next opening cannot see an echo after the epoch's
     /// end.
@@ -424,7 +424,7 @@ impl Opening<'_, '_> {
             let before = link.unwrap_or(judged.link);
             let mut scanner = Scanner::new(sources, part, link);
             let mut proven = part.start;
-            let mut batches: VecDeque<Held> = VecDeque::new();
+            let mut batches: VecDeque<UnprovenBatch> = VecDeque::new();
             let mut last_proven = None;
             let mut proven_records = 0;
             let mut folded = Vec::new();
@@ -436,7 +436,7 @@ impl Opening<'_, '_> {
             let mut again = None;
             loop {
                 match scanner.next(disk)? {
-                    Found::Good(header) => {
+                    ScanEvent::Good(header) => {
                         let Some(source) = scanner.here().cloned() else { break };
                         let bytes = scanner.bytes(disk, &header)?;
                         self.report.batches += 1;
@@ -447,12 +447,17 @@ impl Opening<'_, '_> {
                         if foldable {
                             let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                             let what = Tail::Good(source.clone(), header);
-                            folded.push(Held { until: header.end(), link, holds: true, what });
+                            folded.push(UnprovenBatch { until: header.end(), link, holds: true, what });
                         }
                         proven = proven.max(header.durable);
                         let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                         let (until, holds) = (header.end(), header.record_count > 0);
-                        batches.push_back(Held { until, link, holds, what: Tail::Good(source, header) });
+                        batches.push_back(UnprovenBatch {
+                            until,
+                            link,
+                            holds,
+                            what: Tail::Good(source, header),
+                        });
                         while batches.front().is_some_and(|b| b.until <= proven || part.end.is_some())
                             && let Some(first) = batches.pop_front()
                         {
@@ -460,7 +465,7 @@ impl Opening<'_, '_> {
                             last_proven = Some(first.link);
                         }
                     }
-                    Found::Invalid(invalid) => {
+                    ScanEvent::Invalid(invalid) => {
                         let evidence = scanner.evidence(disk, &invalid)?;
                         let damaged = matches!(verdict(&evidence), Verdict::Damaged | Verdict::Unknown);
                         if self.looks_only
@@ -501,7 +506,7 @@ impl Opening<'_, '_> {
                             judged.state.apply_invalid(&batch, &parts, self.replay)?;
                             let (until, what) =
                                 (evidence.known_by, Tail::Invalid { lsn: invalid.lsn, bytes, parts });
-                            batches.push_back(Held { until, link, holds: true, what });
+                            batches.push_back(UnprovenBatch { until, link, holds: true, what });
                             self.report.findings.push(finding);
                             scanner.step_over(end, link, evidence.next);
                             continue;
@@ -530,7 +535,7 @@ impl Opening<'_, '_> {
                             .collect();
                         break;
                     }
-                    Found::End => break,
+                    ScanEvent::End => break,
                 }
             }
             scanner.finish(disk)?;

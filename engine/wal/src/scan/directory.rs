@@ -8,7 +8,7 @@ use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::scan::disk::Disk;
 use crate::scan::epochs::{Chain, ChainError, From, chain};
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::scanner::{Found, Invalid, Scanner, Source};
+use crate::scan::scanner::{Invalid, ScanEvent, Scanner, Source};
 use crate::scan::verdict::{Evidence, verdict};
 use crate::segment::name::{self, Name};
 use std::path::{Path, PathBuf};
@@ -145,11 +145,11 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
         let mut scanner = Scanner::new(&own, part, None);
         let in_use = loop {
             match scanner.next(disk)? {
-                Found::Good(header) if header.flags & FLAG_DONE != 0 || header.flags & FLAG_OPEN == 0 => {
+                ScanEvent::Good(header) if header.flags & FLAG_DONE != 0 || header.flags & FLAG_OPEN == 0 => {
                     break true;
                 }
-                Found::Good(_) => {}
-                Found::Invalid(invalid) => {
+                ScanEvent::Good(_) => {}
+                ScanEvent::Invalid(invalid) => {
                     let next = scanner.evidence(disk, &invalid)?.next;
                     match next {
                         Some((_, header)) if header.flags & FLAG_OPEN == 0 => break true,
@@ -157,7 +157,7 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
                         None => break false,
                     }
                 }
-                Found::End => break false,
+                ScanEvent::End => break false,
             }
         };
         scanner.finish(disk)?;

@@ -36,7 +36,7 @@ impl Source {
 
 /// The result of one step of the scan.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum ScanEvent {
     /// A good batch. [`Scanner::bytes`] returns its bytes.
     Good(BatchHeader),
     /// Anything but a good batch.
@@ -211,14 +211,14 @@ impl<'a> Scanner<'a> {
     }
 
     /// Examines the current position, and advances past a good batch.
-    pub(crate) fn next(&mut self, disk: &mut Disk<'_>) -> Result<Found, OpenError> {
+    pub(crate) fn next(&mut self, disk: &mut Disk<'_>) -> Result<ScanEvent, OpenError> {
         loop {
             if let Some(end) = self.part.end
                 && self.lsn >= end
             {
-                return Ok(Found::End);
+                return Ok(ScanEvent::End);
             }
-            let Some(source) = self.here() else { return Ok(Found::End) };
+            let Some(source) = self.here() else { return Ok(ScanEvent::End) };
             let full = self.lsn.0 + PAGE > source.header.end().0;
             let found = if full { Err(BadWhy::Length) } else { self.header(disk, self.at, self.lsn)? };
             let why = match found {
@@ -233,7 +233,7 @@ impl<'a> Scanner<'a> {
             };
             // Either the WAL continues in the next segment, or a batch is bad here or at the start of the next segment.
             let Some(next) = self.source(self.at + 1) else {
-                return if full { Ok(Found::End) } else { Ok(self.invalid(why, None)) };
+                return if full { Ok(ScanEvent::End) } else { Ok(self.invalid(why, None)) };
             };
             let start = next.header.start();
             let follower = self.header(disk, self.at + 1, start)?;
@@ -254,8 +254,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn invalid(&self, why: BadWhy, header: Option<BatchHeader>) -> Found {
-        Found::Invalid(Invalid { lsn: self.lsn, why, header })
+    fn invalid(&self, why: BadWhy, header: Option<BatchHeader>) -> ScanEvent {
+        ScanEvent::Invalid(Invalid { lsn: self.lsn, why, header })
     }
 
     pub(crate) fn is_blank(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
@@ -340,8 +340,8 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    fn body(&mut self, disk: &mut Disk<'_>, header: BatchHeader) -> Result<Found, OpenError> {
-        let Some(source) = self.here() else { return Ok(Found::End) };
+    fn body(&mut self, disk: &mut Disk<'_>, header: BatchHeader) -> Result<ScanEvent, OpenError> {
+        let Some(source) = self.here() else { return Ok(ScanEvent::End) };
         if header.end() > source.header.end() {
             return Ok(self.invalid(BadWhy::Length, Some(header)));
         }
@@ -356,7 +356,7 @@ impl<'a> Scanner<'a> {
             Ok(()) => {
                 self.lsn = header.end();
                 self.link = Some(Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
-                Ok(Found::Good(header))
+                Ok(ScanEvent::Good(header))
             }
             Err(BadWhy::Record { offset: within, error: RecordError::Version(_) | RecordError::Kind(_) }) => {
                 Err(OpenError::Newer {

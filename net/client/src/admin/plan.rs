@@ -8,7 +8,7 @@ use super::{Nodes, Recovery, RecoveryError, Survey, names, numbers};
 use crate::{NodeStatus, PartitionStatus, PartitionView};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog_metadata::{Fate, key_hash};
+use tidelog_metadata::{PartitionLifecycle, key_hash};
 use tidelog_protocol::ReplicaRole;
 use tidelog_types::{Generation, NodeId, PartitionId, Position, is_before_recovery};
 
@@ -66,7 +66,10 @@ fn orphans(survey: &Survey) -> Vec<Orphan> {
     let mut orphans: BTreeMap<u64, Orphan> = BTreeMap::new();
     for (node, p) in survey.answered.iter().flat_map(|node| node.partitions.iter().map(|p| (node.node, p))) {
         let partition = p.partition.get();
-        if matches!(survey.fates.get(&partition), Some(Fate::Orphan | Fate::Unknown)) {
+        if matches!(
+            survey.fates.get(&partition),
+            Some(PartitionLifecycle::Orphan | PartitionLifecycle::Unknown)
+        ) {
             let new = || Orphan { partition, log: p.log.clone(), number: p.number, ..Orphan::default() };
             let orphan = orphans.entry(partition).or_insert_with(new);
             orphan.nodes.insert(node.get());

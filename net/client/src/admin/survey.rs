@@ -6,7 +6,7 @@
 use super::{Nodes, RecoveryError};
 use crate::{NodeStatus, PartitionView};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_metadata::Fate;
+use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{NodeId, PartitionId};
 
 /// The answers of all nodes, at about one time.
@@ -22,7 +22,7 @@ pub struct Survey {
     /// The view of each partition in the newest copy of the partition map.
     pub map: BTreeMap<u64, PartitionView>,
     /// The fate of each partition in the newest copy of the catalog. It is empty if no node has a copy.
-    pub fates: BTreeMap<u64, Fate>,
+    pub fates: BTreeMap<u64, PartitionLifecycle>,
 }
 
 impl Survey {
@@ -61,7 +61,7 @@ impl Survey {
         if self.fates.is_empty() {
             partitions.extend(0..self.answered.iter().map(|node| node.cluster_partitions).max().unwrap_or(0));
         }
-        partitions.retain(|partition| self.fates.get(partition) != Some(&Fate::Deleted));
+        partitions.retain(|partition| self.fates.get(partition) != Some(&PartitionLifecycle::Deleted));
         partitions
     }
 

@@ -1,5 +1,5 @@
 use super::*;
-use tidelog_metadata::Fate;
+use tidelog_metadata::PartitionLifecycle;
 use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
 use tidelog_protocol::{Admin, DamageStatus, PartitionStatus, Request};
 use tidelog_types::{Generation, Index, filled};
@@ -294,7 +294,9 @@ fn a_deleted_partition_is_not_recovered_and_an_orphan_is_listed() {
         (replica.partition, replica.log) = (PartitionId(id), format!("log-{id}"));
         left.partitions.push(replica);
     }
-    let fates = [(0, Fate::Live), (7, Fate::Deleted), (8, Fate::Orphan)].into();
+    let fates =
+        [(0, PartitionLifecycle::Live), (7, PartitionLifecycle::Deleted), (8, PartitionLifecycle::Orphan)]
+            .into();
     let plan = RecoveryPlan::new(Survey { answered: vec![left], fates, ..Survey::default() }, None).unwrap();
     assert_eq!(
         plan.orphans,

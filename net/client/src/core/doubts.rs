@@ -6,7 +6,7 @@
 //! until one of these happens: the node answers, the request's time is up, the connection is given up, or
 //! another node answers as the leader.
 
-use super::{Asked, ClientCore, Place};
+use super::{ClientCore, PendingRequest, Place};
 use crate::link::State;
 use crate::route::RouteKey;
 use crate::route::SiteId;
@@ -160,7 +160,7 @@ impl ClientCore {
     }
 
     /// Returns the plain appends that nodes in doubt may have accepted, with the addresses of these nodes.
-    fn stuck(&self) -> impl Iterator<Item = (Key, &Asked, SiteId)> {
+    fn stuck(&self) -> impl Iterator<Item = (Key, &PendingRequest, SiteId)> {
         self.requests.iter().filter_map(|(key, asked)| {
             let Place::Sent(link) = asked.place else { return None };
             let address = self.links.get(link)?.address;
@@ -197,7 +197,7 @@ impl ClientCore {
             return;
         }
         self.orders += 1;
-        let key = self.requests.insert(Asked {
+        let key = self.requests.insert(PendingRequest {
             tag: 0,
             request,
             route,

@@ -43,7 +43,7 @@ enum Place {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     tag: u64,
     request: Request,
     route: RouteKey,
@@ -68,7 +68,7 @@ struct Asked {
     busy: Option<BusyReason>,
 }
 
-impl Asked {
+impl PendingRequest {
     fn is_write(&self) -> bool {
         match &self.request {
             Request::Write(Write::Operate { operation, .. }) => !matches!(operation, Operation::Describe),
@@ -251,7 +251,7 @@ pub struct ClientCore {
     abandoned: BTreeMap<u64, SiteId>,
     attempts: u64,
     dirty: Vec<Key>,
-    requests: Slab<Asked>,
+    requests: Slab<PendingRequest>,
     /// The internal requests in `requests`.
     questions: BTreeMap<RouteKey, Key>,
     /// The number of [long polls](long_polls) in `requests`.
@@ -378,7 +378,7 @@ impl ClientCore {
         let timeout = asked.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
         self.orders += 1;
-        let asked = Asked {
+        let asked = PendingRequest {
             tag,
             request: asked.request,
             route,

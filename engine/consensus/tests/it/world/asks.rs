@@ -30,11 +30,13 @@ impl World {
             joined_nodes: Vec::new(),
             renews: false,
         };
-        self.input(id, &[], |replica, clock, effects| replica.change_if(clock, &change, Ok(()), effects))
+        self.input(id, &[], |replica, clock, effects| {
+            replica.propose_members(clock, &change, Ok(()), effects)
+        })
     }
 
     /// Recovers the partition on node `id`, as an operator does after inspecting its log.
-    pub fn go_on_alone(
+    pub fn recover_alone(
         &mut self,
         id: u64,
         prepared: u64,
@@ -45,7 +47,7 @@ impl World {
         let prepared = tidelog_types::Generation(prepared);
         let kept: Vec<NodeId> = kept.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
-            replica.go_on_alone(clock, end, prepared, &kept, effects)
+            replica.recover_alone(clock, end, prepared, &kept, effects)
         })
     }
 

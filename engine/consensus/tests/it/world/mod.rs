@@ -511,7 +511,7 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };
         let own = replica.member().added;
-        if let Some(Outgoing { to, message }) = replica.take_question(clock) {
+        if let Some(Outgoing { to, message }) = replica.take_read_index_request(clock) {
             let packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
             self.checker.sent(&packet, &node.disk, &self.event);
             self.wire.push(packet);

@@ -35,7 +35,7 @@ impl World {
             Repair::Fetch { generation, first, last } => {
                 let Some(replica) = &self.node(to).replica else { return };
                 let mut start = first;
-                let message = match replica.can_give_of(first, last, generation) {
+                let message = match replica.intact_run(first, last, generation) {
                     Some((first, last)) => {
                         start = first;
                         Repair::Fetched { generation, first, count: last.0 - first.0 + 1 }

@@ -1,6 +1,6 @@
 use super::*;
 use crate::register::tests::{admission, set_zone};
-use crate::{ANSWER_BYTES_MAX, Answer, Command, Core, Fate, Members, Query, Reason, plan};
+use crate::{ANSWER_BYTES_MAX, Answer, Command, Core, Members, PartitionLifecycle, Query, Reason, plan};
 use std::num::NonZeroU64;
 use tidelog_types::{Era, Generation, Index, LogSettings, Position, Suspended};
 
@@ -151,7 +151,10 @@ fn a_log_is_forgotten_only_when_every_partition_has_committed_its_deletion() {
     assert_eq!(cluster.delete(log.id), cluster.delete(log.id));
     cluster.attain([first]);
     cluster.apply(Command::Attained(vec![(second, settings)]));
-    assert_eq!([first, second].map(|id| cluster.map().fate(id)), [Fate::Deleted, Fate::Live]);
+    assert_eq!(
+        [first, second].map(|id| cluster.map().fate(id)),
+        [PartitionLifecycle::Deleted, PartitionLifecycle::Live]
+    );
     assert_eq!(cluster.describe("a").unwrap().pending_numbers, [1]);
     assert_eq!(cluster.create(2, "a", 1), Err(LogRefusal::Deleting { name: "a".into() }));
     cluster.attain([second]);
@@ -206,13 +209,20 @@ fn a_partition_whose_creation_the_core_has_lost_is_never_called_deleted() {
     let deleted = cluster.create(1, "a", 1).unwrap().partitions.get(0).unwrap();
     cluster.order(Command::DeleteLog { log: LogId(1), force: true }).unwrap();
     let lost = cluster.clone().create(2, "b", 1).unwrap().partitions.get(0).unwrap();
-    assert_eq!([deleted, lost].map(|id| cluster.map().fate(id)), [Fate::Deleted, Fate::Unknown]);
+    assert_eq!(
+        [deleted, lost].map(|id| cluster.map().fate(id)),
+        [PartitionLifecycle::Deleted, PartitionLifecycle::Unknown]
+    );
     let mut skipped = cluster.clone();
     skipped.apply(Command::Skip(Index(3)));
     cluster.recover();
     for mut cluster in [cluster, skipped] {
         let later = cluster.create(3, "b", 1).unwrap().partitions.get(0).unwrap();
-        let fates = Answer::Fates(vec![Fate::Deleted, Fate::Orphan, Fate::Live]);
+        let fates = Answer::Fates(vec![
+            PartitionLifecycle::Deleted,
+            PartitionLifecycle::Orphan,
+            PartitionLifecycle::Live,
+        ]);
         assert_eq!(cluster.core.answer(&Query::Fates(vec![deleted, lost, later])), Some(fates));
     }
 }

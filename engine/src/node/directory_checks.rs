@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::feature_level::FIRST;
-use crate::model::identity::{Flaw, Found, Identity, Loaded, file_name};
+use crate::model::identity::{Flaw, Found, Identity, LoadedIdentity, file_name};
 use crate::model::options::Options;
 use std::path::Path;
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, Place, open_back_end};
@@ -32,7 +32,7 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
     let identity = match Identity::load(&mut fg, &options.data_dir)? {
-        Some(Loaded { found: Found { identity, flaw: None }, place })
+        Some(LoadedIdentity { found: Found { identity, flaw: None }, place })
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
             check(&identity, options)?;
@@ -41,7 +41,7 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             identity.store(&mut fg, &options.data_dir)?;
             identity
         }
-        Some(Loaded { found: Found { mut identity, flaw }, place }) => {
+        Some(LoadedIdentity { found: Found { mut identity, flaw }, place }) => {
             check(&identity, options)?;
             check_place(&identity, place, options)?;
             // If a process ended between the file's rename and the directory's sync, a power loss can still undo the
@@ -93,7 +93,7 @@ pub fn init(config: &Config) -> Result<(), Error> {
         .map_err(|error| Error::Host { why: error.to_string() })?;
     let check_new = |io: &mut dyn Io| {
         let mut fg = Foreground::new(io);
-        let Some(Loaded { found: Found { identity, .. }, .. }) = Identity::load(&mut fg, dir)? else {
+        let Some(LoadedIdentity { found: Found { identity, .. }, .. }) = Identity::load(&mut fg, dir)? else {
             return check_empty(&mut fg, &options);
         };
         let (node, cluster) = (identity.node, identity.cluster_name);
@@ -134,7 +134,7 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
     let dir = &options.data_dir;
     dir.check_lockable()?;
     let mut fg = Foreground::new(io);
-    let Some(Loaded { found, place }) = Identity::load(&mut fg, dir)? else {
+    let Some(LoadedIdentity { found, place }) = Identity::load(&mut fg, dir)? else {
         check_empty(&mut fg, options)?;
         return Ok(None);
     };
