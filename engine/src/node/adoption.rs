@@ -59,12 +59,12 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
     let adopted = apply && !in_place;
     if apply && lift {
         // The peers' directories may be older as well, so discard what this node remembers of them.
-        crate::shard::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
+        crate::shard::files::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
     }
     if adopted || lifted {
         let eras = if lift { RESTORE_ERAS } else { MOVE_ERAS };
         // The directory may be part of a copy of a cluster whose original still runs.
-        crate::shard::peer_memory::forget_addresses(&mut fg, dir)?;
+        crate::shard::files::peer_memory::forget_addresses(&mut fg, dir)?;
         for (shard, mut log) in logs {
             if lift {
                 log.wal_epoch = log.wal_epoch.min(1);

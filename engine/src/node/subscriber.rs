@@ -8,7 +8,8 @@ use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::view::{NodeView, ShardEvent};
-use crate::shard::{Shard, peer_memory};
+use crate::shard::Shard;
+use crate::shard::files::peer_memory;
 use std::sync::Arc;
 use tidelog_io::Io;
 

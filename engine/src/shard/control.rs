@@ -1,10 +1,10 @@
 //! The host of the control plane (`crate::control`). It shows a shard's replicas to the [`ControlPlane`], and carries out the
 //! decisions. It calls nothing of the shard: commands for the core stay in [`ControlPlane::commands`], which the shard routes.
 
-use super::open_wal::split;
+use super::lifecycle::open_wal::split;
+use super::lifecycle::state::State;
+use super::lifecycle::stop::Stop;
 use super::replicas::Replicas;
-use super::state::State;
-use super::stop::Stop;
 use crate::control::{
     Actions, AdmissionAction, BalancerView, ControlPlane, CoreView, MemberChange, Nodes, ReplicaSet,
     ReplicaView, check_members, sites,

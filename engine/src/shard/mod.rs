@@ -4,80 +4,42 @@
 //! each to the replica that it concerns, writes all new records as one batch, sends the messages, and says
 //! when it wants to run again. Nothing in a turn waits, and nothing calls upward.
 //!
-//! | File | Content |
+//! | Module | Content |
 //! |---|---|
-//! | `lifecycle`, `recovery` | opening the WAL and starting replicas; failure, draining, closing |
-//! | `population` | replicas that begin and end while the WAL is open |
-//! | `requests`, `admin` | the routing of appends and reads; administrative requests |
-//!
-//! These files connect the parts of a shard, which own their state. Further parts are in [`crate::services`] and
-//! [`crate::control`].
-//!
-//! | Part | Content |
-//! |---|---|
-//! | `state`, `open_wal` | the state of the WAL; an open WAL and everything that depends on it |
+//! | `requests` | the way of a request to its replica: routing, refusals, administration, the `WriteQueue` |
+//! | `replicas` | the replicas and their pending work; messages that wait; replicas that have left |
+//! | `population` | replicas that begin and end: the catalog of logs, origins, state machines |
+//! | `lifecycle` | the states of the WAL: its opening, recovery and failure; the clean stop |
+//! | `status` | reports for operators: the status, counters, symptoms |
+//! | `files` | the small files beside the WAL, and the time of day that one of them keeps |
 //! | `control` | the execution of the control plane's decisions |
-//! | `status` | reports for operators |
-//! | `refusals`, `cancel` | requests that reach no replica; reads that nobody waits for |
-//! | `stop` | the steps of a clean stop |
-//! | `replicas`, `arrivals` | the replicas and their pending work; records that wait for room |
-//! | `catalog`, `origins` | the progress through the catalog of logs; names and initial replicas of partitions |
-//! | `starter` | the assembly of a replica |
-//! | `write_queue` | the writes that are not proposed yet |
-//! | `early` | messages that wait for a new partition |
-//! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
-//! | `machines` | the source of state machines |
-//! | `siblings` | requests that other shards of the node answer |
-//! | `steady_clock` | the time of day that replicas see |
-//! | `small_file`, `peer_memory` | the files beside the WAL |
-//! | `meter`, `census`, `monitor` | counters and histograms; the count of the replicas; reports and symptoms |
+//!
+//! Further parts are in [`crate::services`] and [`crate::control`].
 //!
 //! After a failed write or sync the shard has *failed*. Waiting writers get `Unknown`, the replicas are dropped, and
 //! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
 //! stops the node. A lack of space does not count as a failure.
 
-mod admin;
-mod arrivals;
-mod cancel;
-mod catalog;
-mod census;
 mod control;
-mod early;
-mod kept_logs;
-mod lifecycle;
-mod machines;
-mod members;
-mod meter;
-mod monitor;
-mod open_wal;
-mod origins;
-pub(crate) mod peer_memory;
+pub(crate) mod files;
+pub(crate) mod lifecycle;
 mod population;
-pub(crate) mod recovery;
-mod refusals;
 mod replicas;
 mod requests;
-mod siblings;
-mod small_file;
-mod starter;
-mod state;
 mod status;
-mod steady_clock;
-mod stop;
 #[cfg(test)]
 mod tests;
-mod write_queue;
 
 use control::ControlHost;
-use machines::Machines;
-use monitor::SymptomInputs;
-use open_wal::{OpenWal, split};
+use lifecycle::open_wal::{OpenWal, split};
+use lifecycle::state::State;
+use lifecycle::stop::Stop;
+use population::machines::Machines;
 use replicas::{Change, Replicas};
 use requests::answer;
-use siblings::{NodeRequest, Siblings};
-use state::State;
+use requests::siblings::{NodeRequest, Siblings};
 use status::StatusView;
-use stop::Stop;
+use status::monitor::SymptomInputs;
 
 use crate::control::ControlPlane;
 use crate::mailbox::inbox::Commands;
@@ -97,12 +59,12 @@ use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
 use crate::request::{BusyReason, RequestError, ShardReport, SymptomKind};
 use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
-use small_file::SmallFile;
+use files::small_file::SmallFile;
+use files::steady_clock::SteadyClock;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Observation, Replica};
 use tidelog_io::{Completion, Io, IoClass, IoTag, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
@@ -157,8 +119,8 @@ pub struct Shard {
     space: SpaceMonitor,
     /// The health of the disk, kept across openings of the WAL.
     disk: DiskMonitor,
-    meter: meter::Meter,
-    monitor: monitor::Monitor,
+    meter: status::meter::Meter,
+    monitor: status::monitor::Monitor,
     control: ControlPlane,
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
@@ -186,15 +148,15 @@ impl Shard {
     ) -> Shard {
         let clock = io.clock();
         let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
-        let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
-        let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
+        let address_file = SmallFile::new(&options, files::peer_memory::ADDRESSES, IoTag::addresses());
+        let peer_memory = SmallFile::new(&options, files::peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             control: ControlPlane::new(&options),
             steady: SteadyClock::new(&options, clock),
             disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
-            monitor: monitor::Monitor::new(&options, &inbox.metrics),
+            monitor: status::monitor::Monitor::new(&options, &inbox.metrics),
             options,
             transport,
             inbox,
@@ -206,7 +168,7 @@ impl Shard {
             connected: BTreeSet::new(),
             has_steps_left: false,
             space: SpaceMonitor::default(),
-            meter: meter::Meter::default(),
+            meter: status::meter::Meter::default(),
             wanted: clock.now,
             clock,
             report: None,

@@ -32,7 +32,7 @@ const ROUNDING_MS: u64 = 2;
 
 /// The time of day for a shard's replicas, which follows the wall clock by a bounded slew.
 #[derive(Debug)]
-pub(super) struct SteadyClock {
+pub(in crate::shard) struct SteadyClock {
     step_max: Duration,
     /// This clock's time minus the monotonic clock's, in milliseconds.
     offset_ms: i64,
@@ -49,7 +49,7 @@ pub(super) struct SteadyClock {
 
 impl SteadyClock {
     /// A clock that shows the wall clock until [`Self::start`].
-    pub(super) fn new(options: &Options, host: Clock) -> SteadyClock {
+    pub(in crate::shard) fn new(options: &Options, host: Clock) -> SteadyClock {
         let mut clock = SteadyClock {
             step_max: options.time_step_max,
             offset_ms: 0,
@@ -65,7 +65,7 @@ impl SteadyClock {
     }
 
     /// Reads the file, while no other operation is under way.
-    pub(super) fn load(&mut self, io: &mut dyn Io, options: &Options) -> Result<(), Error> {
+    pub(in crate::shard) fn load(&mut self, io: &mut dyn Io, options: &Options) -> Result<(), Error> {
         let Some(file) = small_file::read(io, options, FILE)? else { return Ok(()) };
         self.saved = decode(&file);
         if self.saved.is_none() {
@@ -79,7 +79,7 @@ impl SteadyClock {
 
     /// Compares the wall clock with the last time that the shard knew. `newest`, the newest timestamp in its log, is
     /// used if the file is missing.
-    pub(super) fn start(&mut self, host: Clock, newest: ReplicatedMs) {
+    pub(in crate::shard) fn start(&mut self, host: Clock, newest: ReplicatedMs) {
         (self.host, self.compared) = (host, host.now);
         let known = self.saved.take().map_or(newest.0, WallMs::get);
         let downtime = Duration::from_millis(host.wall.0.saturating_sub(known));
@@ -88,26 +88,26 @@ impl SteadyClock {
     }
 
     /// Returns the clocks for the replicas, given a reading of the host's clocks.
-    pub(super) fn read(&mut self, host: Clock) -> Clock {
+    pub(in crate::shard) fn read(&mut self, host: Clock) -> Clock {
         self.host = host;
         let time = self.time();
         if time.abs_diff(host.wall.0) <= ROUNDING_MS { host } else { Clock { wall: WallMs(time), ..host } }
     }
 
     /// The host's wall clock at the last reading.
-    pub(super) fn wall(&self) -> WallMs {
+    pub(in crate::shard) fn wall(&self) -> WallMs {
         self.host.wall
     }
 
     /// How far the wall clock is ahead of this one; negative if it is behind.
-    pub(super) fn step_ms(&self) -> i64 {
+    pub(in crate::shard) fn step_ms(&self) -> i64 {
         let step = signed(self.host.wall.0) - signed(self.time());
         if step.unsigned_abs() <= ROUNDING_MS { 0 } else { step }
     }
 
     /// Slews the clock, and writes the file when that is due. A shard has a turn at least once a second, so the clock needs
     /// no deadline. `newest` finds the newest timestamp in the shard's log.
-    pub(super) fn tick(&mut self, io: &mut dyn Io, newest: impl FnOnce() -> ReplicatedMs) {
+    pub(in crate::shard) fn tick(&mut self, io: &mut dyn Io, newest: impl FnOnce() -> ReplicatedMs) {
         let now = self.host.now;
         if now >= self.save_at {
             self.save_at = now.after(SAVE_EVERY.min(self.step_max / 8));
@@ -132,7 +132,7 @@ impl SteadyClock {
     }
 
     /// Sets this clock to the wall clock. Returns the step.
-    pub(super) fn accept(&mut self) -> i64 {
+    pub(in crate::shard) fn accept(&mut self) -> i64 {
         let step_ms = self.step_ms();
         if step_ms != 0 {
             tracing::info!(step_ms, "the node's time is that of its wall clock again");
@@ -143,12 +143,12 @@ impl SteadyClock {
     }
 
     /// Handles a completed operation on the file.
-    pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
+    pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         self.file.complete(io, result);
     }
 
     /// The wait for an operator, if the wall clock is ignored.
-    pub(super) fn wait(&self) -> Option<WaitStatus> {
+    pub(in crate::shard) fn wait(&self) -> Option<WaitStatus> {
         let (since, step_ms) = (self.ignores_since?, self.step_ms());
         let (hours, side) =
             (step_ms.unsigned_abs() as f64 / 3.6e6, if step_ms > 0 { "ahead" } else { "behind" });

@@ -1,15 +1,15 @@
 //! Administrative requests: the status and the routes, commands of the consistent core, and an operator's orders to
 //! the node or to a replica. Appends and reads do not pass here (`requests`).
 
-use super::open_wal::split;
 use super::write_queue::QueuedRequest;
-use super::{Shard, answer, status};
 use crate::control::RouteTarget;
 use crate::mailbox::origin::Origin;
 use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,
 };
+use crate::shard::lifecycle::open_wal::split;
+use crate::shard::{Shard, answer, status};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
@@ -18,7 +18,7 @@ use tidelog_types::{AppendOptions, PartitionId};
 
 impl Shard {
     /// Handles a request that is neither an append to a partition nor a read.
-    pub(super) fn administer(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+    pub(in crate::shard) fn administer(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         if let Some(error) = self.refusals().by_core(&origin, &request) {
             return answer(&mut *self.transport, origin, Err(error));
         }
@@ -47,7 +47,7 @@ impl Shard {
     }
 
     /// Combines the answers of the other shards and this one into the answer of the whole node.
-    pub(super) fn merge_replies(
+    pub(in crate::shard) fn merge_replies(
         &mut self,
         request: &Request,
         parts: Vec<Response>,
@@ -123,7 +123,7 @@ impl Shard {
 
     /// Appends the control plane's commands to the core's log, or has its leader do so. Each may be lost.
     #[inline]
-    pub(super) fn send_commands(&mut self, io: &mut dyn Io) {
+    pub(in crate::shard) fn send_commands(&mut self, io: &mut dyn Io) {
         if self.control.commands.is_empty() {
             return;
         }

@@ -1,10 +1,12 @@
 //! The reports of a shard for operators: its status and its queues, and their sum over the shards of a node.
 
-use super::census::{is_in_sync, wanted_voters};
-use super::monitor::Monitor;
-use super::siblings::Siblings;
-use super::state::State;
-use super::steady_clock::SteadyClock;
+pub(super) mod census;
+pub(super) mod meter;
+pub(super) mod monitor;
+
+use super::files::steady_clock::SteadyClock;
+use super::lifecycle::state::State;
+use super::requests::siblings::Siblings;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
@@ -17,6 +19,8 @@ use crate::request::{
 };
 use crate::services::{ApplyThreads, DiskMonitor, Liveness, SpaceMonitor};
 use crate::snapshot::PIECES_WAITING_MAX;
+use census::{is_in_sync, wanted_voters};
+use monitor::Monitor;
 use std::collections::BTreeSet;
 use tidelog_consensus::{Peer, Replica, Role};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId, filled};

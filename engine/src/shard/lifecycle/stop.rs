@@ -16,7 +16,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// The progress of a clean stop. Each step ends at `until` at the latest.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(in crate::shard) enum Stop {
     NotAsked,
     /// `left` has the partitions without another leader yet. It is `None` before the first check.
     Transferring {
@@ -34,16 +34,16 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    pub(super) fn has_begun(&self) -> bool {
+    pub(in crate::shard) fn has_begun(&self) -> bool {
         !matches!(self, Stop::NotAsked)
     }
 
-    pub(super) fn refuses_work(&self) -> bool {
+    pub(in crate::shard) fn refuses_work(&self) -> bool {
         matches!(self, Stop::Finishing { .. })
     }
 
     /// The time at which the stop continues even without any input.
-    pub(super) fn deadline(&self) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         match self {
             Stop::NotAsked => None,
             Stop::Transferring { until, .. } | Stop::Redirecting { until } | Stop::Finishing { until } => {
@@ -53,7 +53,7 @@ impl Stop {
     }
 
     /// Begins the stop, unless it has begun.
-    pub(super) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
+    pub(in crate::shard) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
         if !self.has_begun() {
             *self = Stop::Transferring { until: now.after(election_timeout * TIMEOUTS_MAX), left: None };
         }
@@ -61,7 +61,7 @@ impl Stop {
 
     /// Takes the next step if it is due. `transfer` is given while the WAL is open. It gets its previous result, and
     /// returns the partitions that have no other leader yet.
-    pub(super) fn advance(
+    pub(in crate::shard) fn advance(
         &mut self,
         now: Monotonic,
         heartbeat: Duration,

@@ -1,15 +1,15 @@
 //! The end of reads that nobody waits for any more. They would hold their places until their time is up.
 
-use super::open_wal::OpenWal;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{ClientRef, Transport};
 use crate::request::{RequestError, UnavailableReason};
+use crate::shard::lifecycle::open_wal::OpenWal;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
 impl OpenWal {
     /// Removes the waiting reads of these senders, without an answer.
-    pub(super) fn forget_readers(&mut self, gone: impl Fn(&Origin) -> bool) {
+    pub(in crate::shard) fn forget_readers(&mut self, gone: impl Fn(&Origin) -> bool) {
         self.reads.forget(&gone);
         let partitions = &mut self.replicas.partitions;
         self.outbox.retain_parked(|id| {
@@ -20,7 +20,11 @@ impl OpenWal {
     /// Removes the waiting reads that handles have dropped, and those that clients have cancelled. A client gets an
     /// answer, which frees its place on the connection. A read that does not wait gets its usual answer.
     #[cold]
-    pub(super) fn cancel_reads(&mut self, transport: &mut dyn Transport, cancelled: Vec<ClientRef>) {
+    pub(in crate::shard) fn cancel_reads(
+        &mut self,
+        transport: &mut dyn Transport,
+        cancelled: Vec<ClientRef>,
+    ) {
         let cancelled: BTreeMap<_, _> =
             cancelled.into_iter().map(|client| (client, Cell::new(false))).collect();
         self.forget_readers(|origin| match origin {

@@ -19,24 +19,24 @@ struct KeptLog {
 
 /// The retained logs of removed replicas.
 #[derive(Debug, Default)]
-pub(super) struct KeptLogs {
+pub(in crate::shard) struct KeptLogs {
     /// Ordered by expiry. A partition has at most one.
     logs: VecDeque<KeptLog>,
 }
 
 impl KeptLogs {
     /// Keeps the log of the replica that the entry `added` had added.
-    pub(super) fn keep(&mut self, partition: PartitionId, added: Position, until: Monotonic) {
+    pub(in crate::shard) fn keep(&mut self, partition: PartitionId, added: Position, until: Monotonic) {
         self.logs.push_back(KeptLog { partition, added, until });
     }
 
     /// Forgets a partition's kept log, if any, because the log of a new replica has replaced it.
-    pub(super) fn forget(&mut self, partition: PartitionId) {
+    pub(in crate::shard) fn forget(&mut self, partition: PartitionId) {
         self.logs.retain(|log| log.partition != partition);
     }
 
     /// Lets the next call of [`Self::release`] delete a partition's kept log, if it has one.
-    pub(super) fn give_up(&mut self, partition: PartitionId) {
+    pub(in crate::shard) fn give_up(&mut self, partition: PartitionId) {
         let at = self.logs.iter().position(|log| log.partition == partition);
         if let Some(log) = at.and_then(|at| self.logs.remove(at)) {
             self.logs.push_front(KeptLog { until: Monotonic(0), ..log });
@@ -45,7 +45,7 @@ impl KeptLogs {
 
     /// Deletes the logs whose time is over, and all of them if space is short. A shard has a turn at least once a second,
     /// so this needs no deadline.
-    pub(super) fn release(&mut self, wal: &mut Wal, now: Monotonic) {
+    pub(in crate::shard) fn release(&mut self, wal: &mut Wal, now: Monotonic) {
         while let Some(&KeptLog { partition, added, until }) = self.logs.front()
             && (now >= until || wal.is_short_of_space())
             && wal.append_left(partition, added).is_ok()

@@ -45,7 +45,7 @@ impl Wake for ShardWaker {
 }
 
 /// The requests that a shard has forwarded to the other shards of its node.
-pub(super) struct Siblings {
+pub(in crate::shard) struct Siblings {
     shared_view: Arc<SharedView>,
     answers: Answers,
     bell: Waker,
@@ -68,23 +68,23 @@ enum ForwardedRequest {
 }
 
 /// A request that every shard answers.
-pub(super) struct NodeRequest {
-    pub(super) origin: Origin,
-    pub(super) request: Request,
+pub(in crate::shard) struct NodeRequest {
+    pub(in crate::shard) origin: Origin,
+    pub(in crate::shard) request: Request,
     /// The answers of the other shards.
-    pub(super) parts: Vec<Response>,
+    pub(in crate::shard) parts: Vec<Response>,
     /// The number of shards that have not answered.
-    pub(super) missing: usize,
+    pub(in crate::shard) missing: usize,
     until: Monotonic,
 }
 
 impl Siblings {
     /// The requests that other shards have not answered.
-    pub(super) fn queue(&self) -> Queue {
+    pub(in crate::shard) fn queue(&self) -> Queue {
         Queue::new("hop_requests", self.asked.len(), ASKED_MAX)
     }
 
-    pub(super) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
+    pub(in crate::shard) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
         Siblings {
             shared_view,
             answers: queue(ASKED_MAX),
@@ -125,7 +125,7 @@ impl Siblings {
     }
 
     /// Forgets the redirects of a client connection that has ended.
-    pub(super) fn forget(&mut self, connection: u64) {
+    pub(in crate::shard) fn forget(&mut self, connection: u64) {
         let of = (connection, PartitionId(0))..=(connection, PartitionId(u64::MAX));
         self.told.extract_if(of, |_, _| true).for_each(drop);
     }
@@ -135,18 +135,18 @@ impl Siblings {
     }
 
     /// The number of answers that have arrived.
-    pub(super) fn answers(&self) -> usize {
+    pub(in crate::shard) fn answers(&self) -> usize {
         self.answers.len()
     }
 
     /// The earliest time at which a request to all shards is answered without the late ones.
-    pub(super) fn deadline(&self) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         self.gathering.values().map(|gathering| gathering.until).min()
     }
 
     /// Returns a request that this shard must answer itself. Forwards all others, or passes them to `refuse`. `address`
     /// finds the address of a shard of this node.
-    pub(super) fn route(
+    pub(in crate::shard) fn route(
         &mut self,
         options: &Options,
         now: Monotonic,
@@ -204,7 +204,7 @@ impl Siblings {
 
     /// Wakes the shards that have requests, and passes answers to `answer`. Returns the requests to all shards whose
     /// parts are complete or late.
-    pub(super) fn poll(
+    pub(in crate::shard) fn poll(
         &mut self,
         now: Monotonic,
         mut answer: impl FnMut(Origin, Response),

@@ -20,7 +20,7 @@ const MESSAGE_BYTES: usize = 256;
 
 /// A bounded queue of peers' messages whose records wait for room in the WAL.
 #[derive(Debug, Default)]
-pub(super) struct Arrivals {
+pub(in crate::shard) struct Arrivals {
     queue: VecDeque<(NodeId, PeerMessage, usize)>,
     bytes: usize,
     bytes_max: usize,
@@ -29,21 +29,21 @@ pub(super) struct Arrivals {
 }
 
 impl Arrivals {
-    pub(super) fn new(bytes_max: usize) -> Arrivals {
+    pub(in crate::shard) fn new(bytes_max: usize) -> Arrivals {
         Arrivals { bytes_max, ..Arrivals::default() }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::shard) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// Bytes held.
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::shard) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Queues a message, or drops it if the bound is reached. An empty queue accepts a message of any size.
-    pub(super) fn push(&mut self, pool: &BufferPool, from: NodeId, mut message: PeerMessage) {
+    pub(in crate::shard) fn push(&mut self, pool: &BufferPool, from: NodeId, mut message: PeerMessage) {
         let records: usize = message.records.iter().map(Bytes::len).sum();
         // Small messages go on the heap, others into buffers of the pool, whose sizes are powers of two.
         let pooled = records > PAGE_BYTES / 2;
@@ -72,26 +72,26 @@ impl Arrivals {
     }
 
     /// Drops the messages from a peer's shard whose channel broke. The peer sends them again.
-    pub(super) fn forget(&mut self, peer: PeerShard) {
+    pub(in crate::shard) fn forget(&mut self, peer: PeerShard) {
         self.queue.retain(|(from, message, _)| *from != peer.node || !peer.holds(message.partition));
         self.bytes = self.queue.iter().map(|(_, _, held)| held).sum();
     }
 
     /// Removes the first message, and returns it with the bytes that it counts for.
-    pub(super) fn pop(&mut self) -> Option<(NodeId, PeerMessage, usize)> {
+    pub(in crate::shard) fn pop(&mut self) -> Option<(NodeId, PeerMessage, usize)> {
         let (from, message, held) = self.queue.pop_front()?;
         self.bytes -= held;
         Some((from, message, held))
     }
 
     /// Puts back the rest of the message just taken, for which there was no room. Its buffer counts as before.
-    pub(super) fn put_back(&mut self, from: NodeId, rest: PeerMessage, held: usize) {
+    pub(in crate::shard) fn put_back(&mut self, from: NodeId, rest: PeerMessage, held: usize) {
         self.bytes += held;
         self.queue.push_front((from, rest, held));
     }
 
     /// If the queue is empty, returns and resets the number of dropped messages. Otherwise returns 0.
-    pub(super) fn over(&mut self) -> u64 {
+    pub(in crate::shard) fn over(&mut self) -> u64 {
         if self.queue.is_empty() { std::mem::take(&mut self.dropped) } else { 0 }
     }
 }

@@ -29,15 +29,15 @@ const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
 /// A request with its sender.
 #[derive(Debug)]
-pub(super) struct QueuedRequest {
-    pub(super) origin: Origin,
-    pub(super) partition: PartitionId,
-    pub(super) request: Request,
+pub(in crate::shard) struct QueuedRequest {
+    pub(in crate::shard) origin: Origin,
+    pub(in crate::shard) partition: PartitionId,
+    pub(in crate::shard) request: Request,
 }
 
 impl QueuedRequest {
     /// Whether the write stops at [`Blocked::Enough`]. Those from the inbox do, except the core's commands.
-    pub(super) fn is_paced(&self) -> bool {
+    pub(in crate::shard) fn is_paced(&self) -> bool {
         matches!(self.origin, Origin::Local(_)) && self.partition != PartitionId::CORE
     }
 
@@ -51,7 +51,7 @@ impl QueuedRequest {
 
 /// The reason why the first write of the line waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Blocked {
+pub(in crate::shard) enum Blocked {
     /// The growing batch has no room for it.
     NoRoom,
     /// The growing batch is as large as the inbox may make it.
@@ -60,7 +60,7 @@ pub(super) enum Blocked {
 
 /// The thing that a new partition lacks. A refused request would be repeated only after a pause, so it waits instead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Lack {
+pub(in crate::shard) enum Lack {
     /// The shard has not learned of the partition, or its first election runs. Reads wait too.
     Leader,
     /// The leader's log has no settings. A record could break the quota, or lack a required fence.
@@ -76,7 +76,7 @@ struct Hold {
 
 /// The writes of a shard that are not proposed yet.
 #[derive(Debug, Default)]
-pub(super) struct WriteQueue {
+pub(in crate::shard) struct WriteQueue {
     line: VecDeque<QueuedRequest>,
     /// It is `None` while the line is empty.
     blocked: Option<Blocked>,
@@ -89,7 +89,7 @@ pub(super) struct WriteQueue {
 
 impl WriteQueue {
     /// Whether no request waits.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::shard) fn is_empty(&self) -> bool {
         self.line.is_empty() && self.held == 0
     }
 
@@ -97,7 +97,7 @@ impl WriteQueue {
 
     /// Puts a write at the end of the line. Returns whether enough are collected to pass them on.
     #[inline]
-    pub(super) fn push(&mut self, write: QueuedRequest) -> bool {
+    pub(in crate::shard) fn push(&mut self, write: QueuedRequest) -> bool {
         self.paced += usize::from(write.is_paced());
         self.line.push_back(write);
         self.line.len() >= COLLECTED_MAX
@@ -105,18 +105,18 @@ impl WriteQueue {
 
     /// Whether a write to this partition would extend a run that is being collected.
     #[inline]
-    pub(super) fn collects(&self, partition: PartitionId) -> bool {
+    pub(in crate::shard) fn collects(&self, partition: PartitionId) -> bool {
         self.blocked.is_none() && self.line.back().is_some_and(|last| last.partition == partition)
     }
 
     /// The partition of the first run, unless the line is stopped.
     #[inline]
-    pub(super) fn next_run(&self) -> Option<PartitionId> {
+    pub(in crate::shard) fn next_run(&self) -> Option<PartitionId> {
         self.line.front().filter(|_| self.blocked.is_none()).map(|first| first.partition)
     }
 
     /// The partitions of the next runs, for prefetching.
-    pub(super) fn runs(&self) -> impl Iterator<Item = PartitionId> {
+    pub(in crate::shard) fn runs(&self) -> impl Iterator<Item = PartitionId> {
         let (ids, mut last) = (self.line.iter().take(COLLECTED_MAX).map(|write| write.partition), None);
         ids.filter(move |id| last.replace(*id) != Some(*id))
     }
@@ -124,7 +124,10 @@ impl WriteQueue {
     /// Offers the writes of the first run. `offer` takes the origin out of a write that it accepts. Otherwise it leaves
     /// the write unchanged, and the line stops.
     #[inline]
-    pub(super) fn pass_run(&mut self, mut offer: impl FnMut(&mut QueuedRequest) -> Result<(), Blocked>) {
+    pub(in crate::shard) fn pass_run(
+        &mut self,
+        mut offer: impl FnMut(&mut QueuedRequest) -> Result<(), Blocked>,
+    ) {
         let Some(id) = self.next_run() else { return };
         while let Some(write) = self.line.front_mut().filter(|write| write.partition == id) {
             let is_paced = write.is_paced();
@@ -137,28 +140,31 @@ impl WriteQueue {
         }
     }
 
-    pub(super) fn blocked(&self) -> Option<Blocked> {
+    pub(in crate::shard) fn blocked(&self) -> Option<Blocked> {
         self.blocked
     }
 
     /// Lets a stopped line try again.
-    pub(super) fn unblock(&mut self) {
+    pub(in crate::shard) fn unblock(&mut self) {
         self.blocked = None;
     }
 
     /// Whether further commands are to stay in the inbox, whose bound is the back-pressure. A single waiting write does
     /// not keep the reads behind it out.
-    pub(super) fn closes_inbox(&self) -> bool {
+    pub(in crate::shard) fn closes_inbox(&self) -> bool {
         self.blocked.is_some() && self.paced > 1
     }
 
     /// The number of writes in the line that came through the inbox.
-    pub(super) fn paced(&self) -> usize {
+    pub(in crate::shard) fn paced(&self) -> usize {
         self.paced
     }
 
     /// Takes writes out of the line. Those that stay keep their order.
-    pub(super) fn remove(&mut self, leaves: impl Fn(&QueuedRequest) -> bool) -> VecDeque<QueuedRequest> {
+    pub(in crate::shard) fn remove(
+        &mut self,
+        leaves: impl Fn(&QueuedRequest) -> bool,
+    ) -> VecDeque<QueuedRequest> {
         let mut removed = VecDeque::new();
         if self.line.iter().any(&leaves) {
             (removed, self.line) = self.line.drain(..).partition(leaves);
@@ -169,13 +175,16 @@ impl WriteQueue {
     }
 
     /// Takes the senders of all requests, in the line and in the holds.
-    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Origin> + use<> {
+    pub(in crate::shard) fn abandon(&mut self) -> impl Iterator<Item = Origin> + use<> {
         let WriteQueue { line, holds, .. } = std::mem::take(self);
         holds.into_values().flat_map(|hold| hold.requests).chain(line).map(|queued| queued.origin)
     }
 
     /// Takes the senders of the writes that a replica was to get, when that replica ends.
-    pub(super) fn abandon_replica(&mut self, id: PartitionId) -> impl Iterator<Item = Origin> + use<> {
+    pub(in crate::shard) fn abandon_replica(
+        &mut self,
+        id: PartitionId,
+    ) -> impl Iterator<Item = Origin> + use<> {
         let held = self.end_holds(Lack::Settings, |of, _| of == id);
         held.into_iter().chain(self.remove(|write| write.partition == id)).map(|write| write.origin)
     }
@@ -183,30 +192,30 @@ impl WriteQueue {
     // --- holds -------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn has_holds(&self) -> bool {
+    pub(in crate::shard) fn has_holds(&self) -> bool {
         !self.holds.is_empty()
     }
 
     /// Whether a partition has a hold. Its later requests must then wait too, so that they overtake none.
     #[inline]
-    pub(super) fn is_held(&self, id: PartitionId, lack: Lack) -> bool {
+    pub(in crate::shard) fn is_held(&self, id: PartitionId, lack: Lack) -> bool {
         self.has_holds() && self.holds.contains_key(&(id, lack))
     }
 
     /// The time at which the first hold ends.
-    pub(super) fn deadline(&self) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         self.holds.values().map(|hold| hold.until).min()
     }
 
     /// Begins the hold of a partition whose first election runs, unless it has one, or there are too many.
-    pub(super) fn expect_leader(&mut self, id: PartitionId, until: Monotonic) {
+    pub(in crate::shard) fn expect_leader(&mut self, id: PartitionId, until: Monotonic) {
         if self.holds.len() < HELD_MAX {
             self.holds.entry((id, Lack::Leader)).or_insert(Hold { until, requests: Vec::new() });
         }
     }
 
     /// Keeps a request until its partition has a leader, or refuses it. `until` counts only for a new hold.
-    pub(super) fn await_leader(
+    pub(in crate::shard) fn await_leader(
         &mut self,
         queued: QueuedRequest,
         until: Monotonic,
@@ -216,7 +225,7 @@ impl WriteQueue {
     }
 
     /// Takes the requests whose partitions are ready, or whose time is over. They are to be handled like new ones.
-    pub(super) fn release_led(
+    pub(in crate::shard) fn release_led(
         &mut self,
         now: Monotonic,
         is_ready: impl Fn(PartitionId) -> bool,
@@ -226,7 +235,11 @@ impl WriteQueue {
 
     /// Moves the first run out of the line until its partition has settings.
     #[cold]
-    pub(super) fn await_settings(&mut self, now: Monotonic, mut refuse: impl FnMut(Origin, RequestError)) {
+    pub(in crate::shard) fn await_settings(
+        &mut self,
+        now: Monotonic,
+        mut refuse: impl FnMut(Origin, RequestError),
+    ) {
         let id = self.next_run();
         while let Some(write) = self.line.pop_front_if(|write| Some(write.partition) == id) {
             self.paced -= usize::from(write.is_paced());
@@ -237,7 +250,7 @@ impl WriteQueue {
     /// Returns the writes whose partitions are ready to the front of the line, where they left it. Refuses the others
     /// whose time is over. Returns whether the line has grown.
     #[cold]
-    pub(super) fn release_configured(
+    pub(in crate::shard) fn release_configured(
         &mut self,
         now: Monotonic,
         is_ready: impl Fn(PartitionId) -> bool,

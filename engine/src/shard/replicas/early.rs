@@ -11,16 +11,16 @@ const WAITING_MAX: usize = 4096;
 
 /// The messages that wait for their replicas, in order, each with the end of its wait.
 #[derive(Debug, Default)]
-pub(super) struct EarlyMessages(Vec<(Monotonic, NodeId, PeerMessage)>);
+pub(in crate::shard) struct EarlyMessages(Vec<(Monotonic, NodeId, PeerMessage)>);
 
 impl EarlyMessages {
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::shard) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Holds a message. One with records is dropped, because its sender repeats it soon.
-    pub(super) fn hold(&mut self, from: NodeId, mut message: PeerMessage, until: Monotonic) {
+    pub(in crate::shard) fn hold(&mut self, from: NodeId, mut message: PeerMessage, until: Monotonic) {
         if self.0.len() < WAITING_MAX && message.records.iter().all(|piece| piece.is_empty()) {
             message.records.clear(); // an empty piece would keep the receive buffer
             self.0.push((until, from, message));
@@ -28,12 +28,12 @@ impl EarlyMessages {
     }
 
     /// Drops the messages from a peer's shard whose channel broke.
-    pub(super) fn forget(&mut self, peer: PeerShard) {
+    pub(in crate::shard) fn forget(&mut self, peer: PeerShard) {
         self.0.retain(|(_, from, message)| *from != peer.node || !peer.holds(message.partition));
     }
 
     /// Drops the messages whose time is over, and takes those whose replicas have begun.
-    pub(super) fn release(
+    pub(in crate::shard) fn release(
         &mut self,
         now: Monotonic,
         has_begun: impl Fn(PartitionId) -> bool,

@@ -4,14 +4,15 @@
 //! and marks that replica as *touched*. The end of the turn visits each touched replica once. Inputs for which the
 //! growing batch has no room wait here, in order.
 
+pub(super) mod arrivals;
+pub(super) mod early;
+pub(super) mod kept_logs;
+pub(super) mod members;
+
 use super::DISK_FULL;
-use super::arrivals::Arrivals;
-use super::catalog::Presence;
-use super::early::EarlyMessages;
-use super::kept_logs::KeptLogs;
-use super::members::{FormerReplica, FormerReplicas};
-use super::origins::{Origins, PartitionOrigin};
-use super::write_queue::{Blocked, Lack, QueuedRequest, WriteQueue};
+use super::population::catalog::Presence;
+use super::population::origins::{Origins, PartitionOrigin};
+use super::requests::write_queue::{Blocked, Lack, QueuedRequest, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
@@ -21,6 +22,10 @@ use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
+use arrivals::Arrivals;
+use early::EarlyMessages;
+use kept_logs::KeptLogs;
+use members::{FormerReplica, FormerReplicas};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Disk, Free, Input, Message, Observation, Restored, Role};

@@ -1,10 +1,10 @@
 //! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
 //! state of each partition, gathered from the replayed records.
 
-use super::origins::{Origins, PartitionOrigin};
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
+use crate::shard::population::origins::{Origins, PartitionOrigin};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, DamagedRange, Restored};
 use tidelog_metadata::first_voters;
@@ -25,7 +25,7 @@ impl Recovering {
         Recovering { node, partitions: BTreeMap::new(), origins: Origins::new(), faults: BTreeMap::new() }
     }
 
-    pub(super) fn take_origins(&mut self) -> Origins {
+    pub(in crate::shard) fn take_origins(&mut self) -> Origins {
         std::mem::take(&mut self.origins)
     }
 

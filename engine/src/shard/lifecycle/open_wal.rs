@@ -1,14 +1,14 @@
 //! A shard's open WAL and everything that depends on it, from one opening to the next.
 
-use super::catalog::{CatalogFollower, Presence};
 use super::recovery::InitialPlacement;
-use super::replicas::{BATCH_BYTES_ENOUGH, Replicas};
 use super::state::State;
 use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
 use crate::replica::{Applying, Context, Outbox, Scratch};
 use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
+use crate::shard::population::catalog::{CatalogFollower, Presence};
+use crate::shard::replicas::{BATCH_BYTES_ENOUGH, Replicas};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,40 +19,40 @@ use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{Wal, WalError};
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
-pub(super) struct OpenWal {
-    pub(super) cluster: u32,
-    pub(super) initial_placement: InitialPlacement,
-    pub(super) catalog: CatalogFollower,
+pub(in crate::shard) struct OpenWal {
+    pub(in crate::shard) cluster: u32,
+    pub(in crate::shard) initial_placement: InitialPlacement,
+    pub(in crate::shard) catalog: CatalogFollower,
     /// Dropped partitions, each with the batch that makes its drop durable.
-    pub(super) dropped: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
+    pub(in crate::shard) dropped: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
     /// Whether the node is excluded.
-    pub(super) is_excluded: bool,
-    pub(super) wal: Wal,
-    pub(super) reads: ReadScheduler,
-    pub(super) returning: BatchDelay,
-    pub(super) liveness: Liveness,
+    pub(in crate::shard) is_excluded: bool,
+    pub(in crate::shard) wal: Wal,
+    pub(in crate::shard) reads: ReadScheduler,
+    pub(in crate::shard) returning: BatchDelay,
+    pub(in crate::shard) liveness: Liveness,
     load: WalLoad,
-    pub(super) applying: Applying,
+    pub(in crate::shard) applying: Applying,
     ration: crate::services::Ration,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(super) granted: Arc<Granted>,
-    pub(super) outbox: Outbox,
+    pub(in crate::shard) granted: Arc<Granted>,
+    pub(in crate::shard) outbox: Outbox,
     scratch: Scratch,
-    pub(super) replicas: Replicas,
-    pub(super) snapshots: Snapshots,
+    pub(in crate::shard) replicas: Replicas,
+    pub(in crate::shard) snapshots: Snapshots,
     /// The health of the disk, as of this turn.
-    pub(super) disk: Disk,
+    pub(in crate::shard) disk: Disk,
     /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
     blocked_since: Option<Monotonic>,
     /// The failure of the WAL, until the turn has given it all of its completions.
-    pub(super) failure: Option<WalError>,
+    pub(in crate::shard) failure: Option<WalError>,
 }
 
 /// The replicas, the snapshots, and the context for a call into one of them.
-pub(super) type Parts<'a> = (&'a mut Replicas, &'a mut Snapshots, Context<'a>);
+pub(in crate::shard) type Parts<'a> = (&'a mut Replicas, &'a mut Snapshots, Context<'a>);
 
 impl OpenWal {
-    pub(super) fn new(
+    pub(in crate::shard) fn new(
         options: &Options,
         cluster: u32,
         (initial_placement, catalog): (InitialPlacement, CatalogFollower),
@@ -90,7 +90,7 @@ impl OpenWal {
     }
 
     /// Registers the channels that were established before the WAL was opened.
-    pub(super) fn connect(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
+    pub(in crate::shard) fn connect(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
         for peer in peers {
             self.liveness.connected(*peer);
             self.replicas
@@ -102,7 +102,7 @@ impl OpenWal {
 
     /// Borrows the parts separately.
     #[inline]
-    pub(super) fn split<'a>(
+    pub(in crate::shard) fn split<'a>(
         &'a mut self,
         io: &'a mut dyn Io,
         transport: &'a mut dyn Transport,
@@ -133,7 +133,7 @@ impl OpenWal {
 
     /// Updates the write load, and returns the start time of the oldest write that is not durable. Steps that wait for
     /// room in an idle WAL count as a write.
-    pub(super) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
+    pub(in crate::shard) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
         self.load.observe(now, self.wal.written_bytes());
         let writing = self.wal.writing_since();
         let waits = self.replicas.waits_for_room() || self.outbox.has_blocked();
@@ -142,7 +142,7 @@ impl OpenWal {
     }
 
     /// Queues the shard heartbeats that are due, and the answers to those of this turn.
-    pub(super) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
+    pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
         let opening = self.wal.epoch();
         transport.note_durable(opening, self.wal.reported_batch());
         if !self.liveness.may_send(clock.now) {
@@ -156,17 +156,17 @@ impl OpenWal {
     }
 
     /// Whether a partition without a replica here may get one, or become known, in a moment.
-    pub(super) fn awaits(&self, id: PartitionId) -> bool {
+    pub(in crate::shard) fn awaits(&self, id: PartitionId) -> bool {
         id != PartitionId::CORE && self.replicas.presence(id) == Presence::Absent && self.catalog.awaits(id)
     }
 
     /// Whether no request or message is under way.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::shard) fn is_idle(&self) -> bool {
         self.reads.waiting() == 0 && self.replicas.are_idle()
     }
 
     /// The earliest time at which one of the parts has work without any input.
-    pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
         Monotonic::earliest([
             self.wal.deadline(),
             self.snapshots.deadline(),
@@ -180,7 +180,7 @@ impl OpenWal {
 }
 
 /// Splits an open WAL's state into the replicas and the context for a call into one of them.
-pub(super) fn split<'a>(
+pub(in crate::shard) fn split<'a>(
     state: &'a mut State,
     io: &'a mut dyn Io,
     transport: &'a mut dyn Transport,

@@ -2,33 +2,33 @@
 
 use super::machines::Machines;
 use super::origins::PartitionOrigin;
-use super::recovery::{is_suspect, place, replica_config};
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
 use crate::model::snapshot_format::Header;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
+use crate::shard::lifecycle::recovery::{is_suspect, place, replica_config};
 use tidelog_consensus::{Observation, Replica, Restored};
 use tidelog_io::{Completion, Foreground, Io};
 use tidelog_types::{Clock, PartitionId};
 use tidelog_wal::RecoveryReport;
 
 /// The parts of a shard from which its replicas are made.
-pub(super) struct Starter<'a> {
-    pub(super) options: &'a Options,
-    pub(super) machines: &'a mut Machines,
-    pub(super) table: &'a ReplicaTable,
-    pub(super) report: Option<&'a RecoveryReport>,
-    pub(super) cluster: u32,
+pub(in crate::shard) struct Starter<'a> {
+    pub(in crate::shard) options: &'a Options,
+    pub(in crate::shard) machines: &'a mut Machines,
+    pub(in crate::shard) table: &'a ReplicaTable,
+    pub(in crate::shard) report: Option<&'a RecoveryReport>,
+    pub(in crate::shard) cluster: u32,
     /// Whether the node is excluded.
-    pub(super) excluded: bool,
-    pub(super) clock: Clock,
+    pub(in crate::shard) excluded: bool,
+    pub(in crate::shard) clock: Clock,
 }
 
 impl Starter<'_> {
     /// Makes a replica that begins now, with an empty log.
-    pub(super) fn begin(
+    pub(in crate::shard) fn begin(
         &mut self,
         io: &mut dyn Io,
         id: PartitionId,
@@ -45,7 +45,7 @@ impl Starter<'_> {
     ///
     /// # Errors
     /// If its snapshot does not fit its log.
-    pub(super) fn resume(
+    pub(in crate::shard) fn resume(
         &mut self,
         io: &mut dyn Io,
         (id, origin): (PartitionId, &PartitionOrigin),

@@ -4,8 +4,8 @@
 //! its origin from the identity ([`InitialPlacement`]). For every other partition the shard
 //! copies the origin from the catalog into its WAL, before the replica writes anything.
 
-use super::recovery::InitialPlacement;
 use crate::model::partition_name::PartitionName;
+use crate::shard::lifecycle::recovery::InitialPlacement;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, JoinedNode};
 use tidelog_metadata::{Map, directory_tag};
@@ -18,27 +18,30 @@ const FED: u8 = 0x80;
 
 /// The name and the initial replicas of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct PartitionOrigin {
-    pub(super) log: LogName,
-    pub(super) number: u32,
+pub(in crate::shard) struct PartitionOrigin {
+    pub(in crate::shard) log: LogName,
+    pub(in crate::shard) number: u32,
     /// Whether the partition feeds a state machine. This part of an origin follows the catalog.
-    pub(super) fed: bool,
+    pub(in crate::shard) fed: bool,
     /// The preferred leader is first. A data directory of the bootstrap has the incarnation 0.
     initial: Box<[(NodeId, Incarnation)]>,
 }
 
 /// The origins that a WAL holds.
-pub(super) type Origins = BTreeMap<PartitionId, PartitionOrigin>;
+pub(in crate::shard) type Origins = BTreeMap<PartitionId, PartitionOrigin>;
 
 impl PartitionOrigin {
     /// The origin of the consistent core, or `None` for any other partition.
-    pub(super) fn of_core(placement: &InitialPlacement, id: PartitionId) -> Option<PartitionOrigin> {
+    pub(in crate::shard) fn of_core(
+        placement: &InitialPlacement,
+        id: PartitionId,
+    ) -> Option<PartitionOrigin> {
         let initial = placement.replicas(id)?.iter().map(|node| (*node, Incarnation(0))).collect();
         Some(PartitionOrigin { log: LogName::default(), number: 0, fed: false, initial })
     }
 
     /// The origin of a partition in the catalog.
-    pub(super) fn listed(map: &Map, id: PartitionId) -> Option<PartitionOrigin> {
+    pub(in crate::shard) fn listed(map: &Map, id: PartitionId) -> Option<PartitionOrigin> {
         let held = map.held(id)?;
         let log = map.log(held.log)?.name.as_str().parse().ok()?;
         PartitionOrigin {
@@ -57,32 +60,32 @@ impl PartitionOrigin {
     }
 
     /// Whether this data directory has an initial replica.
-    pub(super) fn begins_on(&self, own: (NodeId, Incarnation)) -> bool {
+    pub(in crate::shard) fn begins_on(&self, own: (NodeId, Incarnation)) -> bool {
         self.initial.contains(&own)
     }
 
     /// The nodes of the initial replicas, the preferred leader first.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub(in crate::shard) fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.initial.iter().map(|(node, _)| *node)
     }
 
     /// The initial replicas, as clients may see them.
-    pub(super) fn tagged(&self) -> Vec<(NodeId, u32)> {
+    pub(in crate::shard) fn tagged(&self) -> Vec<(NodeId, u32)> {
         let tag = |directory: Incarnation| directory_tag(Some(directory).filter(|it| *it != Incarnation(0)));
         self.initial.iter().map(|&(node, directory)| (node, tag(directory))).collect()
     }
 
     /// Whether the node is to be the first leader.
-    pub(super) fn prefers(&self, node: NodeId) -> bool {
+    pub(in crate::shard) fn prefers(&self, node: NodeId) -> bool {
         self.nodes().next() == Some(node)
     }
 
-    pub(super) fn name(&self, id: PartitionId) -> PartitionName {
+    pub(in crate::shard) fn name(&self, id: PartitionId) -> PartitionName {
         PartitionName { id, log: self.log.clone(), number: self.number }
     }
 
     /// The configuration that is in force before the first configuration entry.
-    pub(super) fn configuration(&self) -> Configuration {
+    pub(in crate::shard) fn configuration(&self) -> Configuration {
         let joined = self.initial.iter().filter(|(_, directory)| *directory != Incarnation(0));
         Configuration::initial(
             self.nodes().collect(),
@@ -90,7 +93,7 @@ impl PartitionOrigin {
         )
     }
 
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    pub(in crate::shard) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&mut out);
         out
@@ -113,7 +116,7 @@ impl PartitionOrigin {
     }
 
     /// Decodes an origin from untrusted bytes, and returns the bytes after it.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(PartitionOrigin, &[u8])> {
+    pub(in crate::shard) fn decode(bytes: &[u8]) -> Option<(PartitionOrigin, &[u8])> {
         let (&[count, name_bytes], rest) = bytes.split_first_chunk()?;
         let (count, fed) = (count & !FED, count & FED != 0);
         let (own, rest) = rest.split_at_checked(4 + 16 * usize::from(count) + usize::from(name_bytes))?;
@@ -126,7 +129,7 @@ impl PartitionOrigin {
     }
 
     /// Begins a partition's state in a checkpoint: with its origin, or with 0 if the WAL holds none.
-    pub(super) fn save(origin: Option<&PartitionOrigin>, out: &mut Vec<u8>) {
+    pub(in crate::shard) fn save(origin: Option<&PartitionOrigin>, out: &mut Vec<u8>) {
         match origin {
             Some(origin) => origin.encode(out),
             None => out.push(0),
@@ -134,7 +137,7 @@ impl PartitionOrigin {
     }
 
     /// Splits a partition's state in a checkpoint into the origin and the state of the replica.
-    pub(super) fn load(state: &[u8]) -> Option<(Option<PartitionOrigin>, &[u8])> {
+    pub(in crate::shard) fn load(state: &[u8]) -> Option<(Option<PartitionOrigin>, &[u8])> {
         match state {
             [0, rest @ ..] => Some((None, rest)),
             _ => PartitionOrigin::decode(state).map(|(origin, rest)| (Some(origin), rest)),

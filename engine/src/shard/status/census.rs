@@ -3,10 +3,10 @@
 //! A turn counts a few replicas, in proportion to the time that has passed. So neither a turn nor a reader of the report
 //! pays for the number of partitions.
 
-use super::open_wal::OpenWal;
 use crate::replica::{PartitionReplica, waits};
 use crate::request::{PeerReport, ReplicaCounts};
 use crate::services::Liveness;
+use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{Health, Peer, Replica};
 use tidelog_metadata::Map;
@@ -20,20 +20,20 @@ const LAG_BYTES_MAX: u64 = 16 << 20;
 
 /// The result of one pass over the replicas.
 #[derive(Debug, Default)]
-pub(super) struct Count {
-    pub(super) replicas: ReplicaCounts,
+pub(in crate::shard) struct Count {
+    pub(in crate::shard) replicas: ReplicaCounts,
     /// The other members of the partitions, in ascending order.
-    pub(super) peers: Vec<PeerReport>,
+    pub(in crate::shard) peers: Vec<PeerReport>,
     /// The cursor that holds the most bytes.
-    pub(super) cursor: Option<(PartitionId, CursorName)>,
+    pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
     /// The first partition that makes no progress although it has a leader, with the reason.
-    pub(super) stuck: Option<(PartitionId, &'static str)>,
+    pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
 }
 
 /// The pass that is under way, and the result of the last one.
 #[derive(Debug, Default)]
-pub(super) struct Census {
-    pub(super) last: Count,
+pub(in crate::shard) struct Census {
+    pub(in crate::shard) last: Count,
     /// The next partition, and the count of those before it. `None` between two passes.
     pass: Option<(PartitionId, Count)>,
     stepped: Monotonic,
@@ -41,12 +41,12 @@ pub(super) struct Census {
 
 impl Census {
     /// Begins a pass, unless one is under way.
-    pub(super) fn begin(&mut self) {
+    pub(in crate::shard) fn begin(&mut self) {
         self.pass.get_or_insert_default();
     }
 
     /// Counts the next replicas.
-    pub(super) fn step(&mut self, clock: Clock, open: Option<&OpenWal>, map: Option<&Map>) {
+    pub(in crate::shard) fn step(&mut self, clock: Clock, open: Option<&OpenWal>, map: Option<&Map>) {
         let passed = clock.now.since(std::mem::replace(&mut self.stepped, clock.now));
         let Some((first, mut count)) = self.pass.take() else { return };
         if let Some(open) = open {
@@ -117,12 +117,17 @@ impl Count {
 }
 
 /// The number of voters that a partition's log asks for, or 0 if the map does not have the partition.
-pub(super) fn wanted_voters(id: PartitionId, map: Option<&Map>) -> u32 {
+pub(in crate::shard) fn wanted_voters(id: PartitionId, map: Option<&Map>) -> u32 {
     map.and_then(|map| map.held(id)).map_or(0, |held| held.replicas)
 }
 
 /// Whether a follower could confirm the leader's next entry soon.
-pub(super) fn is_in_sync(id: PartitionId, leader: &Replica, follower: &Peer, liveness: &Liveness) -> bool {
+pub(in crate::shard) fn is_in_sync(
+    id: PartitionId,
+    leader: &Replica,
+    follower: &Peer,
+    liveness: &Liveness,
+) -> bool {
     liveness.answered(follower.node, id).is_some_and(|answer| answer.disk.health != Health::Stalled)
         && !(follower.lost || follower.stuck || follower.needs_snapshot)
         && follower.matched.get() > 0

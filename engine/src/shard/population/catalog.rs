@@ -16,9 +16,9 @@ use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Positio
 
 /// The durable part of a shard's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Mark {
+pub(in crate::shard) struct Mark {
     /// The version of the catalog.
-    pub(super) version: u64,
+    pub(in crate::shard) version: u64,
 }
 
 impl From<Position> for Mark {
@@ -35,7 +35,7 @@ impl From<Mark> for Position {
 
 /// The next thing that the shard must do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CatalogStep {
+pub(in crate::shard) enum CatalogStep {
     /// Begins an initial replica.
     Begin(PartitionId),
     /// Stores an origin that the WAL has lost or that has changed, and starts a replica that has waited for it.
@@ -46,7 +46,7 @@ pub(super) enum CatalogStep {
 
 /// The state that a shard has of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Presence {
+pub(in crate::shard) enum Presence {
     /// The partition belongs to another shard of the node.
     OtherShard,
     Absent,
@@ -57,7 +57,7 @@ pub(super) enum Presence {
 
 /// The progress of one open WAL through the catalog.
 #[derive(Debug)]
-pub(super) struct CatalogFollower {
+pub(in crate::shard) struct CatalogFollower {
     own: (NodeId, Incarnation),
     /// The newest mark that the WAL has taken.
     mark: Mark,
@@ -70,7 +70,7 @@ pub(super) struct CatalogFollower {
 
 impl CatalogFollower {
     /// `own` is the node and its data directory. `found` has the partitions of which the shard has any state.
-    pub(super) fn new(
+    pub(in crate::shard) fn new(
         own: (NodeId, Incarnation),
         mark: Mark,
         found: BTreeSet<PartitionId>,
@@ -79,22 +79,22 @@ impl CatalogFollower {
     }
 
     /// The catalog that the shard follows.
-    pub(super) fn map(&self) -> Option<&Map> {
+    pub(in crate::shard) fn map(&self) -> Option<&Map> {
         self.map.as_deref()
     }
 
     /// Whether all steps for the node's catalog are done.
-    pub(super) fn has_followed(&self, newest: Option<&Arc<Map>>) -> bool {
+    pub(in crate::shard) fn has_followed(&self, newest: Option<&Arc<Map>>) -> bool {
         self.steps.is_empty() && newest.map(Arc::as_ptr) == self.map.as_ref().map(Arc::as_ptr)
     }
 
     /// The catalog in which a leader's message may find a partition that the WAL does not know.
-    pub(super) fn trusted(&self) -> Option<&Map> {
+    pub(in crate::shard) fn trusted(&self) -> Option<&Map> {
         self.map().filter(|map| self.steps.is_empty() && map.version() >= self.mark.version)
     }
 
     /// Whether the shard has yet to learn of a partition, or to begin its initial replica.
-    pub(super) fn awaits(&self, id: PartitionId) -> bool {
+    pub(in crate::shard) fn awaits(&self, id: PartitionId) -> bool {
         self.map().is_none_or(|map| match map.held(id) {
             Some(held) => self.is_to_begin(held),
             None => map.fate(id) == PartitionLifecycle::Unknown,
@@ -106,7 +106,7 @@ impl CatalogFollower {
     }
 
     /// Makes the steps for a newer catalog, once those of the previous one are done.
-    pub(super) fn follow(&mut self, map: &Arc<Map>, presence: impl Fn(PartitionId) -> Presence) {
+    pub(in crate::shard) fn follow(&mut self, map: &Arc<Map>, presence: impl Fn(PartitionId) -> Presence) {
         if !self.steps.is_empty() || self.has_followed(Some(map)) {
             return;
         }
@@ -136,18 +136,18 @@ impl CatalogFollower {
     }
 
     /// Records a partition that a leader's message has brought to the shard.
-    pub(super) fn note_joined(&mut self, id: PartitionId) {
+    pub(in crate::shard) fn note_joined(&mut self, id: PartitionId) {
         if self.map().is_none_or(|map| map.fate(id) != PartitionLifecycle::Live) {
             self.unlisted.insert(id);
         }
     }
 
     /// The next step. It stays until [`Self::done`].
-    pub(super) fn next(&self) -> Option<CatalogStep> {
+    pub(in crate::shard) fn next(&self) -> Option<CatalogStep> {
         self.steps.front().copied()
     }
 
-    pub(super) fn done(&mut self) {
+    pub(in crate::shard) fn done(&mut self) {
         if let Some(CatalogStep::Mark(mark)) = self.steps.pop_front() {
             self.mark = mark;
         }

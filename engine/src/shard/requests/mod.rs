@@ -1,15 +1,21 @@
 //! The routing of requests from clients and from this process to their replicas.
 
+pub(super) mod admin;
+pub(super) mod cancel;
+pub(super) mod refusals;
+pub(super) mod siblings;
+pub(super) mod write_queue;
+
 use super::Shard;
-use super::refusals::Refusals;
 use super::replicas::Replicas;
-use super::write_queue::{Lack, QueuedRequest};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::Transport;
 use crate::request::{Read, Request, RequestError};
+use refusals::Refusals;
 use tidelog_io::Io;
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{Monotonic, PartitionId, ShardId};
+use write_queue::{Lack, QueuedRequest};
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;

@@ -1,8 +1,5 @@
 //! [`Refusals`]: the reasons why a request does not reach a replica, and the node that its sender should ask instead.
 
-use super::DISK_FULL;
-use super::open_wal::OpenWal;
-use super::state::State;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
@@ -10,25 +7,28 @@ use crate::model::view::NodeView;
 use crate::request::{
     Admin, InvalidReason, Level, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
+use crate::shard::DISK_FULL;
+use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::lifecycle::state::State;
 use std::collections::BTreeSet;
 use tidelog_metadata::Command;
 use tidelog_types::{NodeId, PartitionId};
 
 /// The facts by which a shard refuses requests.
-pub(super) struct Refusals<'a> {
-    pub(super) own: NodeId,
-    pub(super) node: &'a NodeView,
-    pub(super) addresses: &'a AddressBook,
-    pub(super) connected: &'a BTreeSet<PeerShard>,
-    pub(super) state: &'a State,
+pub(in crate::shard) struct Refusals<'a> {
+    pub(in crate::shard) own: NodeId,
+    pub(in crate::shard) node: &'a NodeView,
+    pub(in crate::shard) addresses: &'a AddressBook,
+    pub(in crate::shard) connected: &'a BTreeSet<PeerShard>,
+    pub(in crate::shard) state: &'a State,
     /// Whether a clean stop has come so far that it refuses work.
-    pub(super) is_stopping: bool,
+    pub(in crate::shard) is_stopping: bool,
 }
 
 impl Refusals<'_> {
     /// Returns the reason why the replica of a partition cannot take a request now.
     #[inline]
-    pub(super) fn of(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
+    pub(in crate::shard) fn of(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
         if self.is_stopping {
             return Some(self.refused_for_stop(partition, request));
         }
@@ -73,7 +73,7 @@ impl Refusals<'_> {
     }
 
     /// A connected node that has a replica of a partition which has none here.
-    pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
+    pub(in crate::shard) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
         let is_connected =
             |node: &NodeId| self.connected.iter().any(|peer| peer.node == *node && peer.holds(partition));
         let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
@@ -141,7 +141,7 @@ impl Refusals<'_> {
 
     /// Returns the refusal of a request that must not reach the core's log. The shard that receives the request decides
     /// this, because the core's shard cannot tell a client's forwarded request from a node's.
-    pub(super) fn by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
+    pub(in crate::shard) fn by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
         let why = match request {
             Request::Write(Write::Operate { operation: Operation::BeginEra(_), .. }) => return None,
             Request::Write(

@@ -1,18 +1,23 @@
 //! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
-use super::catalog::{CatalogFollower, Mark};
-use super::open_wal::OpenWal;
-use super::origins::PartitionOrigin;
+pub(super) mod open_wal;
+pub(crate) mod recovery;
+pub(super) mod state;
+pub(super) mod stop;
+
+use super::population::catalog::{CatalogFollower, Mark};
+use super::population::origins::PartitionOrigin;
+use super::population::starter::Starter;
 use super::replicas::Replicas;
-use super::starter::Starter;
-use super::state::{Draining, State};
 use super::{CLOSE_MAX, Shard};
 use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::recovery::{InitialPlacement, Recovering};
+use crate::shard::lifecycle::recovery::{InitialPlacement, Recovering};
 use crate::snapshot::Snapshots;
+use open_wal::OpenWal;
+use state::{Draining, State};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -83,13 +88,13 @@ impl Shard {
             identity.bootstrapped.clone().expect("the WAL is opened once the cluster is bootstrapped");
         let initial_placement = InitialPlacement::new(&bootstrapped);
         let mut recovering = Recovering::new(self.options.node);
-        let options = crate::shard::recovery::wal_options(&self.options, identity, &bootstrapped);
+        let options = crate::shard::lifecycle::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
         let opened = Wal::open_beside(io, options, &mut recovering, &mut others);
         self.complete_except_wal(io, others);
         match opened {
             Ok((wal, report)) => {
-                tracing::info!(found = crate::shard::recovery::describe(&report), "WAL opened");
+                tracing::info!(found = crate::shard::lifecycle::recovery::describe(&report), "WAL opened");
                 let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
                 self.report = Some(report);
                 let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };

@@ -24,7 +24,7 @@ const RETRY_ANYWAY: Duration = Duration::from_secs(30);
 
 /// The state of a shard's WAL. Only `Open` has replicas.
 #[allow(clippy::large_enum_variant)] // a shard has one, and a box would be followed on every access
-pub(super) enum State {
+pub(in crate::shard) enum State {
     /// The WAL was never opened, because the cluster is not bootstrapped or the node is just starting.
     Unopened,
     Open(OpenWal),
@@ -35,14 +35,14 @@ pub(super) enum State {
 }
 
 impl State {
-    pub(super) fn open(&self) -> Option<&OpenWal> {
+    pub(in crate::shard) fn open(&self) -> Option<&OpenWal> {
         match self {
             State::Open(open) => Some(open),
             _ => None,
         }
     }
 
-    pub(super) fn open_mut(&mut self) -> Option<&mut OpenWal> {
+    pub(in crate::shard) fn open_mut(&mut self) -> Option<&mut OpenWal> {
         match self {
             State::Open(open) => Some(open),
             _ => None,
@@ -50,12 +50,12 @@ impl State {
     }
 
     /// The replica of the consistent core, if it is in this shard.
-    pub(super) fn core(&self) -> Option<&PartitionReplica> {
+    pub(in crate::shard) fn core(&self) -> Option<&PartitionReplica> {
         self.open()?.replicas.partitions.get(PartitionId::CORE)
     }
 
     /// Takes the open WAL, if there is one, and leaves `Closed`.
-    pub(super) fn take_open(&mut self) -> Option<OpenWal> {
+    pub(in crate::shard) fn take_open(&mut self) -> Option<OpenWal> {
         self.open()?;
         match std::mem::replace(self, State::Closed) {
             State::Open(open) => Some(open),
@@ -64,7 +64,7 @@ impl State {
     }
 
     /// Takes the failed WAL, if there is one, and leaves `Closed`.
-    pub(super) fn take_draining(&mut self) -> Option<Draining> {
+    pub(in crate::shard) fn take_draining(&mut self) -> Option<Draining> {
         let State::Draining(_) = self else { return None };
         match std::mem::replace(self, State::Closed) {
             State::Draining(draining) => Some(draining),
@@ -73,12 +73,12 @@ impl State {
     }
 
     /// Whether it is time to open the WAL again.
-    pub(super) fn wants_opening(&self) -> bool {
+    pub(in crate::shard) fn wants_opening(&self) -> bool {
         matches!(self, State::Closed | State::NoSpace(SpaceWait { is_due: true, .. }))
     }
 
     /// The reason why the WAL is not open, if that is a lack of space.
-    pub(super) fn lacks_space(&self) -> Option<&str> {
+    pub(in crate::shard) fn lacks_space(&self) -> Option<&str> {
         match self {
             State::NoSpace(wait) => Some(&wait.why),
             _ => None,
@@ -86,7 +86,7 @@ impl State {
     }
 
     /// The time of the first attempt to open the WAL that found no space, while the shard waits for some.
-    pub(super) fn lacks_space_since(&self) -> Option<Monotonic> {
+    pub(in crate::shard) fn lacks_space_since(&self) -> Option<Monotonic> {
         match self {
             State::NoSpace(wait) => Some(wait.since),
             _ => None,
@@ -94,27 +94,27 @@ impl State {
     }
 
     /// Records that an attempt to open the WAL found no space.
-    pub(super) fn wait_for_space(&mut self, now: Monotonic, why: String) {
+    pub(in crate::shard) fn wait_for_space(&mut self, now: Monotonic, why: String) {
         let (since, retry_at) = (self.lacks_space_since().unwrap_or(now), now.after(RETRY_ANYWAY));
         *self = State::NoSpace(SpaceWait { why, since, retry_at, has_space: false, is_due: false });
     }
 
     /// Records that the file system has reported enough space for an opening.
-    pub(super) fn found_space(&mut self) {
+    pub(in crate::shard) fn found_space(&mut self) {
         if let State::NoSpace(wait) = self {
             wait.has_space = true;
         }
     }
 
     /// Makes the next attempt to open the WAL due if there is space for it, or if the last one was long ago.
-    pub(super) fn tick(&mut self, now: Monotonic) {
+    pub(in crate::shard) fn tick(&mut self, now: Monotonic) {
         if let State::NoSpace(wait) = self {
             wait.is_due |= wait.has_space || now >= wait.retry_at;
         }
     }
 
     /// The time at which a state without an open WAL may end even if nothing completes.
-    pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
         match self {
             // After that time, only completions end the drain.
             State::Draining(draining) => Some(Wal::gives_up_reads_at(draining.since)).filter(|at| *at > now),
@@ -125,7 +125,7 @@ impl State {
 }
 
 /// A failed WAL whose operations have not all completed yet.
-pub(super) struct Draining {
+pub(in crate::shard) struct Draining {
     wal: Wal,
     snapshots: Snapshots,
     since: Monotonic,
@@ -134,12 +134,17 @@ pub(super) struct Draining {
 }
 
 impl Draining {
-    pub(super) fn new(wal: Wal, snapshots: Snapshots, since: Monotonic, fatal: Option<Error>) -> Draining {
+    pub(in crate::shard) fn new(
+        wal: Wal,
+        snapshots: Snapshots,
+        since: Monotonic,
+        fatal: Option<Error>,
+    ) -> Draining {
         Draining { wal, snapshots, since, fatal }
     }
 
     /// Handles a completion of the failed WAL or of its snapshots.
-    pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
+    pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag.class {
             IoClass::Engine => self.snapshots.drained(completion),
             // The events are dropped, because all waiting requests were answered at the failure.
@@ -148,22 +153,22 @@ impl Draining {
     }
 
     /// Whether all operations have ended, so that the WAL may be closed and opened again.
-    pub(super) fn has_ended(&self, now: Monotonic) -> bool {
+    pub(in crate::shard) fn has_ended(&self, now: Monotonic) -> bool {
         self.wal.has_ended(self.since, now) && self.snapshots.is_drained()
     }
 
-    pub(super) fn wal_mut(&mut self) -> &mut Wal {
+    pub(in crate::shard) fn wal_mut(&mut self) -> &mut Wal {
         &mut self.wal
     }
 
     /// Returns the error with which the node must end, if the WAL has failed too often.
-    pub(super) fn into_result(self) -> Result<(), Error> {
+    pub(in crate::shard) fn into_result(self) -> Result<(), Error> {
         self.fatal.map_or(Ok(()), Err)
     }
 }
 
 /// The wait of a WAL that could not be opened for lack of space.
-pub(super) struct SpaceWait {
+pub(in crate::shard) struct SpaceWait {
     why: String,
     since: Monotonic,
     /// The time of the next attempt, whatever the file system reports.

@@ -11,8 +11,8 @@ use tidelog_io::{Foreground, Io, IoErrorKind, Op};
 use tidelog_types::ShardId;
 
 /// The names of the files.
-pub(super) const FILE: &str = "peers";
-pub(super) const ADDRESSES: &str = "addresses";
+pub(in crate::shard) const FILE: &str = "peers";
+pub(in crate::shard) const ADDRESSES: &str = "addresses";
 
 /// Reads the file `peers`. Without one, or with a damaged one, nothing is remembered.
 ///

@@ -1,13 +1,18 @@
-//! Replicas that begin and end while the WAL is open: by the catalog ([`super::catalog`]), and by the members of their
-//! partitions ([`super::members`]).
+//! Replicas that begin and end while the WAL is open: by the catalog ([`self::catalog`]), and by the members of their
+//! partitions ([`super::replicas::members`]).
+
+pub(super) mod catalog;
+pub(super) mod machines;
+pub(super) mod origins;
+pub(super) mod starter;
 
 use super::Shard;
-use super::catalog::{CatalogStep, Presence};
-use super::open_wal::OpenWal;
-use super::origins::PartitionOrigin;
-use super::starter::Starter;
+use super::lifecycle::open_wal::OpenWal;
 use crate::model::error::Error;
 use crate::replica::PartitionReplica;
+use catalog::{CatalogStep, Presence};
+use origins::PartitionOrigin;
+use starter::Starter;
 use tidelog_consensus::{Observation, Restored};
 use tidelog_io::Io;
 use tidelog_metadata::PartitionLifecycle;

@@ -12,17 +12,17 @@ use tidelog_types::{PartitionId, Position};
 
 /// A replica that has left its partition.
 #[derive(Debug)]
-pub(super) struct FormerReplica {
+pub(in crate::shard) struct FormerReplica {
     /// The entry that had added the replica.
-    pub(super) added: Position,
+    pub(in crate::shard) added: Position,
     /// The replica's state, encoded as in checkpoints.
-    pub(super) state: Vec<u8>,
+    pub(in crate::shard) state: Vec<u8>,
     /// The last configuration that the replica knew, unless that is the initial one.
-    pub(super) last: Option<Configuration>,
+    pub(in crate::shard) last: Option<Configuration>,
 }
 
 impl FormerReplica {
-    pub(super) fn of(restored: &Restored) -> FormerReplica {
+    pub(in crate::shard) fn of(restored: &Restored) -> FormerReplica {
         let mut state = Vec::new();
         restored.save(&mut state);
         FormerReplica { added: restored.added(), state, last: restored.last_configuration().cloned() }
@@ -30,4 +30,4 @@ impl FormerReplica {
 }
 
 /// The replicas that have left, by partition.
-pub(super) type FormerReplicas = BTreeMap<PartitionId, FormerReplica>;
+pub(in crate::shard) type FormerReplicas = BTreeMap<PartitionId, FormerReplica>;

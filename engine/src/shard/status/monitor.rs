@@ -5,12 +5,12 @@
 
 use super::census::Census;
 use super::meter::Delays;
-use super::open_wal::OpenWal;
-use super::steady_clock::SteadyClock;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::model::options::Options;
 use crate::model::space::about;
 use crate::request::{ShardReport, Symptom, SymptomKind, WaitStatus};
+use crate::shard::files::steady_clock::SteadyClock;
+use crate::shard::lifecycle::open_wal::OpenWal;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,14 +33,14 @@ const MOVE_STANDS_MAX: Duration = Duration::from_secs(10);
 const RENEW_HOURS: u64 = 14 * 24;
 
 /// The parts of the shard that are judged beside its report.
-pub(super) struct SymptomInputs<'a> {
-    pub(super) now: Monotonic,
-    pub(super) open: Option<&'a OpenWal>,
-    pub(super) steady: &'a SteadyClock,
-    pub(super) delays: Delays,
-    pub(super) is_full: bool,
+pub(in crate::shard) struct SymptomInputs<'a> {
+    pub(in crate::shard) now: Monotonic,
+    pub(in crate::shard) open: Option<&'a OpenWal>,
+    pub(in crate::shard) steady: &'a SteadyClock,
+    pub(in crate::shard) delays: Delays,
+    pub(in crate::shard) is_full: bool,
     /// The waits of changes of members.
-    pub(super) moves: Vec<WaitStatus>,
+    pub(in crate::shard) moves: Vec<WaitStatus>,
 }
 
 /// One bit for each of the last reports, the newest in the lowest.
@@ -52,7 +52,7 @@ struct Answers {
 }
 
 /// The history that symptoms are judged by.
-pub(super) struct Monitor {
+pub(in crate::shard) struct Monitor {
     slow_round_trip: Duration,
     cursor_bytes_max: u64,
     census: Census,
@@ -68,7 +68,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// Creates a monitor, and publishes an empty report for the time until the first turn ends.
-    pub(super) fn new(options: &Options, shared: &SharedMetrics) -> Monitor {
+    pub(in crate::shard) fn new(options: &Options, shared: &SharedMetrics) -> Monitor {
         let last = Arc::new(filled!(ShardReport { shard: options.shard.get() }));
         shared.publish_report(&last);
         Monitor {
@@ -85,22 +85,22 @@ impl Monitor {
         }
     }
 
-    pub(super) fn last(&self) -> &ShardReport {
+    pub(in crate::shard) fn last(&self) -> &ShardReport {
         &self.last
     }
 
-    pub(super) fn has(&self, kind: SymptomKind) -> bool {
+    pub(in crate::shard) fn has(&self, kind: SymptomKind) -> bool {
         self.last.symptoms.iter().any(|symptom| symptom.kind == kind)
     }
 
     /// Whether [`Self::count`] is to be called.
     #[inline]
-    pub(super) fn is_due(&self, now: Monotonic) -> bool {
+    pub(in crate::shard) fn is_due(&self, now: Monotonic) -> bool {
         now >= self.count_at
     }
 
     /// Counts some replicas. Returns whether a report is due.
-    pub(super) fn count(
+    pub(in crate::shard) fn count(
         &mut self,
         clock @ Clock { now, .. }: Clock,
         open: Option<&OpenWal>,
@@ -117,7 +117,7 @@ impl Monitor {
     }
 
     /// Adds the replicas, the peers and the symptoms to a report, and logs the symptoms that begin or end.
-    pub(super) fn complete(
+    pub(in crate::shard) fn complete(
         &mut self,
         mut report: ShardReport,
         scene: &SymptomInputs<'_>,

@@ -21,7 +21,11 @@ const BYTES_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// If the directory cannot be used.
-pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Option<Vec<u8>>, Error> {
+pub(in crate::shard) fn read(
+    io: &mut dyn Io,
+    options: &Options,
+    stem: &str,
+) -> Result<Option<Vec<u8>>, Error> {
     let path = options.data_dir.file(stem, options.shard);
     let mut fg = Foreground::new(io);
     let (file, bytes) = match fg.run(Op::Open { path, mode: OpenMode::Read }) {
@@ -44,7 +48,7 @@ pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Opt
 
 /// The writer of one file.
 #[derive(Debug)]
-pub(super) struct SmallFile {
+pub(in crate::shard) struct SmallFile {
     path: PathBuf,
     /// The I/O token of the file's operations. Only one is in flight at a time.
     tag: IoTag,
@@ -59,7 +63,7 @@ pub(super) struct SmallFile {
 }
 
 impl SmallFile {
-    pub(super) fn new(options: &Options, stem: &str, tag: IoTag) -> SmallFile {
+    pub(in crate::shard) fn new(options: &Options, stem: &str, tag: IoTag) -> SmallFile {
         SmallFile {
             path: options.data_dir.file(stem, options.shard),
             tag,
@@ -72,7 +76,7 @@ impl SmallFile {
     }
 
     /// Starts to write this content, at once or after the current write.
-    pub(super) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
+    pub(in crate::shard) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         (self.content, self.changed) = (content, true);
         if self.writing.is_none() {
             self.begin(io);
@@ -80,11 +84,11 @@ impl SmallFile {
     }
 
     /// The time of the retry after a failed write.
-    pub(super) fn deadline(&self) -> Option<Monotonic> {
+    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         self.again_at
     }
 
-    pub(super) fn tick(&mut self, io: &mut dyn Io) {
+    pub(in crate::shard) fn tick(&mut self, io: &mut dyn Io) {
         if self.again_at.is_some_and(|at| io.clock().now >= at) {
             self.begin(io);
         }
@@ -110,7 +114,7 @@ impl SmallFile {
     }
 
     /// Handles a completed operation.
-    pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
+    pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let Some(file) = &mut self.writing else { return };
         let result = match self.failed.take() {
             Some(error) => Err(error),

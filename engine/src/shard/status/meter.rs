@@ -1,8 +1,8 @@
 //! The shard's counters and histograms.
 
-use super::open_wal::OpenWal;
 use crate::replica::Measures;
 use crate::request::{Histogram, Metrics, ShardReport};
+use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::Role;
 use tidelog_types::filled;
@@ -12,18 +12,18 @@ const SLOW_TURN: Duration = Duration::from_millis(20);
 
 /// The slow turns and writes of one period between two reports.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Delays {
+pub(in crate::shard) struct Delays {
     /// The time of slow turns and of late beginnings.
-    pub(super) turns: Duration,
-    pub(super) longest_turn: Duration,
-    pub(super) writes: u64,
-    pub(super) slow_writes: u64,
-    pub(super) slow_write_time: Duration,
+    pub(in crate::shard) turns: Duration,
+    pub(in crate::shard) longest_turn: Duration,
+    pub(in crate::shard) writes: u64,
+    pub(in crate::shard) slow_writes: u64,
+    pub(in crate::shard) slow_write_time: Duration,
 }
 
 /// The counters that persist across openings of the WAL.
 #[derive(Debug, Default)]
-pub(super) struct Meter {
+pub(in crate::shard) struct Meter {
     /// Counters of earlier openings of the WAL, and those that the WAL does not keep.
     counted: Metrics,
     /// The number of this opening's durable writes that are in the histogram.
@@ -36,23 +36,23 @@ pub(super) struct Meter {
     turn_us: Histogram,
     batch_bytes: Histogram,
     last_turn: Duration,
-    pub(super) delays: Delays,
+    pub(in crate::shard) delays: Delays,
 }
 
 impl Meter {
     /// Counts a change of a partition's leader or of this node's role.
-    pub(super) fn leadership_changed(&mut self, role: Role) {
+    pub(in crate::shard) fn leadership_changed(&mut self, role: Role) {
         self.counted.leadership_changes += 1;
         self.counted.elections_won += u64::from(role == Role::Leader);
     }
 
     /// Counts a failure of the WAL.
-    pub(super) fn failed(&mut self) {
+    pub(in crate::shard) fn failed(&mut self) {
         self.counted.wal_failures += 1;
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
-    pub(super) fn wal_completed(&mut self, open: &OpenWal, slow: Duration) {
+    pub(in crate::shard) fn wal_completed(&mut self, open: &OpenWal, slow: Duration) {
         let writes = open.wal.writes();
         if writes != self.writes_seen {
             self.writes_seen = writes;
@@ -66,13 +66,13 @@ impl Meter {
         }
     }
 
-    pub(super) fn wal_read(&mut self, bytes: usize) {
+    pub(in crate::shard) fn wal_read(&mut self, bytes: usize) {
         self.counted.read_bytes += bytes as u64;
     }
 
     /// Records how late a turn begins. A long turn makes the next one late, which counts once.
     #[inline]
-    pub(super) fn turn_begins(&mut self, late: Duration) {
+    pub(in crate::shard) fn turn_begins(&mut self, late: Duration) {
         if late >= SLOW_TURN || self.last_turn >= SLOW_TURN {
             let lost = late.max(self.last_turn);
             self.delays.turns += lost;
@@ -82,7 +82,7 @@ impl Meter {
 
     /// Records the duration of a turn, and the batches that it has submitted.
     #[inline]
-    pub(super) fn turn_ends(&mut self, took: Duration, now: &Metrics) {
+    pub(in crate::shard) fn turn_ends(&mut self, took: Duration, now: &Metrics) {
         self.last_turn = took;
         self.turn_us.add_time(took);
         let (batches, bytes) = self.batches_seen;
@@ -93,7 +93,7 @@ impl Meter {
     }
 
     /// Returns a report with the histograms and the count of damage.
-    pub(super) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
+    pub(in crate::shard) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
         let Measures { commit_us, apply_us, damage_found } =
             open.map_or(self.measured, |open| self.measures(open));
         let Meter { write_us, turn_us, batch_bytes, .. } = *self;
@@ -112,7 +112,7 @@ impl Meter {
     }
 
     /// Keeps the counters of a WAL that is being closed.
-    pub(super) fn wal_closes(&mut self, open: &OpenWal) {
+    pub(in crate::shard) fn wal_closes(&mut self, open: &OpenWal) {
         self.counted = self.with(open);
         self.measured = self.measures(open);
         self.writes_seen = 0;
@@ -132,17 +132,17 @@ impl Meter {
     }
 
     /// Counts a pause of the process.
-    pub(super) fn paused(&mut self) {
+    pub(in crate::shard) fn paused(&mut self) {
         self.counted.pauses += 1;
     }
 
-    pub(super) fn pauses(&self) -> u64 {
+    pub(in crate::shard) fn pauses(&self) -> u64 {
         self.counted.pauses
     }
 
     /// Returns all counters, and the gauges of the open WAL.
     #[inline]
-    pub(super) fn read(&self, open: Option<&OpenWal>) -> Metrics {
+    pub(in crate::shard) fn read(&self, open: Option<&OpenWal>) -> Metrics {
         let Some(open) = open else { return self.counted };
         let mut now = self.with(open);
         now.batches_in_flight = open.wal.stats().in_flight as u64;
