@@ -7,6 +7,8 @@ fn steady(world: &World) -> BTreeSet<NodeId> {
     let committed = world.checker.committed_index();
     let of = |node: &Node| node.replica.as_ref().map(|replica| replica.configuration().clone());
     let mut all: Vec<Configuration> = world.nodes.values().filter_map(of).collect();
+    // No running replica may have it any more.
+    all.push(world.checker.committed_configuration());
     for node in world.nodes.values() {
         let changes = node.disk.log().iter().chain(&node.disk.durable).filter_map(Stored::reconfiguration);
         // The last committed configuration, and all later ones.

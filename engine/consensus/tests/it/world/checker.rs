@@ -102,6 +102,12 @@ impl Checker {
         *seen = Seen { durable_hard_state: seen.durable_hard_state, led: seen.led, ..Seen::default() };
     }
 
+    /// The last committed configuration.
+    pub(crate) fn committed_configuration(&self) -> Configuration {
+        let last = self.committed.values().rev().find_map(|(entry, _)| entry.reconfiguration());
+        last.map_or_else(|| self.initial.clone(), |change| change.configuration)
+    }
+
     /// The configurations of a log, with their entries' indexes.
     fn configurations(&self, disk: &Disk) -> Vec<(Index, Configuration)> {
         let of = |entry: &Stored| Some((entry.meta.position.index, entry.reconfiguration()?.configuration));
