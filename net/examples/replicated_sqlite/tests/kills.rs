@@ -22,8 +22,12 @@ impl Drop for Node {
 fn start(mode: &str, dir: &Path, node: u16, base: u16) -> Node {
     let mut command = Command::new(env!("CARGO_BIN_EXE_replicated_sqlite"));
     command.arg(mode).arg(dir.join(node.to_string())).args([node, base].map(|number| number.to_string()));
-    let settings =
-        [("WAL_SEGMENT_SIZE", "16MiB"), ("SNAPSHOT_EVERY", "1MiB"), ("RETENTION_BYTES", "4KiB"), ("RETENTION_FOLLOWER_BYTES", "0B")];
+    let settings = [
+        ("WAL_SEGMENT_SIZE", "16MiB"),
+        ("SNAPSHOT_EVERY", "1MiB"),
+        ("RETENTION_BYTES", "4KiB"),
+        ("RETENTION_FOLLOWER_BYTES", "0B"),
+    ];
     command.envs(settings.map(|(key, value)| (format!("TIDELOG_{key}"), value)));
     let mut node = Node(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut line = String::new();

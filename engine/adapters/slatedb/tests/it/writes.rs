@@ -7,7 +7,7 @@ use slatedb::wal::{WalError, WalEvent, WriterInit, WriterInitResult, WriterManif
 use slatedb::{CloseReason, ErrorKind, WriteBatch};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::{Authority, AppendOptions, Fence, LogChange, LogOptions, Offset};
+use tidelog::{AppendOptions, Authority, Fence, LogChange, LogOptions, Offset};
 use tidelog_slatedb::TidelogWal;
 use tokio::sync::Barrier;
 
