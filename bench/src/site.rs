@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use tidelog::config::{self, Config};
 use tidelog::internal::Options;
-use tidelog::internal::space::Need;
+use tidelog::internal::space::SpaceRequirement;
 use tidelog::{Cluster, Engine, LogOptions, Partition};
 use tidelog_net::Client;
 use tidelog_net::ClientOptions;
@@ -193,8 +193,8 @@ pub(crate) fn prepare(config: &Config, nodes: u32, needs: Needs) -> Result<(Work
     own.set("retention.age", "0s")?;
     own.set("retention.bytes", &format!("{}B", needs.retention_bytes().unwrap_or(0)))?;
     let mut own = own.checked()?;
-    let segments =
-        Need::of_node(&Options::from(&own)).least_bytes + own.wal.segment_size * u64::from(own.node.shards);
+    let segments = SpaceRequirement::of_node(&Options::from(&own)).least_bytes
+        + own.wal.segment_size * u64::from(own.node.shards);
     let records =
         needs.retention_bytes().map_or(needs.bytes, |each| each.saturating_mul(needs.partitions.into()));
     let each = segments.saturating_add(records).saturating_add(records / 4);

@@ -36,7 +36,7 @@ fn in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Position> {
     let mut from = candidate.marks().high_water.next();
     while let Some(index) = candidate.log().damaged_from(from) {
         let entry = Position::new(index, candidate.log().generation_at(index)?);
-        let has = |replica: &&&Replica| replica.can_give_of(index, index, entry.generation).is_some();
+        let has = |replica: &&&Replica| replica.intact_run(index, index, entry.generation).is_some();
         let denials = replicas.iter().filter(|replica| replica.log().denies(entry));
         let denials: Vec<Member> = denials.map(|replica| member(replica)).collect();
         let committed =
