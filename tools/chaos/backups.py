@@ -125,8 +125,12 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
         task.cancel()
     originals, bulk = [await read('default', p) for p in rig.partitions], await read('bulk')
 
+    async def live_logs():
+        logs = await done('log', 'list', timeout='30s')
+        return all(log['state'] == 'live' for log in logs) and logs
+
     await rig.start(1, (2, 1, 3))
-    logs, verify = await done('log', 'list', timeout='30s'), (tidelog.BIN, 'backup', 'verify', '--from', store.place)
+    logs, verify = await until('the creation of the first log', live_logs), (tidelog.BIN, 'backup', 'verify', '--from', store.place)
     whole = store.get(name := rig.random.choice(sorted(name for name in store.files() if 'records-' in name)))
     flipped = bytearray(whole)
     flipped[rig.random.randrange(len(whole))] ^= 1 << rig.random.randrange(8)
@@ -135,7 +139,7 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
         for command in verify, commands.line('restore', **source):
             code, out, err = await tidelog.run(*command)
             require(code == 1 and name in out + err, 'damage was not found', command, out, err)
-        require(await done('log', 'list') == logs, 'a refused restore has changed the cluster')
+        require((after := await done('log', 'list')) == logs, 'a refused restore has changed the cluster', logs, after)
         rig.counts['damage refused'] += 1
     store.set(name, whole)
     await must(*verify)
