@@ -511,6 +511,9 @@ impl Shard {
 
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
     fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        if let Some(open) = self.state.open_mut().filter(|open| !open.replicas.early.is_empty()) {
+            open.replicas.receive_early(self.clock.now);
+        }
         self.poll_new_partitions(io);
         if !self.events.is_empty() {
             self.handle_events(io, shard_events);

@@ -305,6 +305,14 @@ impl Replicas {
         self.heartbeats.push((from, heartbeat));
     }
 
+    /// Receives the messages that came before their replicas began. [`Self::deliver`] must follow in this turn.
+    #[cold]
+    pub(super) fn receive_early(&mut self, now: Monotonic) {
+        for (from, message) in self.early.release(now, |id| self.partitions.get(id).is_some()) {
+            self.receive(from, message);
+        }
+    }
+
     /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
     pub(super) fn deliver(&mut self, cx: &mut Context<'_>) {
         while let Some((from, mut message, held)) = self.arrivals.pop() {

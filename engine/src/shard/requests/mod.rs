@@ -138,14 +138,14 @@ impl Shard {
         self.clock.now.after(self.options.election_timeout / 2)
     }
 
-    /// Holds this turn's messages for partitions that may begin soon, and passes on the inputs that need not wait longer.
+    /// Holds this turn's messages for partitions that may begin soon, and passes on the requests that need not wait longer.
     #[inline]
     pub(super) fn poll_new_partitions(&mut self, io: &mut dyn Io) {
-        if self.state.open().is_some_and(|open| {
-            open.replicas.writes.has_holds()
-                || !open.replicas.early.is_empty()
-                || !open.replicas.strays.is_empty()
-        }) {
+        if self
+            .state
+            .open()
+            .is_some_and(|open| open.replicas.writes.has_holds() || !open.replicas.strays.is_empty())
+        {
             self.release_early(io);
         }
     }
@@ -159,9 +159,6 @@ impl Shard {
             }
         }
         let (now, replicas) = (self.clock.now, &mut open.replicas);
-        for (from, message) in replicas.early.release(now, |id| replicas.partitions.get(id).is_some()) {
-            replicas.receive(from, message);
-        }
         let mut writes = std::mem::take(&mut replicas.writes);
         let released = writes.release_led(now, |id| match open.replicas.partitions.get(id) {
             Some(local) => local.replica().leader().is_some(),
