@@ -476,6 +476,9 @@ fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
         if !stage.until(10_000, |stage| has_a_part(stage, behind)) {
             return None;
         }
+        // It asks for the second piece while it writes the first, and a kill may cancel that write.
+        stage.run.world.pause(behind, Duration::from_millis(200));
+        stage.run_for(100);
         stage.run.schedule.down_ns = (10_000 * SECOND, 10_000 * SECOND);
         stage.run.end(behind, false);
         stage.fetches.clear();

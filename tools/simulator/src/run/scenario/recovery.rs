@@ -607,9 +607,9 @@ fn retention_goes_on_after_a_move_and_is_suspended_at_once_after_the_adoption_of
     scenario(|s| {
         let options = LogOptions::until_trimmed().retention_age(secs(8));
         let id = s.wait(s.client().handle.cluster().create_log("aged", options)).unwrap().partition(0).id();
+        give_up_records(s);
         for (is_older, suspended) in [(false, Suspended::Nothing), (true, Suspended::Retention)] {
-            s.wait(s.client().append(id)).unwrap();
-            s.converge();
+            s.wait(s.client().partition(id).append("a")).unwrap();
             (1..=3).for_each(|node| s.stop(node));
             for node in 1..=3 {
                 s.world.put_copy(node, &s.world.disk_image(node));
@@ -617,7 +617,6 @@ fn retention_goes_on_after_a_move_and_is_suspended_at_once_after_the_adoption_of
                 tidelog::internal::adoption::adopt(&mut s.world.node(node), dir, true, is_older).unwrap();
                 s.world.kill(node);
             }
-            give_up_records(s);
             s.start_all();
             s.pass(secs(15));
             let found = s.wait(s.client().handle.cluster().partition_by_id(id).describe()).unwrap();
