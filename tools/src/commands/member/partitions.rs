@@ -37,11 +37,11 @@ const EXPLAIN_EXAMPLES: &str = "Examples:
 Says why the partition is on its nodes and not on others: loads, zones, drained nodes, and the order in which the partition
 prefers the nodes.";
 const MOVE_EXAMPLES: &str = "Example:
-  tidelog partition move 0 --from 1 --to 3 --wait --cluster 127.0.0.1:7101
+  tidelog partition move 0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
 
 This needs a fourth node, as in `tidelog dev -n 4`.
 
-Node 3 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
+Node 4 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
 cluster may move the partition again to level the loads, unless `tidelog partition balance off` forbids that.";
 const CANCEL_EXAMPLES: &str = "Example:
   tidelog partition cancel 0 --cluster 127.0.0.1:7101
