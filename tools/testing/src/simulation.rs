@@ -194,9 +194,10 @@ impl<'a, S: Subject> Run<'a, S> {
 
     fn play(mut self) -> Verdict {
         self.settle()?;
+        let mut deck = Vec::new();
         for _ in 0..ROUNDS {
             self.pass(1_000)?;
-            self.round()?;
+            self.round(&mut deck)?;
         }
         self.append_at = None;
         self.until(CALM, |run| run.in_flight.is_empty())?;
@@ -208,9 +209,13 @@ impl<'a, S: Subject> Run<'a, S> {
         *self.report.faults.entry(fault).or_default() += 1;
     }
 
-    fn round(&mut self) -> Verdict {
+    /// Draws a fault from `deck` and does not put it back, so that each run has every kind.
+    fn round(&mut self, deck: &mut Vec<u8>) -> Verdict {
+        if deck.is_empty() {
+            deck.extend(0..12);
+        }
         let node = NODES[self.random.below(3) as usize];
-        match self.random.below(12) {
+        match deck.swap_remove(self.random.below(deck.len() as u64) as usize) {
             0..=1 => self.crash_and_start(&[node], false),
             2..=4 => self.crash_and_start(&[node], true),
             5 => self.crash_and_start(&NODES, true),
