@@ -35,6 +35,7 @@ const READ_INDEX_REPLY: u8 = 25;
 type Fields = (u8, bool, Generation, [u64; 5]);
 
 /// Encodes a message into its 64 bytes. The records of an append or a repair travel separately.
+#[inline(always)] // the bytes are built where they are queued
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
     let fields = match message {
         PeerBody::Raft(raft) => match raft {
@@ -63,23 +64,26 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
                 let words = [*round, matched.0, wall.0, disk.oldest_ms, health_code(disk.health)];
                 (HEARTBEAT_REPLY, false, *generation, words)
             }
-            _ => return encode_rare(partition, message),
+            _ => rare_fields(message.clone()),
         },
         // It is rare, but its six numbers may not fit in postcard.
         PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at, above, committed }) => {
             let numbers = [covered.index.0, *at, above.0, committed.index.0, committed.generation.0];
             (FETCH_SNAPSHOT, false, covered.generation, numbers)
         }
-        _ => return encode_rare(partition, message),
+        _ => rare_fields(message.clone()),
     };
     encode(partition, fields)
 }
 
+/// Takes the message by value: a reference would make the sender of every other message keep a copy in memory.
 #[cold]
-fn encode_rare(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
-    let mut slot = encode(partition, (RARE, false, Generation::ZERO, [0; 5]));
-    postcard::to_slice(message, &mut slot[BODY_AT..]).expect("a rare message has at most four numbers");
-    slot
+#[inline(never)]
+fn rare_fields(message: PeerBody) -> Fields {
+    let mut body = [[0; 8]; (SLOT_BYTES - BODY_AT) / 8];
+    postcard::to_slice(&message, body.as_flattened_mut()).expect("a rare message has at most four numbers");
+    let [first, words @ ..] = body.map(u64::from_le_bytes);
+    (RARE, false, Generation(first), words)
 }
 
 /// Accepts only the bytes that the encoder writes, so that each message has one encoding.

@@ -208,7 +208,7 @@ impl Replicas {
     pub(super) fn give(&mut self, cx: &mut Context<'_>, queued: QueuedRequest) {
         let is_write = matches!(queued.request, Request::Write(_));
         if is_write && (self.writes.blocked().is_none() || stays_in_line(&self.partitions, &queued)) {
-            self.writes.push(queued);
+            self.writes.push(queued.origin, queued.partition, queued.request);
             self.pass_writes(cx);
         } else {
             self.bypass(cx, queued);

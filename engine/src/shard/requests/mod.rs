@@ -67,7 +67,7 @@ impl Shard {
             && !self.stop.refuses_work()
             && open.replicas.may_collect(write.partition())
         {
-            if open.replicas.writes.push(QueuedRequest { origin, partition: write.partition(), request }) {
+            if open.replicas.writes.push(origin, write.partition(), request) {
                 self.pass_writes(io);
             }
         } else {

@@ -13,7 +13,7 @@
 
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
-use crate::request::{Read, Request, RequestError};
+use crate::request::{Admin, Read, Request, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
@@ -97,9 +97,20 @@ impl WriteQueue {
 
     /// Puts a write at the end of the line. Returns whether enough are collected to pass them on.
     #[inline]
-    pub(in crate::shard) fn push(&mut self, write: QueuedRequest) -> bool {
-        self.paced += usize::from(write.is_paced());
-        self.line.push_back(write);
+    pub(in crate::shard) fn push(
+        &mut self,
+        origin: Origin,
+        partition: PartitionId,
+        request: Request,
+    ) -> bool {
+        // The slot is filled in place. `push_back` would copy the write twice more.
+        let blank =
+            || QueuedRequest { origin: Origin::Node, partition, request: Request::Admin(Admin::AcceptTime) };
+        self.line.resize_with(self.line.len() + 1, blank);
+        let slot = self.line.back_mut().expect("the line has grown");
+        slot.origin = origin;
+        slot.request = request;
+        self.paced += usize::from(slot.is_paced());
         self.line.len() >= COLLECTED_MAX
     }
 
@@ -136,7 +147,7 @@ impl WriteQueue {
                 return;
             }
             self.paced -= usize::from(is_paced);
-            self.line.pop_front();
+            self.line.drain(..1); // `pop_front` would copy it
         }
     }
 
@@ -309,7 +320,9 @@ mod tests {
 
     fn queue_of(partitions: &[PartitionId]) -> WriteQueue {
         let mut queue = WriteQueue::default();
-        partitions.iter().zip(1..).for_each(|(id, bytes)| _ = queue.push(write(*id, bytes)));
+        for write in partitions.iter().zip(1..).map(|(id, bytes)| write(*id, bytes)) {
+            queue.push(write.origin, write.partition, write.request);
+        }
         queue
     }
 
