@@ -306,7 +306,13 @@ impl PartitionReplica {
             Operation::Trim { by, .. }
             | Operation::Seal { by }
             | Operation::SetCursor { by, .. }
-            | Operation::DeleteCursor { by, .. } => self.refusal_of_grant(cx, by.fence()),
+            | Operation::DeleteCursor { by, .. } => {
+                // The successor's token may never reach the log: a seal or a quota refuses its appends.
+                let fence = by.fence()?;
+                let newest = cx.granted.newest(fence.resource);
+                let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
+                self.refusal_of_grant(cx, Some(fence)).or(has_successor)
+            }
             _ => None,
         }
     }

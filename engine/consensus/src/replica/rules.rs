@@ -87,7 +87,7 @@ impl Rules<'_> {
                 let is_in_log =
                     state.writer().is_some() || fence.token == self.0.newest_token(fence.resource);
                 // The writer of a log need not have appended to each partition.
-                let guards_records = is_fenced && state.start() < self.end();
+                let guards_records = is_fenced && self.end() > Offset::ZERO;
                 if guards_records && !is_in_log { Err(Refused::FenceRequired) } else { Ok(()) }
             }
             Authority::None if is_fenced => Err(Refused::FenceRequired),

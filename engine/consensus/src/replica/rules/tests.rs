@@ -279,7 +279,9 @@ fn a_token_that_the_log_does_not_have_neither_trims_nor_seals() {
         assert_eq!(both(fence.into()).map(|it| log.refusal(it)), [Refused::FenceRequired; 2]);
     }
     log.ask(append(1, None, Some(own(1, 8)), None)).unwrap();
-    assert_eq!(both(own(1, 8).into()).map(|it| log.ask(it).is_ok()), [true; 2]);
+    log.ask(Proposal::Trim { below: Offset(3).into(), hint: Index::ZERO, by: own(1, 8).into() }).unwrap();
+    assert_eq!(log.refusal(Proposal::Seal { by: own(2, 1).into() }), Refused::FenceRequired);
+    log.ask(Proposal::Seal { by: own(1, 8).into() }).unwrap();
     fenced().ask(Proposal::Seal { by: own(1, 8).into() }).expect("an empty partition has no token");
 }
 

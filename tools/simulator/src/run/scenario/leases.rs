@@ -20,6 +20,23 @@ fn overtaken_by(later: Fence) -> Result<(), Error> {
     Err(Error::Refused(RequestError::TokenTooOld { newest: later.token }))
 }
 
+/// Regression: a revoked holder emptied the log that it had sealed, because its successor could not append.
+#[test]
+fn a_holder_with_a_successor_does_not_trim_a_sealed_log() {
+    scenario(|s| {
+        let (client, next) = (s.client(), s.client());
+        let lease = s.wait(client.core().lease("disk", HOUR)).unwrap().unwrap();
+        append(s, &client, P0, lease.fence()).unwrap();
+        s.run.borrow_mut().checkers.commits_mut().ledger(P0.0).announce(None, tidelog::Authority::Force);
+        let end = s.wait(client.partition(P0).seal_with(lease.fence())).unwrap().end;
+        s.wait(next.core().revoke(lease.token())).unwrap();
+        let successor = s.wait(next.core().lease("disk", HOUR)).unwrap().unwrap();
+        s.pass(secs(1));
+        let trimmed = s.wait(client.partition(P0).trim_with(lease.fence(), end));
+        assert_eq!(trimmed.map(drop), overtaken_by(successor.fence()));
+    });
+}
+
 /// A member that no node answers loses its tasks when its lease ends, and not when a query fails.
 #[test]
 fn a_member_that_hears_nothing_holds_nothing() {
