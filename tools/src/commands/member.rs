@@ -67,7 +67,7 @@ pub(crate) enum Command {
     Remove(orders::RemoveArgs),
     /// Replace a node's lost data directory with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
-    Replace(orders::AdmitArgs),
+    Replace(orders::ReplaceArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -319,8 +319,8 @@ impl Cluster<'_> {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(&args),
-        Command::Add(args) => orders::admit(&args, false),
-        Command::Replace(args) => orders::admit(&args, true),
+        Command::Add(args) => orders::admit(&args, None),
+        Command::Replace(args) => orders::admit(&args.node, Some(&args)),
         Command::Remove(args) => orders::remove(&args),
     }
 }

@@ -156,3 +156,21 @@ fn what_cannot_join_says_why() {
     cluster.append_all("here\n", &[]);
     assert_eq!(done(&cluster, &["member", "list"])["configuration"], 0, "nothing was changed");
 }
+
+/// Regression: the command barred an intact directory, and its dry run promised to copy the replica.
+#[test]
+fn the_only_replica_of_a_partition_is_given_up_only_by_force() {
+    let mut cluster = Cluster::start(&Shape::default());
+    done(&cluster, &["log", "create", "single", "--partitions", "3", "--replicas", "1"]);
+    cluster.take(3).kill();
+    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.begin_joining(3);
+    cluster.node(3).wait_waiting(&["joins a running cluster"]);
+    cluster.command(&["member", "replace", "3"]).refused(1, &["the only full replica", "--force"]);
+    wait_for("the replacement in the consistent core", || {
+        let said = cluster.command(&["member", "replace", "3", "--force", "--timeout", "2s"]);
+        said.stderr.contains("node 3 lacks").then_some(())
+    });
+    cluster.node(3).wait_ready();
+    cluster.stop();
+}

@@ -31,6 +31,15 @@ pub(crate) struct AdmitArgs {
 }
 
 #[derive(clap::Args, Debug)]
+pub(crate) struct ReplaceArgs {
+    #[command(flatten)]
+    pub(super) node: AdmitArgs,
+    /// Give the old directory up even if it has the only replica of a partition
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(clap::Args, Debug)]
 pub(crate) struct RemoveArgs {
     /// The node, by its id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
@@ -65,6 +74,23 @@ impl<'a> Watch<'a> {
         )
     }
 
+    /// Fails if the node has the only replica of a partition.
+    fn expect_other_replicas(&self, node: NodeId) -> Result<(), Failure> {
+        let partitions = loop {
+            match self.cluster.client.consistent_core().partitions().wait() {
+                Ok(partitions) => break partitions,
+                Err(error) if error.is_denied() => return Err(failure(error)),
+                Err(error) if clock::now() >= self.until => {
+                    return Err(failure(Error::Unknown { why: error.to_string() }));
+                }
+                Err(_) => std::thread::park_timeout(LOOK),
+            }
+        };
+        let Some(only) = partitions.iter().find(|it| it.members.voters == [node]) else { return Ok(()) };
+        Err(Failure::failed(format!("the old directory of node {node} has the only full replica of partition {}", only.partition))
+            .advise("start the node on that directory, if it still exists. With --force, all nodes refuse it for good"))
+    }
+
     /// The statuses of the nodes that answer, as soon as there is one.
     pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
         loop {
@@ -90,8 +116,8 @@ pub(crate) fn failure(error: Error) -> Failure {
     }
 }
 
-/// Lets a node join the cluster; with `replace`, in place of a data directory that it has lost.
-pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
+/// Lets a node join the cluster; as a `replacement`, in place of a data directory that it has lost.
+pub(super) fn admit(args: &AdmitArgs, replacement: Option<&ReplaceArgs>) -> Result<Exit, Failure> {
     let (cluster, node) = (Cluster::connect(&args.how.cluster)?, args.node);
     let watch = Watch::new(&cluster, args.how.timeout);
     let nodes = watch.nodes()?;
@@ -102,6 +128,11 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
             Failure::failed(format!("node {node} is not known here"))
                 .advise("say with --address where it waits")
         })?;
+    let (replace, serves) =
+        (replacement.is_some(), nodes.iter().any(|it| it.node.get() == node && it.waiting.is_empty()));
+    if replacement.is_some_and(|it| !it.force) && !serves {
+        watch.expect_other_replicas(NodeId(node))?;
+    }
     if args.how.dry_run {
         let held = cluster.client.consistent_core().progress(NodeId(node));
         if replace && held.wait().map_err(failure)?.holds == 0 {
