@@ -450,7 +450,7 @@ impl View<'_> {
     }
 
     fn keeps_entries(&self) -> bool {
-        self.replica.log().newest_state().keeps_entries()
+        self.replica.environment().expects_settings || self.replica.log().newest_state().keeps_entries()
     }
 
     /// Returns the first entry that a cursor may need. Cursors count from their proposal to the commit of their end.
@@ -593,6 +593,20 @@ mod tests {
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
+    }
+
+    /// Seed 1: a follower took a snapshot before the settings reached it, and removed the log's first entry.
+    #[test]
+    fn a_snapshot_removes_nothing_of_a_log_that_waits_for_its_settings() {
+        let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
+        replica.environment_mut().expects_settings = true;
+        let view = View {
+            replica: &replica,
+            applier: &Applier::new(None, Index(10)),
+            repairer: &Repairer::default(),
+            copies: &Rare::NONE,
+        };
+        assert_eq!(view.may_go(), Index(1));
     }
 
     /// Seed 766852096: the snapshot also released the deletion's own entry.
