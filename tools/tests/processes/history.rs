@@ -6,7 +6,7 @@ use crate::command::{PROGRAM, json_lines};
 use base64::Engine as _;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,8 +36,9 @@ pub(crate) struct Load {
     child: Child,
     stop: Arc<AtomicBool>,
     feeder: JoinHandle<ChildStdin>,
-    printed: Arc<Mutex<Vec<u8>>>,
-    reader: JoinHandle<()>,
+    /// How many outcomes have been printed, and how many of them are `acked`.
+    counts: Arc<Mutex<(usize, usize)>>,
+    reader: JoinHandle<String>,
     name: String,
 }
 
@@ -58,9 +59,9 @@ impl Load {
             .spawn()
             .expect("the program starts");
         let mut stdin = child.stdin.take().expect("a pipe");
-        let mut stdout = child.stdout.take().expect("a pipe");
-        let (stop, printed) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let (stopped, into, of) = (Arc::clone(&stop), Arc::clone(&printed), name.to_owned());
+        let stdout = child.stdout.take().expect("a pipe");
+        let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new((0, 0))));
+        let (stopped, into, of) = (Arc::clone(&stop), Arc::clone(&counts), name.to_owned());
         let feeder = std::thread::spawn(move || {
             // Only the pipe's capacity and the client's limit slow this loop down.
             for sequence in 1.. {
@@ -72,19 +73,20 @@ impl Load {
             stdin
         });
         let reader = std::thread::spawn(move || {
-            let mut piece = [0; 1 << 16];
-            while let Ok(n @ 1..) = stdout.read(&mut piece) {
-                into.lock().expect("no panic").extend_from_slice(&piece[..n]);
+            let mut printed = String::new();
+            for line in BufReader::new(stdout).lines() {
+                let line = line.expect("UTF-8");
+                let mut counts = into.lock().expect("no panic");
+                *counts = (counts.0 + 1, counts.1 + usize::from(line.contains("\"acked\"")));
+                printed.extend([&line, "\n"]);
             }
+            printed
         });
-        Load { child, stop, feeder, printed, reader, name: name.to_owned() }
+        Load { child, stop, feeder, counts, reader, name: name.to_owned() }
     }
 
-    /// How many outcomes have been printed, and how many of them are `acked`.
     fn counts(&self) -> (usize, usize) {
-        let printed = self.printed.lock().expect("no panic");
-        let text = String::from_utf8_lossy(&printed);
-        (text.matches('\n').count(), text.matches("\"acked\"").count())
+        *self.counts.lock().expect("no panic")
     }
 
     /// Waits until this many more records have been acknowledged than now.
@@ -111,8 +113,7 @@ impl Load {
         drop(self.feeder.join().expect("no panic"));
         wait_for("the load's end", || self.child.try_wait().expect("a child"));
         wait_for("the load's last line", || self.reader.is_finished().then_some(()));
-        let printed = String::from_utf8(std::mem::take(&mut *self.printed.lock().expect("no panic")));
-        let lines = json_lines(&printed.expect("UTF-8"));
+        let lines = json_lines(&self.reader.join().expect("no panic"));
         let told = |(sequence, line): (u64, &Value)| {
             assert_eq!(line["sequence"], sequence, "a line a record, in order");
             Told::of(Load::payload(&self.name, sequence), line)

@@ -11,15 +11,16 @@ fn options(seed: u64) -> SimOptions {
 
 #[test]
 fn seeds_hold_every_invariant() {
-    let mut broken = Vec::new();
+    let (mut broken, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
     let summary = run_campaign(&options(0), 1..=12, 2, |report| {
         broken.extend(
             report.failure.clone().map(|f| format!("seed {}: {}: {}", report.seed, f.message, f.replay)),
         );
+        traces.insert(report.trace_hash.clone());
         true
     });
     assert!(broken.is_empty(), "{broken:#?}");
-    assert_eq!(summary.seeds, 12);
+    assert_eq!((summary.seeds, traces.len()), (12, 12), "each seed is another run");
     assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
     assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
     for branch in [Branch::TaskGivenBack, Branch::LeaseEndsWithKeys, Branch::WatchAnswerFull] {
@@ -28,29 +29,15 @@ fn seeds_hold_every_invariant() {
 }
 
 #[test]
-fn a_seed_is_a_run() {
-    let (first, again, other) = (run_seed(&options(21)), run_seed(&options(21)), run_seed(&options(22)));
-    assert_eq!(first, again);
-    assert_ne!(first.trace_hash, other.trace_hash);
-}
-
-#[test]
-fn a_seed_is_the_same_run_in_another_process() {
-    let here = run_seed(&options(22));
-    let this = std::env::current_exe().expect("a test is a program");
-    let output = std::process::Command::new(this)
-        .args(["--exact", "seeds::prints_a_trace_hash", "--ignored", "--nocapture"])
+fn a_seed_is_the_same_run_again_and_in_another_process() {
+    let here = run_seed(&options(2));
+    assert_eq!(here, run_seed(&options(2)));
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_tidelog-simulator"))
+        .args(["--seed", "2", "--seconds", &SECONDS.to_string()])
         .output()
-        .expect("it runs once more");
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    let there = printed.split("trace hash ").nth(1).and_then(|rest| rest.split_whitespace().next());
-    assert_eq!(there, Some(here.trace_hash.as_str()), "{printed}");
-}
-
-#[test]
-#[ignore = "the other process of the test above"]
-fn prints_a_trace_hash() {
-    println!("trace hash {}", run_seed(&options(22)).trace_hash);
+        .expect("the program starts");
+    let there = String::from_utf8_lossy(&output.stdout);
+    assert!(there.contains(&format!("trace {}", here.trace_hash)), "{there}");
 }
 
 #[test]
