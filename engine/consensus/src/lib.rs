@@ -142,7 +142,7 @@ pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
     AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Marks,
-    NoRecovery, Observation, Peer, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
+    NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -16,16 +16,8 @@ use tidelog_wal::Wal;
 /// The source of the bytes for a step's `Append`.
 pub(super) enum Source<'a> {
     None,
-    /// `in_place` says that the WAL may keep the payload instead of a copy.
-    Proposal {
-        meta: &'a EntryMeta,
-        payload: &'a Bytes,
-        in_place: bool,
-    },
-    Message {
-        records: &'a Bytes,
-        metas: &'a [EntryMeta],
-    },
+    Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
+    Message { records: &'a Bytes, metas: &'a [EntryMeta] },
 }
 
 /// One durable step. It owns its data, so that it can wait for room.
@@ -119,25 +111,9 @@ impl LogWriter {
                 },
                 payload: Bytes::copy_from_slice(payload),
             },
-            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload, in_place }) => {
+            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload }) => {
                 assert!(*first == meta.position.index && first == last, "a proposal is one entry");
-                let header = RecordHeader {
-                    payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
-                    ..RecordHeader::of_meta(meta, id, cx.cluster)
-                };
-                let mut append = || match in_place {
-                    true => cx.wal.append_entry_in_place(ticket, header, payload),
-                    false => cx.wal.append_entry(ticket, header, payload),
-                };
-                if self.unwritten.is_empty() && append().is_ok() {
-                    return;
-                }
-                return self.wait_for_room(
-                    cx,
-                    id,
-                    ticket,
-                    Write::Entry { header, payload: Bytes::clone(payload) },
-                );
+                return self.write_entry(cx, id, ticket, meta, payload, false);
             }
             (LogOpKind::Append { first, last }, Source::Message { records, metas }) => {
                 return self.write_records(cx, id, ticket, *first, *last, records, metas);
@@ -149,6 +125,30 @@ impl LogWriter {
             (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => panic!("entries without their bytes"),
         };
         self.write_or_wait(cx, id, ticket, write);
+    }
+
+    /// Like [`Self::write`], for a proposed entry. `in_place` says that the WAL may keep the payload instead of a copy.
+    #[inline]
+    pub(super) fn write_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: PartitionId,
+        ticket: Ticket,
+        meta: &EntryMeta,
+        payload: &Bytes,
+        in_place: bool,
+    ) {
+        let header = RecordHeader {
+            payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
+            ..RecordHeader::of_meta(meta, id, cx.cluster)
+        };
+        let mut append = || match in_place {
+            true => cx.wal.append_entry_in_place(ticket, header, payload),
+            false => cx.wal.append_entry(ticket, header, payload),
+        };
+        if self.is_blocked() || append().is_err() {
+            self.wait_for_room(cx, id, ticket, Write::Entry { header, payload: payload.clone() });
+        }
     }
 
     fn write_records(

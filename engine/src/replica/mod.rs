@@ -52,6 +52,7 @@ mod log_writer;
 mod machine;
 mod outbox;
 mod peers;
+pub(crate) mod queued;
 mod read_queue;
 mod reads;
 mod repairer;

@@ -181,11 +181,8 @@ impl PartitionReplica {
             Command::decode(command).and_then(|command| command.reported_by(from, self.core()?.map()));
         if let Some(report) = report.filter(|it| self.refusal_of(it).is_none() && self.replica.is_leader()) {
             // If there is no room, the sender retries.
-            drop(self.request(
-                cx,
-                Origin::Node,
-                &Request::append(self.id, AppendOptions::new(), report.encode().into()),
-            ));
+            let append = Request::append(self.id, AppendOptions::new(), report.encode().into());
+            _ = self.request(cx, &mut [super::queued::QueuedRequest::new(Origin::Node, self.id, append)]);
         }
     }
 

@@ -2,8 +2,10 @@
 //! transfers. Appends and operations are in `writes`, and reads are in `reads`.
 
 use super::log_writer::Source;
+use super::queued::{Blocked, QueuedRequest};
 use super::stall::Stall;
 use super::transfer::{Transfer, WAITING_MAX, reason};
+use super::writes::oversized;
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
@@ -14,7 +16,6 @@ use crate::request::{
 use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
 use tidelog_metadata::Command;
-use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 impl PartitionReplica {
@@ -33,52 +34,37 @@ impl PartitionReplica {
         self.replica.lacks_settings() && self.replica.is_leader()
     }
 
-    /// Handles a client's request. Returns its origin if the growing batch has no room for it now, which happens only to
-    /// one that [`Self::writes`]. A replica that does not lead refuses writes at once, whatever the state of its disk.
+    /// Handles the first request of `line`, and with an append the run of appends that it begins. Returns the number of
+    /// handled requests, which is at least 1.
+    ///
+    /// # Errors
+    /// If the first request has to wait, which happens only to one that [`Self::writes`]. A replica that does not lead
+    /// refuses writes at once, whatever the state of its disk.
     pub(crate) fn request(
         &mut self,
         cx: &mut Context<'_>,
-        origin: Origin,
-        request: &Request,
-    ) -> Result<(), Origin> {
+        line: &mut [QueuedRequest],
+    ) -> Result<usize, Blocked> {
+        let first = &mut line[0];
+        if self.writes(&first.request) {
+            first.check_room(&self.writer, cx.wal)?;
+        }
         self.heartbeats().hear(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
-        match *request {
-            Request::Write(Write::Append { ref batch, .. }) if batch.payload().len() > PAYLOAD_BYTES_MAX => {
-                let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
-                cx.respond(origin, Err(RequestError::TooLarge { bytes, limit }));
+        if leads && matches!(first.request, Request::Write(Write::Append { .. })) {
+            return Ok(self.append(cx, line));
+        }
+        let origin = std::mem::replace(&mut first.origin, Origin::Node);
+        match first.request {
+            Request::Write(Write::Append { ref batch, .. }) if let Some(error) = oversized(batch) => {
+                cx.respond(origin, Err(error));
             }
-            Request::Write(_) if !leads => {
-                self.turn_to_leader(cx, origin);
-            }
-            Request::Write(Write::Append { session, conditions, ref batch, payload_crc, by, .. }) => {
-                if self.writer.is_blocked() || batch.payload().len() > cx.wal.room() {
-                    return Err(origin);
-                } else if let Some(refusal) = self.applier.refusal(self.id, &self.replica) {
-                    cx.respond(origin, Err(refusal));
-                    return Ok(());
-                }
-                self.append(cx, origin, (by, session, conditions.unwrap_or_default()), batch, payload_crc);
-            }
+            Request::Write(_) if !leads => self.turn_to_leader(cx, origin),
             Request::Write(Write::OpenSession { key, terms, .. }) => {
-                if self.writer.is_blocked() || cx.wal.room() == 0 {
-                    return Err(origin);
-                }
-                self.open_session(cx, origin, key, terms);
+                self.open_session(cx, origin, key, terms)
             }
-            Request::Write(Write::Operate { operation, .. }) => {
-                let lacks_room = !cx.wal.is_full() && (self.writer.is_blocked() || cx.wal.room() == 0);
-                if lacks_room && operation != Operation::Describe {
-                    return Err(origin);
-                }
-                self.operate(cx, origin, operation);
-            }
-            Request::Write(Write::Import { ref entries, .. }) => {
-                if self.writer.is_blocked() || entries.len().min(PAYLOAD_BYTES_MAX) > cx.wal.room() {
-                    return Err(origin);
-                }
-                self.import(cx, origin, entries);
-            }
+            Request::Write(Write::Operate { operation, .. }) => self.operate(cx, origin, operation),
+            Request::Write(Write::Import { ref entries, .. }) => self.import(cx, origin, entries),
             Request::Read(Read::Records { from, to, bytes_max, level, wait_policy, .. }) => {
                 let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
                 self.read(cx, PendingRead { from, to, bytes_max: bytes_max as usize, ..whole });
@@ -120,7 +106,7 @@ impl PartitionReplica {
                 );
             }
         }
-        Ok(())
+        Ok(1)
     }
 
     /// Returns the refusal of a command, if any. A stalled leader accepts only the skip of its entry, and no other

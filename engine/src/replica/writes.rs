@@ -6,20 +6,21 @@
 
 use super::fencing::{Standing, standing};
 use super::log_writer::Source;
+use super::queued::QueuedRequest;
 use super::read_queue::{Awaited, READS_WAITING_MAX, Round};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, RequestError,
-    Response, SessionScope, TakenOver, UnavailableReason,
+    Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, Request,
+    RequestError, Response, SessionScope, TakenOver, UnavailableReason, Write,
 };
 use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_metadata::{Eras, FirstCursors, Goal, Quota};
-use tidelog_types::limits::CURSORS_MAX;
+use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
+use tidelog_metadata::{Eras, FirstCursors, Goal, Granted, Quota};
+use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
     Authority, Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId,
@@ -47,73 +48,61 @@ pub(super) fn restoring() -> RequestError {
 impl PartitionReplica {
     // --- appends --------------------------------------------------------------------------------------------
 
-    /// Proposes a batch for which the WAL has room.
+    /// On a leader, proposes the appends at the front of `line` as one run, and returns their number. The WAL must have
+    /// room for the first.
     ///
-    /// The checksum is verified before the batch gets an index, so that its writer can be refused. This is the only time
-    /// that the leader computes it.
+    /// Each entry is encoded when it is admitted, so the room for the next one is exact. A retry or a refusal ends the
+    /// run, because its answer may need further steps of the protocol.
     #[inline]
-    pub(super) fn append(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        (by, session, Conditions { expected: expect, fence }): (PrincipalId, Option<SessionRef>, Conditions),
-        batch: &Batch,
-        payload_crc: u32,
-    ) {
-        let payload = batch.payload();
-        if tidelog_types::checksum(payload) != payload_crc {
-            return cx.respond(origin, Err(RequestError::Checksum));
-        }
-        let largest = match batch.head().check(payload) {
-            Ok(largest) => largest as u64,
-            Err(why) => {
-                return cx.respond(origin, Err(RequestError::invalid(InvalidReason::Batch, why.to_string())));
-            }
-        };
-        let session = session.map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
-        let (log, state) = (self.replica.log(), self.replica.log().newest_state());
-        if by != PrincipalId::NONE {
-            let of_session = session.and_then(|of| log.session_owner(of.session));
-            let newest = fence.filter(|fence| fence.token == cx.granted.newest(fence.resource));
-            if of_session
-                .into_iter()
-                .chain(newest.and_then(|fence| cx.granted.owner(fence.resource)))
-                .any(|it| it != by)
-            {
-                let why = "the session or the lease of the append belongs to another principal".into();
-                return cx.respond(origin, Err(RequestError::Denied { why }));
-            }
-        }
-        let limit = u64::from(state.settings().record_bytes_max);
-        // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.
-        let is_new = || session.is_none_or(|request| log.is_next(request));
-        if (fence.is_some() || largest > limit) && is_new() && !state.is_deleted() && state.sealed().is_none()
+    pub(super) fn append(&mut self, cx: &mut Context<'_>, line: &mut [QueuedRequest]) -> usize {
+        let mut run = self.replica.propose_run(cx.clock, &mut cx.scratch.effects).expect("the replica leads");
+        let mut taken = 0;
+        while let Some(write) = line.get_mut(taken)
+            && let Request::Write(Write::Append { session, conditions, ref batch, payload_crc, by, .. }) =
+                write.request
+            && (taken == 0 || write.partition == self.id && write.check_room(&self.writer, cx.wal).is_ok())
         {
-            let too_large = (largest > limit).then_some(RequestError::TooLarge { bytes: largest, limit });
-            if let Some(error) = self.refusal_of_grant(cx, fence).or(too_large) {
-                return self.refuse_with(cx, origin, error);
+            taken += 1;
+            let origin = std::mem::replace(&mut write.origin, Origin::Node);
+            let (replica, payload) = (run.replica(), batch.payload());
+            if let Some(error) = oversized(batch).or_else(|| self.applier.refusal(self.id, replica)) {
+                cx.respond(origin, Err(error));
+                break;
             }
+            let Conditions { expected: expect, fence } = conditions.unwrap_or_default();
+            let session = session.map(|of| SessionRef { session: replica.session_in_log(of.session), ..of });
+            if let Some(error) =
+                refusal_of_append(replica.log(), cx.granted, (by, session, fence), batch, payload_crc)
+            {
+                self.refuse_with(cx, origin, error);
+                break;
+            }
+            let extended = session.is_some() || fence.is_some();
+            let record_bytes = u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX);
+            let proposal =
+                Proposal::Append { batch: batch.head(), session, fence, expect, record_bytes, payload_crc };
+            match run.admit(proposal, &mut cx.scratch.effects) {
+                Ok(Admitted::New(ref meta)) => {
+                    let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
+                    let asked = AwaitedEntry::Append(Offsets::new(meta.offset, meta.batch.count));
+                    let waiter = new_waiter(cx, origin, asked);
+                    self.applier.await_new(meta.position, waiter);
+                    self.writer.write_entry(cx, self.id, run.ticket(), meta, payload, in_place);
+                    continue;
+                }
+                Ok(Admitted::Known(receipt)) => {
+                    let asked = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
+                    self.await_known(cx, Waiter { origin, asked, since: cx.clock.now }, receipt.position);
+                }
+                Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
+                    self.refuse(cx, origin, Refused::FenceRequired, None)
+                }
+                Err(refused) => self.refuse(cx, origin, refused, None),
+            }
+            break;
         }
-        let extended = session.is_some() || fence.is_some();
-        let record_bytes = u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX);
-        let proposal =
-            Proposal::Append { batch: batch.head(), session, fence, expect, record_bytes, payload_crc };
-        match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
-            Ok(admitted) => {
-                let receipt = admitted.receipt();
-                let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
-                let waiter = Waiter {
-                    origin,
-                    asked: AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count)),
-                    since: cx.clock.now,
-                };
-                self.await_entry(cx, waiter, &admitted, payload, in_place);
-            }
-            Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
-                self.refuse(cx, origin, Refused::FenceRequired, None)
-            }
-            Err(refused) => self.refuse(cx, origin, refused, None),
-        }
+        self.settle(cx, Source::None);
+        taken
     }
 
     pub(super) fn open_session(
@@ -128,14 +117,13 @@ impl PartitionReplica {
         }
         match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
-                let asked = AwaitedEntry::Session(self.replica.session_id(admitted.receipt().position));
-                self.await_entry(
-                    cx,
-                    Waiter { origin, asked, since: cx.clock.now },
-                    &admitted,
-                    &Bytes::new(),
-                    false,
-                );
+                let position = admitted.receipt().position;
+                let asked = AwaitedEntry::Session(self.replica.session_id(position));
+                let Admitted::New(meta) = &admitted else {
+                    return self.await_known(cx, Waiter { origin, asked, since: cx.clock.now }, position);
+                };
+                self.applier.await_new(position, new_waiter(cx, origin, asked));
+                self.settle(cx, Source::Proposal { meta, payload: &Bytes::new() });
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }
@@ -150,28 +138,6 @@ impl PartitionReplica {
         self.replica.exceeds_sessions(cx.clock, key, limit).then_some(RequestError::Denied { why })
     }
 
-    /// Writes an admitted entry if it is new, and keeps the request until the entry is committed and applied.
-    #[inline]
-    fn await_entry(
-        &mut self,
-        cx: &mut Context<'_>,
-        waiter: Waiter,
-        admitted: &Admitted,
-        payload: &Bytes,
-        in_place: bool,
-    ) {
-        match admitted {
-            Admitted::New(meta) => {
-                if cx.returning.counts(&waiter.origin) {
-                    cx.returning.came(cx.clock.now);
-                }
-                self.applier.await_new(meta.position, waiter);
-                self.settle(cx, Source::Proposal { meta, payload, in_place });
-            }
-            Admitted::Known(receipt) => self.await_known(cx, waiter, receipt.position),
-        }
-    }
-
     fn await_known(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
         let high_water = self.replica.marks().high_water;
         self.marks.raise_high_water(high_water);
@@ -179,18 +145,6 @@ impl PartitionReplica {
         self.applier.await_known(self.replica.generation(), position, waiter);
         self.applier.answer_unapplied(&self.replica, cx);
         self.settle(cx, Source::None);
-    }
-
-    /// Checks a fencing token against the consistent core's grants.
-    fn refusal_of_grant(&self, cx: &Context<'_>, fence: Option<Fence>) -> Option<RequestError> {
-        let (fence, log) = (fence?, self.replica.log());
-        match standing(fence, log.newest_token(fence.resource), log.token_floor(), cx.granted) {
-            Standing::Good => None,
-            Standing::Unheard => {
-                Some(RequestError::Busy { retry_after: GRANTED_AFTER, reason: BusyReason::NotGranted })
-            }
-            Standing::Over => Some(RequestError::TokenTooOld { newest: 0 }),
-        }
     }
 
     // --- operations -----------------------------------------------------------------------------------------
@@ -273,7 +227,7 @@ impl PartitionReplica {
             match admitted {
                 Ok(Some(ref meta)) => {
                     let payload = &entries.slice_ref(payload);
-                    self.settle(cx, Source::Proposal { meta, payload, in_place: false });
+                    self.settle(cx, Source::Proposal { meta, payload });
                 }
                 Ok(None) => {}
                 Err(refused) => return self.refuse(cx, origin, refused, None),
@@ -311,7 +265,7 @@ impl PartitionReplica {
                 let fence = by.fence()?;
                 let newest = cx.granted.newest(fence.resource);
                 let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
-                self.refusal_of_grant(cx, Some(fence)).or(has_successor)
+                refusal_of_grant(self.replica.log(), cx.granted, fence).or(has_successor)
             }
             _ => None,
         }
@@ -454,7 +408,10 @@ impl PartitionReplica {
     #[cold]
     fn refuse_with(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
         match error {
-            RequestError::Busy { .. } | RequestError::Invalid { .. } => cx.respond(origin, Err(error)),
+            RequestError::Busy { .. }
+            | RequestError::Invalid { .. }
+            | RequestError::Checksum
+            | RequestError::Denied { .. } => cx.respond(origin, Err(error)),
             _ => self.confirm(cx, Round::Refusal(origin, error)),
         }
     }
@@ -519,4 +476,70 @@ impl PartitionReplica {
         let first = self.replica.log().damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
         Some(self.repairer.damage_error(self.id, &self.replica, first))
     }
+}
+
+/// Returns the refusal of a batch that no entry can hold.
+#[inline]
+pub(super) fn oversized(batch: &Batch) -> Option<RequestError> {
+    let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
+    if bytes > limit { Some(RequestError::TooLarge { bytes, limit }) } else { None }
+}
+
+/// Returns the refusal of an append for reasons that the protocol does not know.
+///
+/// The checksum is verified before the batch gets an index, so that its writer can be refused. This is the only time
+/// that the leader computes it.
+#[inline]
+fn refusal_of_append(
+    log: &Log,
+    granted: &Granted,
+    (by, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
+    batch: &Batch,
+    payload_crc: u32,
+) -> Option<RequestError> {
+    if tidelog_types::checksum(batch.payload()) != payload_crc {
+        return Some(RequestError::Checksum);
+    }
+    let largest = match batch.head().check(batch.payload()) {
+        Ok(largest) => largest as u64,
+        Err(why) => return Some(RequestError::invalid(InvalidReason::Batch, why.to_string())),
+    };
+    if by != PrincipalId::NONE {
+        let of_session = session.and_then(|of| log.session_owner(of.session));
+        let newest = fence.filter(|fence| fence.token == granted.newest(fence.resource));
+        let of_lease = newest.and_then(|fence| granted.owner(fence.resource));
+        if of_session.into_iter().chain(of_lease).any(|it| it != by) {
+            let why = "the session or the lease of the append belongs to another principal".into();
+            return Some(RequestError::Denied { why });
+        }
+    }
+    let state = log.newest_state();
+    let limit = u64::from(state.settings().record_bytes_max);
+    // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.
+    let is_new = || session.is_none_or(|request| log.is_next(request));
+    if (fence.is_some() || largest > limit) && is_new() && !state.is_deleted() && state.sealed().is_none() {
+        let too_large = (largest > limit).then_some(RequestError::TooLarge { bytes: largest, limit });
+        return fence.and_then(|fence| refusal_of_grant(log, granted, fence)).or(too_large);
+    }
+    None
+}
+
+/// Checks a fencing token against the consistent core's grants.
+fn refusal_of_grant(log: &Log, granted: &Granted, fence: Fence) -> Option<RequestError> {
+    match standing(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
+        Standing::Good => None,
+        Standing::Unheard => {
+            Some(RequestError::Busy { retry_after: GRANTED_AFTER, reason: BusyReason::NotGranted })
+        }
+        Standing::Over => Some(RequestError::TokenTooOld { newest: 0 }),
+    }
+}
+
+/// Returns the waiter for a new entry, and tells the delay of the batch that its writer has come.
+#[inline]
+fn new_waiter(cx: &mut Context<'_>, origin: Origin, asked: AwaitedEntry) -> Waiter {
+    if cx.returning.counts(&origin) {
+        cx.returning.came(cx.clock.now);
+    }
+    Waiter { origin, asked, since: cx.clock.now }
 }

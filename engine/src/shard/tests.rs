@@ -4,7 +4,7 @@ mod batches;
 mod logs;
 
 use crate::model::options::Options;
-use crate::request::{Batch, Level, Read, Reply, Request, Start};
+use crate::request::{Batch, Level, Read, Reply, Request, RequestError, Start, Write};
 use crate::services::TURN_BYTES_MAX;
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
@@ -12,12 +12,36 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{DiskFault, World};
-use tidelog_types::AppendOptions;
+use tidelog_types::{AppendOptions, Offset};
 
 const MIB: usize = 1 << 20;
 
 fn append_of(record: Bytes) -> Request {
     Request::append(P, AppendOptions::new(), Batch::from(record))
+}
+
+/// The run needs several batches. One append is damaged, and the protocol refuses another.
+#[test]
+fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
+    let world = World::new(1);
+    let mut life = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    let mut run = [1, 1, 1, 1, MIB, 3 * MIB / 2, MIB, 1].map(|bytes| append_of(vec![7; bytes].into()));
+    if let Request::Write(Write::Append { payload_crc, .. }) = &mut run[1] {
+        *payload_crc ^= 1;
+    }
+    if let Request::Write(Write::Append { conditions, .. }) = &mut run[3] {
+        conditions.get_or_insert_default().expected = Some(Offset(1).into());
+    }
+    let answers = run.map(|append| life.inbox.request(append));
+    life.wait = Wait::No;
+    life.run_for(Duration::from_secs(5)).unwrap();
+    let offsets = answers.map(|mut answer| match answer.poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(Ok(Reply::Appended { offsets, .. })) => Ok(offsets.start.0),
+        Poll::Ready(Err(error)) => Err(error),
+        other => panic!("{other:?}"),
+    });
+    let mismatch = Err(RequestError::Mismatch { end: Offset(2) });
+    assert_eq!(offsets, [Ok(0), Err(RequestError::Checksum), Ok(1), mismatch, Ok(2), Ok(3), Ok(4), Ok(5)]);
 }
 
 /// Regression: a hundred clients that read 3 MiB each cost a leader its leadership, because one turn served them all.

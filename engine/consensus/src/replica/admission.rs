@@ -15,7 +15,7 @@ use crate::proposal::{Admitted, Proposal, Receipt, Refused};
 use crate::state::sessions::{Room, Standing};
 use tidelog_types::{
     Clock, Control, Fence, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId,
-    SessionKey, SessionRef, SessionTerms,
+    SessionKey, SessionRef, SessionTerms, Ticket,
 };
 
 /// The number of entries by which trims and deletions may exceed the limit on uncommitted entries.
@@ -27,6 +27,85 @@ enum Decision {
     Enter(Control),
     /// It needs no new entry.
     Answer(Receipt),
+}
+
+/// Consecutive proposals to a leader. No other input can come between them, so the leadership is checked once.
+///
+/// An admitted entry has no step in [`Effects`]. The caller writes it under a [`Self::ticket`]. A refusal may add a step,
+/// which must be written after the earlier entries and before any later one.
+#[derive(Debug)]
+pub struct ProposalRun<'a> {
+    replica: &'a mut Replica,
+    clock: Clock,
+    is_transferring: bool,
+}
+
+impl ProposalRun<'_> {
+    /// The leader. Its log has the entries that were admitted so far.
+    #[inline]
+    pub fn replica(&self) -> &Replica {
+        self.replica
+    }
+
+    /// Admits or refuses the next proposal.
+    ///
+    /// # Errors
+    /// The reason for the refusal. It concerns only this proposal.
+    pub fn admit(&mut self, proposal: Proposal, effects: &mut Effects) -> Result<Admitted, Refused> {
+        let (replica, clock) = (&mut *self.replica, self.clock);
+        if replica.log.newest_state().is_deleted() {
+            return if matches!(proposal, Proposal::Delete) {
+                Ok(Admitted::Known(replica.unchanged()))
+            } else {
+                Err(Refused::Deleted)
+            };
+        }
+        if replica.log.newest_state().is_restoring()
+            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete)
+        {
+            return Err(Refused::Restoring);
+        }
+        let entry = match proposal {
+            Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
+                assert!(batch.count > 0, "the caller refuses an empty batch");
+                // A retry is answered first. Its own first attempt could make the other checks fail.
+                if let Some(request) = session
+                    && let Some(receipt) =
+                        replica.retried(clock, request, fence, (payload_crc, batch.count), effects)?
+                {
+                    return Ok(Admitted::Known(receipt));
+                }
+                Rules(&replica.log).append(fence, expect)?;
+                let control = Control::None;
+                Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
+            }
+            _ => match replica.decide(clock, proposal)? {
+                Decision::Enter(control) => {
+                    let now = replica.next_timestamp(clock);
+                    Overhead(&replica.log).admits(&control, now)?;
+                    Entry::of(control)
+                }
+                Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
+            },
+        };
+        if self.is_transferring {
+            return Err(Refused::Transferring);
+        }
+        if replica.is_full(entry.record_bytes) && !replica.has_spare_room(&entry.control) {
+            return Err(Refused::Busy);
+        }
+        let entry = replica.extend(clock, entry);
+        if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
+            replica.resend_uncommitted();
+        }
+        Ok(Admitted::New(entry))
+    }
+
+    /// Issues a ticket for all entries that were admitted so far. It may be reported only when all of them are durable.
+    #[inline]
+    pub fn ticket(&mut self) -> Ticket {
+        self.replica.tickets.issue(self.replica.log.last().index, self.replica.generation)
+    }
 }
 
 impl Replica {
@@ -41,63 +120,29 @@ impl Replica {
         proposal: Proposal,
         effects: &mut Effects,
     ) -> Result<Admitted, Refused> {
+        let admitted = self.propose_run(clock, effects)?.admit(proposal, effects)?;
+        if let Admitted::New(entry) = &admitted {
+            let at = entry.position.index;
+            let step = match entry.kind {
+                RecordKind::Data | RecordKind::SessionOpen => LogOpKind::Append { first: at, last: at },
+                _ => LogOpKind::Make(Box::new(*entry)),
+            };
+            self.order(step, effects);
+        }
+        Ok(admitted)
+    }
+
+    /// Begins a run of proposals whose entries the caller writes itself. [`Self::propose`] is a run of one.
+    ///
+    /// # Errors
+    /// If this replica does not lead.
+    #[inline]
+    pub fn propose_run(&mut self, clock: Clock, effects: &mut Effects) -> Result<ProposalRun<'_>, Refused> {
         if !self.is_leader() {
             return Err(self.not_leading());
         }
         self.end_late_transfer(clock, effects);
-        if self.log.newest_state().is_deleted() {
-            return if matches!(proposal, Proposal::Delete) {
-                Ok(Admitted::Known(self.unchanged()))
-            } else {
-                Err(Refused::Deleted)
-            };
-        }
-        if self.log.newest_state().is_restoring()
-            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete)
-        {
-            return Err(Refused::Restoring);
-        }
-        let entry = match proposal {
-            Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
-                assert!(batch.count > 0, "the caller refuses an empty batch");
-                // A retry is answered first. Its own first attempt could make the other checks fail.
-                if let Some(request) = session
-                    && let Some(receipt) =
-                        self.retried(clock, request, fence, (payload_crc, batch.count), effects)?
-                {
-                    return Ok(Admitted::Known(receipt));
-                }
-                Rules(&self.log).append(fence, expect)?;
-                let control = Control::None;
-                Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
-            }
-            _ => match self.decide(clock, proposal)? {
-                Decision::Enter(control) => {
-                    let now = self.next_timestamp(clock);
-                    Overhead(&self.log).admits(&control, now)?;
-                    Entry::of(control)
-                }
-                Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
-            },
-        };
-        if self.is_in_final_transfer_stage() {
-            return Err(Refused::Transferring);
-        }
-        if self.is_full(entry.record_bytes) && !self.has_spare_room(&entry.control) {
-            return Err(Refused::Busy);
-        }
-        let entry = self.extend(clock, entry);
-        if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
-            self.resend_uncommitted();
-        }
-        let at = entry.position.index;
-        match entry.kind {
-            RecordKind::Data | RecordKind::SessionOpen => {
-                self.order(LogOpKind::Append { first: at, last: at }, effects)
-            }
-            _ => self.order(LogOpKind::Make(Box::new(entry)), effects),
-        };
-        Ok(Admitted::New(entry))
+        Ok(ProposalRun { is_transferring: self.is_in_final_transfer_stage(), replica: self, clock })
     }
 
     /// Returns the receipt of a request that is in the log already, or `None` if it is the next one of its session.
@@ -339,7 +384,7 @@ pub(super) mod tests {
     use crate::state::restored::Restored;
     use crate::state::sessions::SESSIONS_MAX;
     use core::time::Duration;
-    use tidelog_types::{BatchHead, EntryMeta, Monotonic, NodeId, PartitionId, Sequence, Ticket, WallMs};
+    use tidelog_types::{BatchHead, EntryMeta, Monotonic, NodeId, PartitionId, Sequence, WallMs};
 
     fn data(session: Option<SessionRef>, record_bytes: u32) -> Proposal {
         Proposal::Append {
@@ -397,6 +442,21 @@ pub(super) mod tests {
         assert_eq!(effects.committed, Some(Index(3)));
         assert!(propose(&mut replica, 5000).is_ok(), "a record over the bound gets through alone");
         assert_eq!(propose(&mut replica, 1), Err(Refused::Busy));
+    }
+
+    #[test]
+    fn a_run_outlives_a_refusal_and_a_ticket_covers_only_earlier_entries() {
+        let (mut replica, _, mut effects) = leader();
+        let mut run = replica.propose_run(Clock::default(), &mut effects).unwrap();
+        run.admit(data(None, 800), &mut effects).unwrap();
+        let first = run.ticket();
+        assert_eq!(run.admit(data(None, 900), &mut effects), Err(Refused::Busy));
+        run.admit(data(None, 1), &mut effects).unwrap();
+        assert!(effects.is_empty());
+        for (ticket, committed) in [(first, 2), (run.ticket(), 3)] {
+            replica.durable(Clock::default(), ticket, &mut effects);
+            assert_eq!(effects.committed, Some(Index(committed)));
+        }
     }
 
     #[test]

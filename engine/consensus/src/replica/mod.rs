@@ -43,7 +43,7 @@ mod status;
 mod tickets;
 mod transfer;
 
-pub use admission::SPARE_ENTRIES;
+pub use admission::{ProposalRun, SPARE_ENTRIES};
 pub use environment::Environment;
 pub use input::Input;
 pub use leader_contact::LEASE_PROMISE_MAX;

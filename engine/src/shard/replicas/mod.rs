@@ -12,17 +12,19 @@ pub(super) mod members;
 use super::DISK_FULL;
 use super::population::catalog::Presence;
 use super::population::origins::{Origins, PartitionOrigin};
-use super::requests::write_queue::{Blocked, Lack, QueuedRequest, WriteQueue};
+use super::requests::write_queue::{Lack, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
+use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched, Visits};
 use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
 use arrivals::Arrivals;
+use bytes::Bytes;
 use early::EarlyMessages;
 use kept_logs::KeptLogs;
 use members::{FormerReplica, FormerReplicas};
@@ -31,7 +33,7 @@ use std::time::Duration;
 use tidelog_consensus::{DamagedRange, Disk, Free, Input, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
 use tidelog_types::memory::{QUEUE_KEPT, Visit};
-use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
+use tidelog_types::{AppendOptions, Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
 use tidelog_wal::{ReadError, ReadId, Run, Wal, WalError, WalEvent};
 
 /// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
@@ -43,9 +45,6 @@ const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
 /// The spacing at which quiesced leaders contact a peer that has reconnected.
 const GREET_EVERY: Duration = Duration::from_micros(20);
-/// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
-/// being written. A batch that took everything would leave its writers idle meanwhile.
-pub(super) const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 
 /// The replicas of a shard with their pending work.
 #[derive(Default)]
@@ -254,19 +253,7 @@ impl Replicas {
                 self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
                 continue;
             }
-            self.writes.pass_run(|write| {
-                if write.is_paced()
-                    && cx.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
-                    && p.writes(&write.request)
-                {
-                    return Err(Blocked::Enough);
-                }
-                let origin = std::mem::replace(&mut write.origin, Origin::Node);
-                p.request(cx, origin, &write.request).map_err(|origin| {
-                    write.origin = origin;
-                    Blocked::NoRoom
-                })
-            });
+            self.writes.pass_run(|line| p.request(cx, line));
         }
         self.writes.blocked().is_none()
     }
@@ -280,10 +267,25 @@ impl Replicas {
     }
 
     /// Passes a request that needs no room to its replica.
-    fn bypass(&mut self, cx: &mut Context<'_>, QueuedRequest { origin, partition, request }: QueuedRequest) {
-        self.touched.insert(partition);
-        if let Some(p) = self.partitions.get_mut(partition) {
-            p.request(cx, origin, &request).expect("only a write to a leader's log needs room");
+    fn bypass(&mut self, cx: &mut Context<'_>, mut queued: QueuedRequest) {
+        self.touched.insert(queued.partition);
+        if let Some(p) = self.partitions.get_mut(queued.partition) {
+            p.request(cx, std::slice::from_mut(&mut queued))
+                .expect("only a write to a leader's log needs room");
+        }
+    }
+
+    /// Appends a node's command here, if this shard leads the core, or sends it to the leader.
+    pub(super) fn pass_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
+        let core = PartitionId::CORE;
+        let Some(replica) = self.partitions.get_mut(core) else { return };
+        if replica.replica().is_leader() {
+            let request = Request::append(core, AppendOptions::new(), command.into());
+            // If there is no room, the command is sent again later.
+            _ = replica.request(cx, &mut [QueuedRequest::new(Origin::Node, core, request)]);
+            self.touched.insert(core);
+        } else {
+            replica.pass_command(cx, command);
         }
     }
 

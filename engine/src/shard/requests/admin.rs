@@ -1,16 +1,14 @@
 //! Administrative requests: the status and the routes, commands of the consistent core, and an operator's orders to
 //! the node or to a replica. Appends and reads do not pass here (`requests`).
 
-use super::write_queue::QueuedRequest;
 use crate::control::RouteTarget;
 use crate::mailbox::origin::Origin;
+use crate::replica::queued::QueuedRequest;
 use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,
 };
-use crate::shard::lifecycle::open_wal::split;
 use crate::shard::{Shard, answer, status};
-use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
 use tidelog_metadata::Command;
@@ -34,7 +32,7 @@ impl Shard {
             Request::Admin(ref admin) if request.partition().is_none() => self.administer_node(admin, &[]),
             Request::Write(Write::Command { command }) => {
                 if !Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
-                    return self.pass_command(io, command);
+                    return self.with_replicas(io, |replicas, cx| replicas.pass_command(cx, command));
                 }
                 let command = self.control_host().complete_command(io, command);
                 self.send_commands(io);
@@ -117,7 +115,7 @@ impl Shard {
                     replicas.partitions.get_mut(partition).expect("a request without a replica is refused");
                 snapshots.exports.ask(&mut cx, replica, origin, (end, part));
             }
-            _ => replicas.give(&mut cx, QueuedRequest { origin, partition, request }),
+            _ => replicas.give(&mut cx, QueuedRequest::new(origin, partition, request)),
         }
     }
 
@@ -130,25 +128,6 @@ impl Shard {
         for command in std::mem::take(&mut self.control.commands) {
             let command = command.encode().into();
             self.administer(io, Origin::Node, Request::Write(Write::Command { command }));
-        }
-    }
-
-    /// Appends a node's command here, if this replica leads the core, or sends it to the leader.
-    fn pass_command(&mut self, io: &mut dyn Io, command: Bytes) {
-        let core = PartitionId::CORE;
-        let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        else {
-            return;
-        };
-        let Some(replica) = replicas.partitions.get_mut(core) else { return };
-        if replica.replica().is_leader() {
-            let request = Request::append(core, AppendOptions::new(), command.into());
-            // If there is no room, the command is sent again later.
-            drop(replica.request(&mut cx, Origin::Node, &request));
-            replicas.touched.insert(core);
-        } else {
-            replica.pass_command(&mut cx, command);
         }
     }
 

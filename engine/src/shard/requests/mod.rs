@@ -10,12 +10,13 @@ use super::Shard;
 use super::replicas::Replicas;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::Transport;
+use crate::replica::queued::QueuedRequest;
 use crate::request::{Read, Request, RequestError};
 use refusals::Refusals;
 use tidelog_io::Io;
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{Monotonic, PartitionId, ShardId};
-use write_queue::{Lack, QueuedRequest};
+use write_queue::Lack;
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
@@ -97,7 +98,7 @@ impl Shard {
             return drop(self.route_to_shard(origin, request));
         }
         let refusal = self.refusals().of(partition, &request);
-        let queued = QueuedRequest { origin, partition, request };
+        let queued = QueuedRequest::new(origin, partition, request);
         let is_plain =
             refusal.is_none() && self.state.open().is_some_and(|open| !open.replicas.writes.has_holds());
         if !is_plain

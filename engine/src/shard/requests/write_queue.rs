@@ -13,6 +13,7 @@
 
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
+use crate::replica::queued::{Blocked, QueuedRequest};
 use crate::request::{Admin, Read, Request, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,35 +28,12 @@ const HELD_BYTES_MAX: usize = 8 << 20;
 /// The longest wait for the settings. It is reached only if the leader's copy of the catalog lacks the log.
 const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
-/// A request with its sender.
-#[derive(Debug)]
-pub(in crate::shard) struct QueuedRequest {
-    pub(in crate::shard) origin: Origin,
-    pub(in crate::shard) partition: PartitionId,
-    pub(in crate::shard) request: Request,
-}
-
-impl QueuedRequest {
-    /// Whether the write stops at [`Blocked::Enough`]. Those from the inbox do, except the core's commands.
-    pub(in crate::shard) fn is_paced(&self) -> bool {
-        matches!(self.origin, Origin::Local(_)) && self.partition != PartitionId::CORE
+/// The bytes with which a request counts against [`HELD_BYTES_MAX`].
+fn bytes_of(queued: &QueuedRequest) -> usize {
+    match &queued.request {
+        Request::Read(Read::Query { query, .. }) => query.len(),
+        request => request.written_bytes(),
     }
-
-    fn bytes(&self) -> usize {
-        match &self.request {
-            Request::Read(Read::Query { query, .. }) => query.len(),
-            request => request.written_bytes(),
-        }
-    }
-}
-
-/// The reason why the first write of the line waits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::shard) enum Blocked {
-    /// The growing batch has no room for it.
-    NoRoom,
-    /// The growing batch is as large as the inbox may make it.
-    Enough,
 }
 
 /// The thing that a new partition lacks. A refused request would be repeated only after a pause, so it waits instead.
@@ -104,13 +82,14 @@ impl WriteQueue {
         request: Request,
     ) -> bool {
         // The slot is filled in place. `push_back` would copy the write twice more.
-        let blank =
-            || QueuedRequest { origin: Origin::Node, partition, request: Request::Admin(Admin::AcceptTime) };
+        let blank = || QueuedRequest::new(Origin::Node, partition, Request::Admin(Admin::AcceptTime));
         self.line.resize_with(self.line.len() + 1, blank);
         let slot = self.line.back_mut().expect("the line has grown");
+        // Writes from the inbox are paced, except the core's commands.
+        slot.is_paced = matches!(origin, Origin::Local(_)) && partition != PartitionId::CORE;
         slot.origin = origin;
         slot.request = request;
-        self.paced += usize::from(slot.is_paced());
+        self.paced += usize::from(slot.is_paced);
         self.line.len() >= COLLECTED_MAX
     }
 
@@ -132,22 +111,23 @@ impl WriteQueue {
         ids.filter(move |id| last.replace(*id) != Some(*id))
     }
 
-    /// Offers the writes of the first run. `offer` takes the origin out of a write that it accepts. Otherwise it leaves
-    /// the write unchanged, and the line stops.
+    /// Offers the front of the line until its first run has left. `offer` returns how many writes of that run it has
+    /// accepted, or stops the line.
     #[inline]
     pub(in crate::shard) fn pass_run(
         &mut self,
-        mut offer: impl FnMut(&mut QueuedRequest) -> Result<(), Blocked>,
+        mut offer: impl FnMut(&mut [QueuedRequest]) -> Result<usize, Blocked>,
     ) {
         let Some(id) = self.next_run() else { return };
-        while let Some(write) = self.line.front_mut().filter(|write| write.partition == id) {
-            let is_paced = write.is_paced();
-            if let Err(why) = offer(write) {
-                self.blocked = Some(why);
-                return;
-            }
-            self.paced -= usize::from(is_paced);
-            self.line.drain(..1); // `pop_front` would copy it
+        while let (front, _) = self.line.as_mut_slices()
+            && front.first().is_some_and(|first| first.partition == id)
+        {
+            let taken = match offer(front) {
+                Ok(taken) => taken,
+                Err(why) => return self.blocked = Some(why),
+            };
+            self.paced -= front[..taken].iter().filter(|write| write.is_paced).count();
+            self.line.drain(..taken);
         }
     }
 
@@ -179,7 +159,7 @@ impl WriteQueue {
         let mut removed = VecDeque::new();
         if self.line.iter().any(&leaves) {
             (removed, self.line) = self.line.drain(..).partition(leaves);
-            self.paced -= removed.iter().filter(|write| write.is_paced()).count();
+            self.paced -= removed.iter().filter(|write| write.is_paced).count();
             self.blocked.take_if(|_| self.line.is_empty());
         }
         removed
@@ -253,7 +233,7 @@ impl WriteQueue {
     ) {
         let id = self.next_run();
         while let Some(write) = self.line.pop_front_if(|write| Some(write.partition) == id) {
-            self.paced -= usize::from(write.is_paced());
+            self.paced -= usize::from(write.is_paced);
             self.hold(Lack::Settings, write, now.after(SETTINGS_WAIT), &mut refuse);
         }
     }
@@ -269,7 +249,7 @@ impl WriteQueue {
     ) -> bool {
         let before = self.line.len();
         for write in self.end_holds(Lack::Settings, |id, _| is_ready(id)).into_iter().rev() {
-            self.paced += usize::from(write.is_paced());
+            self.paced += usize::from(write.is_paced);
             self.line.push_front(write);
         }
         for write in self.end_holds(Lack::Settings, |_, until| now >= until) {
@@ -285,7 +265,7 @@ impl WriteQueue {
         until: Monotonic,
         refuse: impl FnOnce(Origin, RequestError),
     ) {
-        let bytes = self.held_bytes + queued.bytes();
+        let bytes = self.held_bytes + bytes_of(&queued);
         if self.held >= HELD_MAX || bytes > HELD_BYTES_MAX {
             return refuse(queued.origin, RequestError::busy(RETRY_AFTER));
         }
@@ -298,7 +278,7 @@ impl WriteQueue {
         let ended = self.holds.extract_if(.., |(id, of), hold| *of == lack && ends(*id, hold.until));
         let requests: Vec<_> = ended.flat_map(|(_, hold)| hold.requests).collect();
         self.held -= requests.len();
-        self.held_bytes -= requests.iter().map(QueuedRequest::bytes).sum::<usize>();
+        self.held_bytes -= requests.iter().map(bytes_of).sum::<usize>();
         requests
     }
 }
@@ -315,7 +295,7 @@ mod tests {
     /// A write from the inbox. The tests tell writes apart by their sizes.
     fn write(partition: PartitionId, bytes: usize) -> QueuedRequest {
         let request = Request::append(partition, AppendOptions::new(), vec![0; bytes].into());
-        QueuedRequest { origin: Origin::Local(tidelog_api::backend::channel().0), partition, request }
+        QueuedRequest::new(Origin::Local(tidelog_api::backend::channel().0), partition, request)
     }
 
     fn queue_of(partitions: &[PartitionId]) -> WriteQueue {
@@ -329,12 +309,12 @@ mod tests {
     /// Passes one run to a batch that takes writes of up to `room` bytes.
     fn pass(queue: &mut WriteQueue, room: usize) -> Vec<usize> {
         let mut passed = Vec::new();
-        queue.pass_run(|write| {
-            if write.bytes() > room {
-                return Err(Blocked::NoRoom);
-            }
-            passed.push(write.bytes());
-            Ok(())
+        queue.pass_run(|line| {
+            let fits =
+                |write: &&QueuedRequest| write.partition == line[0].partition && bytes_of(write) <= room;
+            let taken = line.iter().take_while(fits).count();
+            passed.extend(line[..taken].iter().map(bytes_of));
+            if taken > 0 { Ok(taken) } else { Err(Blocked::NoRoom) }
         });
         passed
     }
