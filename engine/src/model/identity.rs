@@ -191,12 +191,12 @@ fn require(holds: bool, field: &'static str) -> Result<(), IdentityError> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::model::bootstrap::Member;
     use tidelog_types::{ClusterId, Generation, Index};
 
-    pub(super) fn sample() -> Identity {
+    pub(crate) fn sample() -> Identity {
         Identity {
             cluster_name: "demo".into(),
             node: NodeId(2),

@@ -3,6 +3,7 @@
 use super::address_book::AddressBook;
 use super::bootstrap::{Bootstrapped, Hello};
 use super::identity::{Excluded, Identity};
+use super::options::Options;
 use super::transport::Learned;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,6 +35,35 @@ pub(crate) struct NodeView {
     pub(crate) granted: Arc<Granted>,
     /// Whether the disk of any shard is full, or `None` if that is not known yet.
     pub(crate) full: Option<bool>,
+}
+
+impl NodeView {
+    /// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
+    pub(crate) fn hello(&self, options: &Options, identity: &Identity) -> Hello {
+        Hello {
+            cluster_name: options.cluster_name.clone(),
+            node: options.node,
+            incarnation: identity.incarnation,
+            process: self.process,
+            shard: options.shard.get(),
+            shard_count: identity.shard_count,
+            ports: self.ports.clone(),
+            key_hash: identity.key_hash,
+            payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
+            feature_level: options.feature_level,
+            feature_level_used: identity.feature_level,
+            heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
+            excluded: identity.excluded.is_some(),
+            joined: identity.joined,
+            openings: identity.openings.clone(),
+            bootstrapped: identity.bootstrapped.clone(),
+            statement: self
+                .book
+                .statement(options.node, identity.incarnation)
+                .filter(|_| self.address.is_some())
+                .cloned(),
+        }
+    }
 }
 
 /// An event that a shard reports to its node.

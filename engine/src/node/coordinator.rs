@@ -188,7 +188,7 @@ impl Coordinator {
             }
             ShardEvent::Learned(learned) => self.learn(io, shard, learned),
             ShardEvent::Map(map) => {
-                let cluster = shard.directory_key().and(self.record.identity.bootstrapped.as_ref());
+                let cluster = shard.network.directory_key().and(self.record.identity.bootstrapped.as_ref());
                 let changed = self.book.follow(&map)
                     | cluster.is_some_and(|it| self.book.take_roster(Roster::of(&map, it)));
                 self.publish(shard, |view| view.map = Some(map));
@@ -217,7 +217,12 @@ impl Coordinator {
     fn state(&mut self, io: &mut dyn Io, shard: &mut Shard) {
         let Identity { incarnation, joined, .. } = self.record.identity;
         if let Some(address) = self.advertised() {
-            self.book.state((incarnation, joined), address, &self.options.zone, shard.directory_key());
+            self.book.state(
+                (incarnation, joined),
+                address,
+                &self.options.zone,
+                shard.network.directory_key(),
+            );
             self.share_book(io, shard);
         }
     }
@@ -246,10 +251,10 @@ impl Coordinator {
         let file = self.book.encode();
         // A node without peers and without a roster does not need the file.
         let is_needed = self.record.identity.bootstrapped.is_some()
-            && (self.book.peers().next().is_some() || shard.directory_key().is_some());
+            && (self.book.peers().next().is_some() || shard.network.directory_key().is_some());
         if is_needed && file != self.stored_book {
             self.stored_book.clone_from(&file);
-            shard.store_book(io, file);
+            shard.network.store_book(io, file);
         }
     }
 
@@ -387,7 +392,7 @@ impl Coordinator {
         if shard.is_bootstrapped() {
             // One connected peer is enough, whatever the others' refusals are. The node also serves its log if its
             // peers are merely down.
-            let heard = shard.is_connected() || self.record.is_alone();
+            let heard = shard.network.is_connected() || self.record.is_alone();
             let early = || shard.clock().now.since(self.opened) < self.options.election_timeout;
             if let Some((_, trouble)) = self.troubles.first_key_value() {
                 return Some(trouble.clone());

@@ -150,6 +150,7 @@ impl DiskMonitor {
     }
 
     /// The number of failures in the window that ends with the last one.
+    #[cfg(test)]
     pub(crate) fn failures(&self) -> usize {
         self.failures.len()
     }

@@ -4,15 +4,15 @@
 use super::lifecycle::open_wal::split;
 use super::lifecycle::state::State;
 use super::lifecycle::stop::Stop;
+use super::network::Network;
 use super::replicas::Replicas;
 use crate::control::{
     Actions, AdmissionAction, BalancerView, ControlPlane, CoreView, MemberChange, Nodes, ReplicaSet,
     ReplicaView, check_members, sites,
 };
 use crate::mailbox::origin::Origin;
-use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
-use crate::model::transport::{Expelled, Transport};
+use crate::model::transport::Expelled;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica, copies};
@@ -31,10 +31,9 @@ const CORE: PartitionId = PartitionId::CORE;
 pub(super) struct ControlHost<'a> {
     pub(super) plane: &'a mut ControlPlane,
     pub(super) state: &'a mut State,
-    pub(super) transport: &'a mut dyn Transport,
+    pub(super) network: &'a mut Network,
     pub(super) options: &'a Options,
     pub(super) node: &'a NodeView,
-    pub(super) addresses: &'a AddressBook,
     pub(super) stop: &'a Stop,
     pub(super) clock: Clock,
 }
@@ -49,7 +48,7 @@ impl ControlHost<'_> {
         if version(before) == version(self.node) {
             return;
         }
-        self.node.map.iter().for_each(|map| self.transport.follow_map(map));
+        self.node.map.iter().for_each(|map| self.network.transport.follow_map(map));
         self.plane.controller.hasten(self.clock.now);
         if let Some(map) = &self.node.map {
             // In a new era the core may have lost anything.
@@ -87,10 +86,10 @@ impl ControlHost<'_> {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
             is_disk_steady: open.disk.health == Health::Steady,
-            step: &|voters| self.addresses.step(own, voters),
+            step: &|voters| self.network.addresses.step(own, voters),
         };
         let transfers = self.plane.balancer.check(clock, &view);
-        let (replicas, _, mut cx) = open.split(io, self.transport, clock, self.addresses);
+        let (replicas, _, mut cx) = open.split(io, self.network, clock);
         for (id, to) in transfers {
             let Some(partition) = replicas.partitions.get_mut(id) else { continue };
             replicas.touched.insert(id);
@@ -119,7 +118,7 @@ impl ControlHost<'_> {
             self.check_leaders(io, map);
         }
         // A node that is alone has no other place for its replicas, and no space to waste on saying so.
-        let node_full = self.node.full.filter(|full| !full || self.addresses.iter().nth(1).is_some());
+        let node_full = self.node.full.filter(|full| !full || self.network.addresses.iter().nth(1).is_some());
         let disks = (self.plane.balancer.lasting_space(now), node_full);
         if let Some(report) = self.plane.controller.report_disk(now, map, disks, shard_events) {
             self.plane.commands.push(report);
@@ -158,7 +157,12 @@ impl ControlHost<'_> {
             Some(CoreView {
                 replica,
                 is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
-                nodes: Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories),
+                nodes: Nodes::new(
+                    self.options.node,
+                    self.node,
+                    &self.network.addresses,
+                    &self.plane.directories,
+                ),
                 initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
             })
@@ -212,7 +216,8 @@ impl ControlHost<'_> {
             return command;
         };
         let Some(known) = decoded.sites_mut() else { return command };
-        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let nodes =
+            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         *known = sites(core, self.node.map.as_deref(), nodes);
         if core.is_leader() && self.node.map.as_ref().is_some_and(|map| map.awaits_draw(core.generation())) {
             let draw = Command::Draw(io.random());
@@ -229,7 +234,8 @@ impl ControlHost<'_> {
             let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
             led.into_iter().for_each(|local| local.heartbeats().hear(&open.liveness, clock));
         }
-        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let nodes =
+            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let actions = self.plane.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
         self.perform(io, actions);
     }
@@ -246,8 +252,7 @@ impl ControlHost<'_> {
 
     /// Proposes new members for a partition that this shard leads, or transfers its leadership first.
     fn propose_members(&mut self, io: &mut dyn Io, change: MemberChange) {
-        let Some((replicas, mut cx)) = split(self.state, io, self.transport, self.clock, self.addresses)
-        else {
+        let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) else {
             return;
         };
         let partition = change.partition();
@@ -270,7 +275,12 @@ impl ControlHost<'_> {
         let leader = self.state.open()?.replicas.partitions.led(partition)?;
         match request {
             Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
-                let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+                let nodes = Nodes::new(
+                    self.options.node,
+                    self.node,
+                    &self.network.addresses,
+                    &self.plane.directories,
+                );
                 let map = self.node.map.as_deref();
                 check_members((partition, leader), (voters, learners, *force), map, nodes).err()
             }
@@ -281,11 +291,12 @@ impl ControlHost<'_> {
     pub(super) fn admit(&mut self, io: &mut dyn Io, asked: (NodeId, &Address, bool)) -> Response {
         let core = self.state.open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
         let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
-        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let nodes =
+            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let (core, mut action) = ((core, core.core().map(Core::map)), None);
         let response = self.plane.admission.admit(self.clock.now, asked, core, nodes, &mut action);
         match action {
-            Some(AdmissionAction::Lookup(node, address)) => self.transport.seek(io, node, address),
+            Some(AdmissionAction::Lookup(node, address)) => self.network.transport.seek(io, node, address),
             Some(AdmissionAction::Record(command)) => self.plane.commands.push(command),
             None => {}
         }
@@ -301,7 +312,8 @@ impl ControlHost<'_> {
 
     /// Asks the node to raise the feature level to the one that this program supports. Returns the level in use.
     pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
-        let nodes = Nodes::new(self.options.node, self.node, self.addresses, &self.plane.directories);
+        let nodes =
+            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let replicas = self.state.open().map(|open| &open.replicas.partitions);
         self.plane.level_raise.request(
             (self.node.feature_level, self.options.feature_level),
@@ -315,7 +327,8 @@ impl ControlHost<'_> {
     pub(super) fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
         let exclusion = match verdict {
             Expelled::Replaced => {
-                let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
+                let others =
+                    self.network.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
                 self.plane.directories.judge_replaced(by, others)
             }
             Expelled::Older => {
@@ -328,7 +341,7 @@ impl ControlHost<'_> {
     }
 
     fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
-        if let Some((replicas, mut cx)) = split(self.state, io, self.transport, self.clock, self.addresses) {
+        if let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) {
             step(replicas, &mut cx);
         }
     }
@@ -424,10 +437,9 @@ mod tests {
         let mut host = ControlHost {
             plane: &mut plane,
             state: &mut State::Unopened,
-            transport: &mut NoTransport,
+            network: &mut Network::new(&options, Box::new(NoTransport)),
             options: &options,
             node: &node,
-            addresses: &node.book,
             stop: &Stop::NotAsked,
             clock: Clock::default(),
         };

@@ -11,6 +11,8 @@
 //! | `population` | replicas that begin and end: the catalog of logs, origins, state machines |
 //! | `lifecycle` | the states of the WAL: its opening, recovery and failure; the clean stop |
 //! | `status` | reports for operators: the status, counters, symptoms |
+//! | `network` | the transport, the connected peers and their addresses |
+//! | `disk_watch` | stalls of the disk, and its free space |
 //! | `files` | the small files beside the WAL, and the time of day that one of them keeps |
 //! | `control` | the execution of the control plane's decisions |
 //!
@@ -21,22 +23,28 @@
 //! stops the node. A lack of space does not count as a failure.
 
 mod control;
+mod disk_watch;
 pub(crate) mod files;
 pub(crate) mod lifecycle;
+mod network;
 mod population;
 mod replicas;
 mod requests;
 mod status;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
 
 use control::ControlHost;
+use disk_watch::{DiskWatch, SPACE_QUERY};
 use lifecycle::open_wal::{OpenWal, split};
 use lifecycle::state::State;
 use lifecycle::stop::Stop;
+use network::Network;
+use population::Population;
 use population::machines::Machines;
 use replicas::{Change, Replicas};
-use requests::answer;
 use requests::siblings::{NodeRequest, Siblings};
 use status::StatusView;
 use status::monitor::SymptomInputs;
@@ -46,22 +54,18 @@ use crate::mailbox::inbox::Commands;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::identity::{Excluded, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
-use crate::model::space::SpaceRequirement;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::{Event, PeerShard, Queue, Transport};
+use crate::model::transport::{Event, Queue, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
 use crate::request::{BusyReason, RequestError, ShardReport, SymptomKind};
-use crate::services::{ApplyThreads, DiskChange, DiskMonitor, Running, STALLS_AFTER, SpaceMonitor};
-use files::small_file::SmallFile;
+use crate::services::{ApplyThreads, Running, STALLS_AFTER};
 use files::steady_clock::SteadyClock;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,8 +78,6 @@ use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 /// The answer to a writer when the disk is full.
 const DISK_FULL: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(500), reason: BusyReason::DiskFull };
-/// The number of the query for free space among the engine's own I/O operations.
-const SPACE_QUERY: u64 = 1 << 55;
 /// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
@@ -101,24 +103,17 @@ fn newest_timestamp(open: Option<&OpenWal>) -> ReplicatedMs {
 
 /// One shard with its WAL, its replicas and its transport.
 pub struct Shard {
-    options: Options,
-    transport: Box<dyn Transport>,
+    pub(crate) options: Options,
+    pub(crate) network: Network,
     inbox: Commands,
     /// The latest view published by the node.
-    node: Arc<NodeView>,
-    /// The address book that was last passed to the transport.
-    addresses: Arc<AddressBook>,
+    pub(crate) node: Arc<NodeView>,
     started: Monotonic,
     state: State,
     /// It is dropped after the replicas, so that it can wait for the last calls of their state machines.
-    machines: Machines,
+    population: Population,
     stop: Stop,
-    connected: BTreeSet<PeerShard>,
-    /// Whether the limit of a turn left steps of the catalog undone.
-    has_steps_left: bool,
-    space: SpaceMonitor,
-    /// The health of the disk, kept across openings of the WAL.
-    disk: DiskMonitor,
+    pub(crate) disk: DiskWatch,
     meter: status::meter::Meter,
     monitor: status::monitor::Monitor,
     control: ControlPlane,
@@ -126,13 +121,8 @@ pub struct Shard {
     /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
     steady: SteadyClock,
-    report: Option<RecoveryReport>,
     completions: Vec<Completion>,
     wal_events: Vec<WalEvent>,
-    events: Vec<Event>,
-    peer_memory: SmallFile,
-    /// The file `addresses`. Only shard 0 writes it.
-    address_file: SmallFile,
     /// `None` if the node has only one shard.
     siblings: Option<Siblings>,
 }
@@ -148,35 +138,29 @@ impl Shard {
     ) -> Shard {
         let clock = io.clock();
         let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
-        let address_file = SmallFile::new(&options, files::peer_memory::ADDRESSES, IoTag::addresses());
-        let peer_memory = SmallFile::new(&options, files::peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
-            addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
+            network: Network::new(&options, transport),
+            population: Population::new(
+                &options,
+                Machines::new(machines, threads),
+                Arc::clone(&inbox.life_cycle),
+            ),
             control: ControlPlane::new(&options),
             steady: SteadyClock::new(&options, clock),
-            disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
+            disk: DiskWatch::new(&options, clock.now),
             monitor: status::monitor::Monitor::new(&options, &inbox.metrics),
             options,
-            transport,
             inbox,
-            machines: Machines::new(machines, threads),
             node: Arc::default(),
             started: clock.now,
             state: State::Unopened,
             stop: Stop::NotAsked,
-            connected: BTreeSet::new(),
-            has_steps_left: false,
-            space: SpaceMonitor::default(),
             meter: status::meter::Meter::default(),
             wanted: clock.now,
             clock,
-            report: None,
             completions: Vec::new(),
             wal_events: Vec::new(),
-            events: Vec::new(),
-            peer_memory,
-            address_file,
             siblings,
         }
     }
@@ -200,9 +184,9 @@ impl Shard {
         known: PeerOpenings,
     ) -> Result<Option<SocketAddr>, Error> {
         self.apply_addresses(io);
-        let hello = self.hello(identity);
-        self.transport.remember(known);
-        let address = self.transport.start(io, hello)?;
+        let hello = self.node.hello(&self.options, identity);
+        self.network.transport.remember(known);
+        let address = self.network.transport.start(io, hello)?;
         self.steady.start(io.clock(), newest_timestamp(self.state.open()));
         // The time that the opening took must not count as a pause, or against the peers.
         self.clock = self.steady.read(io.clock());
@@ -210,38 +194,10 @@ impl Shard {
         Ok(address)
     }
 
-    /// Builds the shard's hello. `identity` must have the openings of the shard's own WAL.
-    pub(crate) fn hello(&self, identity: &Identity) -> Hello {
-        let (options, view) = (&self.options, &self.node);
-        Hello {
-            cluster_name: options.cluster_name.clone(),
-            node: options.node,
-            incarnation: identity.incarnation,
-            process: view.process,
-            shard: options.shard.get(),
-            shard_count: identity.shard_count,
-            ports: view.ports.clone(),
-            key_hash: identity.key_hash,
-            payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
-            feature_level: options.feature_level,
-            feature_level_used: identity.feature_level,
-            heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
-            excluded: identity.excluded.is_some(),
-            joined: identity.joined,
-            openings: identity.openings.clone(),
-            bootstrapped: identity.bootstrapped.clone(),
-            statement: view
-                .book
-                .statement(options.node, identity.incarnation)
-                .filter(|_| view.address.is_some())
-                .cloned(),
-        }
-    }
-
     /// Sends the node's current hello to the peers.
     pub(crate) fn introduce(&mut self, io: &mut dyn Io, identity: &Identity) {
-        let hello = self.hello(identity);
-        self.transport.introduce(io, hello);
+        let hello = self.node.hello(&self.options, identity);
+        self.network.transport.introduce(io, hello);
     }
 
     /// Applies a new view of the node.
@@ -252,27 +208,17 @@ impl Shard {
 
     /// The nodes of the cluster as this shard knows them: for checkers.
     pub fn addresses(&self) -> &AddressBook {
-        &self.addresses
+        &self.network.addresses
     }
 
     /// Applies the node's address book, if it has changed.
     pub(crate) fn apply_addresses(&mut self, io: &mut dyn Io) {
-        if Arc::ptr_eq(&self.addresses, &self.node.book) {
+        if Arc::ptr_eq(&self.network.addresses, &self.node.book) {
             return;
         }
-        self.control.admission.follow_book(&self.addresses, &self.node.book);
-        self.addresses = Arc::clone(&self.node.book);
-        self.transport.follow(io, &self.addresses);
-    }
-
-    /// See [`Transport::directory_key`].
-    pub(crate) fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
-        self.transport.directory_key()
-    }
-
-    /// Begins to write the file `addresses`.
-    pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
-        self.address_file.store(io, file);
+        self.control.admission.follow_book(&self.network.addresses, &self.node.book);
+        self.network.addresses = Arc::clone(&self.node.book);
+        self.network.transport.follow(io, &self.network.addresses);
     }
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
@@ -298,29 +244,14 @@ impl Shard {
         self.clock
     }
 
-    /// Whether a channel to any peer is established.
-    pub(crate) fn is_connected(&self) -> bool {
-        !self.connected.is_empty()
-    }
-
     /// The recovery report of the last opening, or `None` before the bootstrap.
     pub fn recovery(&self) -> Option<&RecoveryReport> {
-        self.report.as_ref()
+        self.population.report.as_ref()
     }
 
     /// Whether the cluster is bootstrapped and the WAL is open.
     pub fn is_bootstrapped(&self) -> bool {
         self.state.open().is_some()
-    }
-
-    /// How often this process was found to have been paused.
-    pub fn pauses(&self) -> u64 {
-        self.meter.pauses()
-    }
-
-    /// The number of WAL failures within the window in which they are counted.
-    pub fn failures(&self) -> usize {
-        self.disk.failures()
     }
 
     /// Whether every replica here leads, with its whole log committed and applied. A single node waits for this before
@@ -385,14 +316,12 @@ impl Shard {
             options: &self.options,
             node: &self.node,
             state: &self.state,
-            connected: &self.connected,
+            network: &self.network,
             steady: &self.steady,
             disk: &self.disk,
-            space: &self.space,
             monitor: &self.monitor,
             control: &self.control,
-            transport: &*self.transport,
-            threads: &self.machines.threads,
+            threads: &self.population.machines.threads,
             siblings: self.siblings.as_ref(),
             inbox_requests: self.inbox.len(),
             started: self.started,
@@ -412,8 +341,8 @@ impl Shard {
     /// If a call does not return, or panics.
     pub(crate) fn end_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.state.open_mut().into_iter().for_each(|open| open.replicas.partitions = Default::default());
-        self.machines.keep(Default::default());
-        self.machines.threads.end(io)
+        self.population.machines.keep(Default::default());
+        self.population.machines.threads.end(io)
     }
 
     /// Whether the node was asked to stop.
@@ -451,10 +380,10 @@ impl Shard {
         self.handle_violations(io, shard_events);
         // Everything that the turn has appended goes into one batch.
         self.write_and_send(io);
-        self.check_machines()?;
-        self.wake_answered();
+        self.state.check_machines()?;
+        self.state.wake_answered();
         if let Stop::Finishing { until } = self.stop
-            && (self.drained() || self.clock.now >= until)
+            && (self.state.drained() || self.clock.now >= until)
         {
             let closed = self.close(io);
             self.publish_metrics(io);
@@ -493,19 +422,33 @@ impl Shard {
 
     /// Runs the timers of the transport, the WAL and the files, watches the disk, and changes the [`State`].
     fn maintain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.transport.tick(io, &mut self.events);
+        self.network.tick(io);
         if let Some(open) = self.state.open_mut() {
             open.wal.tick(io, &mut self.wal_events);
         }
         self.handle_wal_events(io);
-        self.peer_memory.tick(io);
-        self.address_file.tick(io);
         self.steady.tick(io, || newest_timestamp(self.state.open()));
-        self.watch_disk();
-        self.check_machines()?;
+        if let Some(open) = self.state.open_mut() {
+            self.disk.watch_writes(self.clock.now, open, &self.inbox.life_cycle.events);
+            self.control.balancer.note_space(self.clock.now, open.wal.is_full());
+            if self.control.balancer.stands_back() && open.disk.health == Health::Steady {
+                open.disk.health = Health::Behind; // so that other nodes are preferred as leaders
+            }
+        }
+        self.state.check_machines()?;
         self.drop_failed_wal(io);
         self.drain(io)?;
-        self.watch_space(io);
+        self.disk.watch_space(io, self.clock.now, &mut self.state, &self.inbox.life_cycle.events);
+        Ok(())
+    }
+
+    /// Begins and drops the replicas of created and deleted logs.
+    fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        let Some(open) = self.state.open_mut() else { return Ok(()) };
+        let (network, map, stops) = (&mut self.network, self.node.map.as_ref(), self.stop.refuses_work());
+        if let Some(others) = self.population.follow_catalog(io, open, network, self.clock, map, stops)? {
+            self.complete_all(io, others);
+        }
         Ok(())
     }
 
@@ -515,34 +458,34 @@ impl Shard {
             open.replicas.receive_early(self.clock.now);
         }
         self.poll_new_partitions(io);
-        if !self.events.is_empty() {
+        if !self.network.events.is_empty() {
             self.handle_events(io, shard_events);
         }
         if self.inbox.take_dropped()
             && let Some(open) = self.state.open_mut()
         {
-            open.cancel_reads(&mut *self.transport, Vec::new());
+            open.cancel_reads(&mut *self.network.transport, Vec::new());
         }
         self.with_replicas(io, |replicas, cx| {
             replicas.deliver(cx);
             replicas.hear_heartbeats(cx);
         });
-        self.follow_members(io);
+        if let Some(open) = self.state.open_mut() {
+            self.population.follow_members(io, open, &mut self.network, self.clock);
+        }
         self.poll_new_partitions(io);
-        self.wake_answered();
+        self.state.wake_answered();
         self.take_commands(io);
         self.poll_siblings();
     }
 
     /// Runs the work that depends on time or has waited for its share of a turn.
     fn run_due_work(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
+        if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             replicas.tick(&mut cx, self.node.map.as_deref());
         }
         if self.stop.has_begun() {
-            let open = split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses);
+            let open = split(&mut self.state, io, &mut self.network, self.clock);
             let transfer =
                 open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
             self.stop.advance(self.clock.now, self.options.heartbeat, transfer);
@@ -554,8 +497,7 @@ impl Shard {
         if let Some(open) = self.state.open_mut()
             && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
         {
-            let (replicas, snapshots, mut cx) =
-                open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            let (replicas, snapshots, mut cx) = open.split(io, &mut self.network, self.clock);
             replicas.run_snapshots(&mut cx, snapshots);
         }
         if let Some(open) = self.state.open_mut() {
@@ -570,7 +512,7 @@ impl Shard {
     /// the other messages, so that none of those overtakes them.
     fn write_and_send(&mut self, io: &mut dyn Io) {
         if let Some(open) = self.state.open_mut() {
-            let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            let (replicas, _, mut cx) = open.split(io, &mut self.network, self.clock);
             replicas.write_batch(&mut cx, !self.stop.refuses_work());
             let (now, mut led_otherwise) = (self.clock.now, false);
             let period_ended = replicas.visit_touched(&mut cx, |id, change| {
@@ -586,25 +528,23 @@ impl Shard {
                 self.control.controller.note_change(now, id);
             });
             if period_ended {
-                self.events.shrink_to(QUEUE_KEPT);
+                self.network.events.shrink_to(QUEUE_KEPT);
                 self.wal_events.shrink_to(QUEUE_KEPT);
             }
             if led_otherwise {
                 self.control.balancer.note_change(now);
                 self.inbox.life_cycle.leadership_changed();
             }
-            open.send_heartbeats(&mut *self.transport, self.clock);
+            open.send_heartbeats(&mut *self.network.transport, self.clock);
         }
-        self.transport.flush(io);
+        self.network.transport.flush(io);
     }
 
     // --- the steps of the phases -------------------------------------------------------------------------
 
     /// Calls `step` with the replicas and their context, if the WAL is open.
     fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
+        if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             step(replicas, &mut cx);
         }
     }
@@ -614,10 +554,9 @@ impl Shard {
         ControlHost {
             plane: &mut self.control,
             state: &mut self.state,
-            transport: &mut *self.transport,
+            network: &mut self.network,
             options: &self.options,
             node: &self.node,
-            addresses: &self.addresses,
             stop: &self.stop,
             clock: self.clock,
         }
@@ -625,7 +564,7 @@ impl Shard {
 
     fn handle_wal_events(&mut self, io: &mut dyn Io) {
         let Some(open) = self.state.open_mut().filter(|_| !self.wal_events.is_empty()) else { return };
-        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        let (replicas, _, mut cx) = open.split(io, &mut self.network, self.clock);
         let hub = &self.inbox.life_cycle.events;
         if let Some(failure) = replicas.handle_wal_events(&mut cx, &mut self.wal_events, hub) {
             open.failure = Some(failure);
@@ -636,10 +575,10 @@ impl Shard {
     fn poll_siblings(&mut self) {
         let Some(siblings) = &mut self.siblings else { return };
         let gathered =
-            siblings.poll(self.clock.now, |origin, response| answer(&mut *self.transport, origin, response));
+            siblings.poll(self.clock.now, |origin, response| self.network.answer(origin, response));
         for NodeRequest { origin, request, parts, missing, .. } in gathered {
             let response = self.merge_replies(&request, parts, missing);
-            answer(&mut *self.transport, origin, response);
+            self.network.answer(origin, response);
         }
     }
 
@@ -648,7 +587,7 @@ impl Shard {
     /// # Errors
     /// If a call has panicked.
     fn poll_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let (threads, now) = (&mut self.machines.threads, self.clock.now);
+        let (threads, now) = (&mut self.population.machines.threads, self.clock.now);
         threads.watch(now, |&Running { partition, call, .. }| {
             tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
             self.inbox.life_cycle.events.publish(crate::Event::MachineStalled { partition, call });
@@ -674,7 +613,7 @@ impl Shard {
                     "this process was paused; one round of failure detection is skipped"
                 );
             }
-            self.disk.paused(self.clock.now);
+            self.disk.health.paused(self.clock.now);
             if let Some(open) = self.state.open_mut() {
                 open.liveness.paused(self.clock.now);
                 for partition in open.replicas.partitions.iter_mut() {
@@ -685,87 +624,13 @@ impl Shard {
         }
     }
 
-    /// Checks whether the disk has stalled, or takes writes again.
-    fn watch_disk(&mut self) {
-        let now = self.clock.now;
-        let Some(open) = self.state.open_mut() else { return };
-        let oldest = open.observe_writes(now);
-        let events = &self.inbox.life_cycle.events;
-        match self.disk.observe(now, oldest) {
-            Some(DiskChange::Stalled { oldest }) => {
-                tracing::warn!(
-                    oldest_ms = oldest.as_millis() as u64,
-                    "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are transferred to nodes with healthy disks"
-                );
-                events.publish(crate::Event::DiskStalled { oldest });
-                open.replicas.note_stall(self.disk.disk());
-            }
-            Some(DiskChange::Back { stalled, behind }) => {
-                tracing::warn!(
-                    stalled_ms = stalled.as_millis() as u64,
-                    ranks_behind_ms = behind.as_millis() as u64,
-                    "the disk takes writes again"
-                );
-                events.publish(crate::Event::DiskSteady { stalled });
-            }
-            None => {}
-        }
-        open.disk = self.disk.disk();
-        self.control.balancer.note_space(now, open.wal.is_full());
-        if self.control.balancer.stands_back() && open.disk.health == Health::Steady {
-            open.disk.health = Health::Behind; // so that other nodes are preferred as leaders
-        }
-    }
-
-    /// Queries the free space, and reports when it is low. Lets a WAL that waits for space be opened once there is some.
-    fn watch_space(&mut self, io: &mut dyn Io) {
-        let (now, wal) = (self.clock.now, self.state.open().map(|open| &open.wal));
-        let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
-        if self.space.begin_query(now, is_short) {
-            io.submit(IoTag::engine(SPACE_QUERY), self.options.data_dir.free_space());
-            self.state.open_mut().into_iter().for_each(|open| open.wal.check_segment(io));
-        }
-        if let Some(OpenWal { wal, .. }) = self.state.open()
-            && let Some(free_bytes) = wal.free_bytes()
-            && let Some(event) =
-                self.space.observe(free_bytes, wal.needed_bytes(), self.options.segment_bytes)
-        {
-            self.inbox.life_cycle.events.publish(event);
-        }
-        self.state.tick(now);
-    }
-
-    /// Handles the file system's answer to the query for free space.
-    fn space_reported(&mut self, completion: &Completion) {
-        self.space.end_query();
-        let Ok(Output::Space(space)) = completion.result else { return };
-        // An opening needs one segment.
-        if space.free_bytes > self.options.segment_bytes {
-            self.state.found_space();
-        }
-        if let Some(open) = self.state.open_mut() {
-            open.wal.note_space(space);
-        }
-        if self.space.report(self.clock.now, space, self.wal().is_some_and(Wal::is_full)) {
-            let need = SpaceRequirement::of(&self.options);
-            match need.lacks(space, self.status().log_bytes()) {
-                None => tracing::info!("disk space: {}", need.beside(space)),
-                Some(lacks) => tracing::warn!("disk space: {}. It is {lacks}", need.beside(space)),
-            }
-        }
-    }
-
     fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         if completion.tag == IoTag::engine(SPACE_QUERY) {
-            return self.space_reported(&completion);
+            return self.disk.space_reported(self.clock.now, &mut self.state, &completion);
         }
         match (completion.tag.class, &mut self.state) {
-            (IoClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
             _ if completion.tag == IoTag::time() => self.steady.complete(io, completion.result),
-            (IoClass::Peers, _) if completion.tag == IoTag::addresses() => {
-                self.address_file.complete(io, completion.result)
-            }
-            (IoClass::Peers, _) => self.peer_memory.complete(io, completion.result),
+            (IoClass::Net | IoClass::Peers, _) => self.network.complete(io, completion),
             (IoClass::Wal, State::Open(open)) => {
                 if let Ok(Output::Read { bytes, .. }) = completion.result {
                     self.meter.wal_read(bytes);
@@ -780,13 +645,6 @@ impl Shard {
         }
     }
 
-    /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
-    /// effect is that of a killed process, and waiting requests get *unknown*.
-    fn check_machines(&mut self) -> Result<(), Error> {
-        let open = self.state.open_mut().filter(|open| open.outbox.has_news());
-        open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
-    }
-
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if let Some(level) = self.control.level_raise.take_accepted() {
@@ -796,27 +654,20 @@ impl Shard {
         let accused = open.outbox.take_accusations();
         let excluded = open.outbox.take_exclusion();
         for (peer, partition, why) in accused {
-            self.transport.accuse(io, peer, partition, why);
+            self.network.transport.accuse(io, peer, partition, why);
         }
         let (Some(excluded), Some(open)) = (excluded, self.state.open_mut()) else { return };
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
-        self.transport.excluded(io);
+        self.network.transport.excluded(io);
         open.is_excluded = true;
         open.replicas.partitions.iter_mut().for_each(|p| p.observe(self.clock.now, Observation::Excluded));
         open.replicas.touch_all();
         shard_events.push(ShardEvent::Excluded(excluded));
     }
 
-    /// Wakes the callers whose answers are stored.
-    pub(super) fn wake_answered(&mut self) {
-        if let Some(open) = self.state.open_mut() {
-            open.returning.wake();
-        }
-    }
-
     fn handle_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        let mut events = std::mem::take(&mut self.events);
+        let mut events = std::mem::take(&mut self.network.events);
         let mut cancelled = Vec::new();
         for event in events.drain(..) {
             match event {
@@ -827,11 +678,11 @@ impl Shard {
                         shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
                     }
                 }
-                Event::Remember(known) => self.peer_memory.store(io, known.encode()),
+                Event::Remember(known) => self.network.peer_memory.store(io, known.encode()),
                 Event::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
                 Event::Sought { node, found } => self.control.admission.found(node, found),
                 Event::Up(peer) => {
-                    self.connected.insert(peer);
+                    self.network.connected.insert(peer);
                     if let Some(open) = self.state.open() {
                         self.control.directories.note_accepted(peer.node, open.wal.epoch());
                     }
@@ -846,8 +697,8 @@ impl Shard {
                     }
                 }
                 Event::Down(peer) => {
-                    self.connected.remove(&peer);
-                    if !self.connected.iter().any(|other| other.node == peer.node) {
+                    self.network.connected.remove(&peer);
+                    if !self.network.connected.iter().any(|other| other.node == peer.node) {
                         self.control.directories.disconnected(peer.node);
                     }
                     if peer.shard == ShardId(0) {
@@ -863,7 +714,7 @@ impl Shard {
                     }
                 }
                 Event::Refused { node, reason, verdict } => {
-                    if self.addresses.peers().any(|peer| peer == node) {
+                    if self.network.addresses.peers().any(|peer| peer == node) {
                         shard_events.push(ShardEvent::Refused(node, reason));
                         verdict
                             .into_iter()
@@ -899,19 +750,19 @@ impl Shard {
         if !cancelled.is_empty()
             && let Some(open) = self.state.open_mut()
         {
-            open.cancel_reads(&mut *self.transport, cancelled);
+            open.cancel_reads(&mut *self.network.transport, cancelled);
         }
-        self.events = events;
+        self.network.events = events;
     }
 
     /// Publishes the counters and the current gauges at the end of a turn.
     fn publish_metrics(&mut self, io: &dyn Io) {
         let mut now = self.meter.read(self.state.open());
         let free = self.state.open().and_then(|open| open.wal.free_bytes());
-        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
+        now.free_bytes = free.or(self.disk.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
         now.requests_waiting =
             (self.inbox.len() + self.state.open().map_or(0, |open| open.replicas.writes.paced())) as u64;
-        (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
+        (now.stalls, now.stalled_ms) = (self.disk.health.stalls(), self.disk.health.stalled_ms());
         self.inbox.metrics.publish(&now);
         self.meter.turn_ends(io.moment().since(self.clock.now), &now);
         if self.monitor.is_due(self.clock.now) {
@@ -932,7 +783,7 @@ impl Shard {
             uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
             leaves: self.is_to_stop() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
             metrics: self.inbox.metrics.load(),
-            traffic: self.transport.traffic(),
+            traffic: self.network.transport.traffic(),
             queues: self.status().shard_bounds(),
             ..self.meter.report(open)
         });
@@ -951,19 +802,17 @@ impl Shard {
         let far = self.clock.now.after(Duration::from_secs(1));
         let open = self.state.open();
         Monotonic::earliest([
-            self.transport.deadline(),
+            self.network.deadline(),
             open.and_then(|open| open.deadline(self.clock.now)),
-            self.peer_memory.deadline(),
-            self.address_file.deadline(),
-            open.and(self.disk.deadline()),
+            open.and(self.disk.health.deadline()),
             self.state.deadline(self.clock.now),
             self.stop.deadline(),
             open.filter(|_| !self.stop.has_begun()).and_then(|_| self.control.balancer.deadline()),
             self.siblings.as_ref().and_then(Siblings::deadline),
             open.and(self.control.controller.deadline()),
-            self.space.deadline(),
-            self.machines.threads.deadline(self.clock.now),
-            self.has_steps_left.then_some(self.clock.now),
+            self.disk.space.deadline(),
+            self.population.machines.threads.deadline(self.clock.now),
+            (self.population.has_steps_left && open.is_some()).then_some(self.clock.now),
             // Commands stay in the inbox at the bound of a turn, and behind a line of writes that may have moved since.
             (!self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox()))
                 .then_some(self.clock.now),

@@ -104,9 +104,9 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
             drop(life.inbox.request(append_of(Bytes::from_static(b"two"))));
             life.wait = Wait::No;
             life.run_for(Duration::from_secs(5)).unwrap();
-            assert_eq!(life.node.shard().failures(), 1, "the WAL was reopened");
+            assert_eq!(life.node.shard().disk.health.failures(), 1, "the WAL was reopened");
         }
-        assert_eq!(life.node.shard().pauses(), 0, "start {start}");
+        assert_eq!(life.node.shard().meter.read(None).pauses, 0, "start {start}");
     }
 }
 

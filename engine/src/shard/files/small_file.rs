@@ -132,3 +132,24 @@ impl SmallFile {
         (self.writing, self.again_at) = (None, Some(io.clock().now.after(AGAIN_AFTER)));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::testing::{complete_for, site};
+
+    #[test]
+    fn a_failed_write_is_repeated_and_the_newest_content_wins() {
+        let (world, mut io, options) = site();
+        let mut file = SmallFile::new(&options, "peers", IoTag::peers());
+        world.fail_next(1, tidelog_sim::DiskFault::WriteError);
+        file.store(&mut io, vec![1; 4096]);
+        complete_for(&mut io, 2 * AGAIN_AFTER.as_secs(), |io, done| file.complete(io, done.result));
+        assert!(file.deadline().is_some() && read(&mut io, &options, "peers").unwrap().is_none());
+        file.tick(&mut io);
+        assert_eq!(file.deadline(), None);
+        file.store(&mut io, vec![2; 4096]);
+        complete_for(&mut io, 2, |io, done| file.complete(io, done.result));
+        assert_eq!(read(&mut io, &options, "peers").unwrap(), Some(vec![2; 4096]));
+    }
+}

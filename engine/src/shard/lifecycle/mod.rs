@@ -5,33 +5,21 @@ pub(crate) mod recovery;
 pub(super) mod state;
 pub(super) mod stop;
 
-use super::population::catalog::{CatalogFollower, Mark};
-use super::population::origins::PartitionOrigin;
-use super::population::starter::Starter;
-use super::replicas::Replicas;
 use super::{CLOSE_MAX, Shard};
 use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
+use crate::model::options::Options;
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::lifecycle::recovery::{InitialPlacement, Recovering};
 use crate::snapshot::Snapshots;
 use open_wal::OpenWal;
 use state::{Draining, State};
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use tidelog_io::{Completion, Foreground, Io, IoClass, IoErrorKind, Op, Output, Wait};
-use tidelog_types::{Incarnation, PartitionId, Position};
-use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
-
-/// Returns the partitions that have a directory of snapshots.
-fn with_snapshots(fg: &mut Foreground<'_>, data_dir: &DataDir) -> Vec<PartitionId> {
-    let Ok(Output::Names(names)) = fg.run(Op::List { path: data_dir.snapshot_root() }) else {
-        return Vec::new();
-    };
-    names.iter().filter_map(|name| name.parse().ok()).map(PartitionId).collect()
-}
+use tidelog_io::{Completion, Io, IoClass, IoErrorKind, Wait};
+use tidelog_types::Incarnation;
+use tidelog_wal::{OpenError, RecoveryReport, Wal, WalError, WalEvent};
 
 /// Whether an opening failed for want of space.
 fn is_of_space(error: &OpenError) -> bool {
@@ -52,17 +40,35 @@ fn deleted(data_dir: &DataDir, segment: &Path) -> Error {
 
 /// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedWal {
-    wal: Wal,
-    recovering: Recovering,
-    initial_placement: InitialPlacement,
-    cluster: u32,
+    pub(super) wal: Wal,
+    pub(super) recovering: Recovering,
+    pub(super) initial_placement: InitialPlacement,
+    pub(super) cluster: u32,
     epoch: u64,
     taken: (u64, u64),
     /// The incarnation of the data directory if it belongs to a joined node, otherwise 0.
-    directory: Incarnation,
+    pub(super) directory: Incarnation,
 }
 
 impl OpenedWal {
+    /// Opens and replays the WAL. `others` receives the completions that arrive meanwhile.
+    pub(super) fn open(
+        io: &mut dyn Io,
+        options: &Options,
+        identity: &Identity,
+        others: &mut Vec<Completion>,
+    ) -> Result<(OpenedWal, RecoveryReport), OpenError> {
+        let bootstrapped =
+            identity.bootstrapped.as_ref().expect("the WAL is opened once the cluster is bootstrapped");
+        let initial_placement = InitialPlacement::new(bootstrapped);
+        let mut recovering = Recovering::new(options.node);
+        let options = recovery::wal_options(options, identity, bootstrapped);
+        let (wal, report) = Wal::open_beside(io, options, &mut recovering, others)?;
+        let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
+        let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
+        Ok((OpenedWal { wal, recovering, initial_placement, cluster, epoch, taken, directory }, report))
+    }
+
     /// The epoch that this opening has begun.
     pub(crate) fn epoch(&self) -> u32 {
         u32::try_from(self.epoch).unwrap_or(u32::MAX)
@@ -84,24 +90,17 @@ impl Shard {
         io: &mut dyn Io,
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
-        let bootstrapped =
-            identity.bootstrapped.clone().expect("the WAL is opened once the cluster is bootstrapped");
-        let initial_placement = InitialPlacement::new(&bootstrapped);
-        let mut recovering = Recovering::new(self.options.node);
-        let options = crate::shard::lifecycle::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
-        let opened = Wal::open_beside(io, options, &mut recovering, &mut others);
+        let opened = OpenedWal::open(io, &self.options, identity, &mut others);
         self.complete_except_wal(io, others);
         match opened {
-            Ok((wal, report)) => {
-                tracing::info!(found = crate::shard::lifecycle::recovery::describe(&report), "WAL opened");
-                let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
-                self.report = Some(report);
-                let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
-                Ok(Some(OpenedWal { wal, recovering, initial_placement, cluster, epoch, taken, directory }))
+            Ok((opened, report)) => {
+                tracing::info!(found = recovery::describe(&report), "WAL opened");
+                self.population.report = Some(report);
+                Ok(Some(opened))
             }
             Err(error) if is_of_space(&error) => {
-                self.wait_for_space(error.to_string());
+                self.disk.wait_for_space(self.clock.now, &mut self.state, error.to_string());
                 Ok(None)
             }
             Err(error @ OpenError::Older { .. }) => {
@@ -119,100 +118,31 @@ impl Shard {
     pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, why: String) {
         let others = opened.wal.close(io).others;
         self.complete_except_wal(io, others);
-        self.wait_for_space(why);
+        self.disk.wait_for_space(self.clock.now, &mut self.state, why);
     }
 
-    /// Leaves the WAL closed until there is space.
-    fn wait_for_space(&mut self, why: String) {
-        if self.state.lacks_space().is_none() {
-            tracing::warn!(%why, "the WAL cannot be opened for lack of disk space. It is opened when there is space");
-        }
-        self.space.ask_soon(self.clock.now);
-        self.state.wait_for_space(self.clock.now, why);
-    }
-
-    /// Starts a replica, as a follower, for each partition that has an initial replica here or one in the WAL.
+    /// Starts the replicas of an opened WAL, and begins to serve them.
     ///
     /// # Errors
     /// If a partition's data in the WAL, or its snapshot, is not a valid state for a replica to start from.
     pub(crate) fn start_replicas(
         &mut self,
         io: &mut dyn Io,
-        opened: OpenedWal,
+        mut opened: OpenedWal,
         excluded: bool,
     ) -> Result<(), Error> {
-        let OpenedWal { mut wal, mut recovering, initial_placement, cluster, directory, .. } = opened;
         let mut others = Vec::new();
         let clock = io.clock();
-        if let Some(space) = self.space.reported() {
-            wal.note_space(space);
+        if let Some(space) = self.disk.space.reported() {
+            opened.wal.note_space(space);
         }
-        if let Some(until) = self.space.backs_off_until(clock.now) {
-            wal.doubt_space(until);
+        if let Some(until) = self.disk.space.backs_off_until(clock.now) {
+            opened.wal.doubt_space(until);
         }
-        let (options, mark, origins) =
-            (&self.options, Mark::from(wal.catalog_mark()), recovering.take_origins());
-        let own = (options.node, directory);
-        let core = PartitionOrigin::of_core(&initial_placement, PartitionId::CORE);
-        let has_core = core.is_some_and(|core| core.begins_on(own)) && options.is_here(PartitionId::CORE);
-        let found: BTreeSet<PartitionId> = has_core
-            .then_some(PartitionId::CORE)
-            .into_iter()
-            .chain(wal.partitions())
-            .chain(recovering.partitions())
-            .chain(origins.keys().copied())
-            .collect();
-        let catalog = CatalogFollower::new(own, mark, found.clone());
-        let mut replicas = Replicas::new(directory, options.peer_bytes_max, origins);
-        let mut starter = Starter {
-            options,
-            machines: &mut self.machines,
-            table: &self.inbox.life_cycle.replicas,
-            report: self.report.as_ref(),
-            cluster,
-            excluded,
-            clock,
-        };
-        for &id in &found {
-            let restored = recovering.take(id).map_err(|e| {
-                let why =
-                    format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
-                Error::recovery(RecoveryReason::Damaged, why)
-            })?;
-            restored.check().map_err(|e| {
-                let why = format!("the log of partition {id} contradicts itself: {e}. Nothing was changed");
-                Error::recovery(RecoveryReason::Damaged, why)
-            })?;
-            if restored.is_removed() {
-                let kept_until = clock.now.after(self.options.keep.removed_age);
-                replicas.insert_former(id, &restored, (wal.last(id) != Position::ZERO).then_some(kept_until));
-                continue;
-            }
-            let stored = replicas.origins.get(&id).cloned();
-            match stored.or_else(|| PartitionOrigin::of_core(&initial_placement, id)) {
-                Some(origin) if origin.begins_on(own) || restored.added() != Position::ZERO => {
-                    replicas.partitions.insert(id, starter.resume(io, (id, &origin), restored, &mut others)?);
-                }
-                Some(_) => {} // there was never a replica here
-                None => {
-                    tracing::warn!(partition = %id, "the WAL has lost the partition's origin. Its replica starts when the consistent core has supplied it");
-                    replicas.dormant.insert(id, restored);
-                }
-            }
-        }
-        let mut open =
-            OpenWal::new(options, cluster, (initial_placement, catalog), wal, replicas, self.disk.disk());
-        if mark != Mark::default() {
-            // The last process may have ended between the drop of a partition and the removal of its snapshots.
-            let mut fg = Foreground::new(io);
-            let left = with_snapshots(&mut fg, &options.data_dir).into_iter();
-            left.filter(|id| options.is_here(*id) && !found.contains(id))
-                .for_each(|id| open.snapshots.forget(id));
-            others.extend(fg.finish());
-        }
-        open.is_excluded = excluded;
+        let mut open = self.population.start(io, clock, opened, excluded, &mut others)?;
+        open.disk = self.disk.health.disk();
         open.granted = Arc::clone(&self.node.granted);
-        open.connect(&self.connected, clock);
+        open.connect(&self.network.connected, clock);
         let (is_first, lacked_space) =
             (matches!(self.state, State::Unopened), self.state.lacks_space_since());
         self.state = State::Open(open);
@@ -250,10 +180,8 @@ impl Shard {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
-            match completion.tag.class {
-                IoClass::Net => self.transport.complete(io, completion, &mut self.events),
-                IoClass::Peers => self.complete(io, completion),
-                _ => {}
+            if matches!(completion.tag.class, IoClass::Net | IoClass::Peers) {
+                self.complete(io, completion);
             }
         }
     }
@@ -267,17 +195,18 @@ impl Shard {
         let lacks_space = error.error.kind == IoErrorKind::NoSpace;
         if lacks_space {
             tracing::warn!(%why, "no space: nothing is acknowledged until the WAL is open again");
-            self.space.back_off(self.clock.now);
+            self.disk.space.back_off(self.clock.now);
         } else {
             tracing::error!(%why, "the shard has failed: nothing is acknowledged until its WAL is open again");
         }
-        let is_fatal = self.disk.failed(self.clock.now, lacks_space);
+        let is_fatal = self.disk.health.failed(self.clock.now, lacks_space);
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
         if let Some(OpenWal { liveness, disk, .. }) = self.state.open_mut() {
-            liveness
-                .close(self.clock, *disk, |peer, heartbeat| self.transport.send_heartbeat(peer, heartbeat));
+            liveness.close(self.clock, *disk, |peer, heartbeat| {
+                self.network.transport.send_heartbeat(peer, heartbeat)
+            });
         }
-        self.transport.flush(io);
+        self.network.transport.flush(io);
         if let Some((wal, snapshots)) = self.drop_replicas() {
             // Another opening could find a part of the WAL, or an older copy.
             let fatal = match error.is_deletion() {
@@ -310,9 +239,9 @@ impl Shard {
         self.with_replicas(io, |replicas, cx| replicas.abandon(cx, reason, why));
         let askers = self.state.open_mut().map(|open| open.snapshots.abandon()).unwrap_or_default();
         for origin in askers {
-            super::answer(&mut *self.transport, origin, Err(RequestError::unavailable(reason, why)));
+            self.network.answer(origin, Err(RequestError::unavailable(reason, why)));
         }
-        self.wake_answered();
+        self.state.wake_answered();
     }
 
     /// Drops the replicas, and returns the WAL and its snapshots. The state machines are kept for the next opening.
@@ -320,12 +249,10 @@ impl Shard {
         let open = self.state.take_open()?;
         self.meter.wal_closes(&open);
         let OpenWal { replicas, wal, snapshots, .. } = open;
-        self.machines.keep(replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect());
+        self.population
+            .machines
+            .keep(replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect());
         Some((wal, snapshots))
-    }
-
-    pub(super) fn drained(&self) -> bool {
-        !matches!(self.state, State::Draining(_)) && self.state.open().is_none_or(OpenWal::is_idle)
     }
 
     /// Answers all requests, and closes the WAL.
@@ -333,7 +260,7 @@ impl Shard {
     /// # Errors
     /// If the disk does not finish a write. The directory must stay locked then.
     pub(super) fn close(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let late = !self.drained();
+        let late = !self.state.drained();
         if late {
             // The remaining requests wait for the disk or for other nodes, and have waited long enough.
             tracing::warn!(
@@ -341,7 +268,7 @@ impl Shard {
                 CLOSE_MAX.as_secs()
             );
             self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
-            self.transport.flush(io);
+            self.network.transport.flush(io);
         }
         let until = io.clock().now.after(CLOSE_MAX);
         let mut unfinished = 0;
@@ -363,7 +290,7 @@ impl Shard {
         }
         self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
         self.drop_replicas();
-        self.transport.flush(io);
+        self.network.transport.flush(io);
         // One more submission sends the responses that were just queued.
         self.completions.clear();
         io.poll(Wait::No, &mut self.completions);

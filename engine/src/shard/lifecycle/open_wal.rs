@@ -2,12 +2,12 @@
 
 use super::recovery::InitialPlacement;
 use super::state::State;
-use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
-use crate::replica::queued::BATCH_BYTES_ENOUGH;
+use crate::replica::queued::{BATCH_BYTES_ENOUGH, QueuedRequest};
 use crate::replica::{Applying, Context, Outbox, Scratch};
 use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
+use crate::shard::network::Network;
 use crate::shard::population::catalog::{CatalogFollower, Presence};
 use crate::shard::replicas::Replicas;
 use crate::snapshot::Snapshots;
@@ -32,6 +32,8 @@ pub(in crate::shard) struct OpenWal {
     pub(in crate::shard) reads: ReadScheduler,
     pub(in crate::shard) returning: BatchDelay,
     pub(in crate::shard) liveness: Liveness,
+    /// The longest wait for a new partition. It leaves a client the time to try another node.
+    early_wait: std::time::Duration,
     load: WalLoad,
     pub(in crate::shard) applying: Applying,
     ration: crate::services::Ration,
@@ -59,7 +61,6 @@ impl OpenWal {
         (initial_placement, catalog): (InitialPlacement, CatalogFollower),
         wal: Wal,
         replicas: Replicas,
-        disk: Disk,
     ) -> OpenWal {
         let mut outbox = Outbox::default();
         replicas.partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
@@ -76,6 +77,7 @@ impl OpenWal {
                 options.batch_bytes_target.min(BATCH_BYTES_ENOUGH),
             ),
             liveness: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
+            early_wait: options.election_timeout / 2,
             load: WalLoad::default(),
             applying: Applying::default(),
             ration: Default::default(),
@@ -84,7 +86,7 @@ impl OpenWal {
             scratch: Scratch::default(),
             replicas,
             snapshots: Snapshots::new(options.data_dir.clone()),
-            disk,
+            disk: Disk::default(),
             blocked_since: None,
             failure: None,
         }
@@ -106,14 +108,13 @@ impl OpenWal {
     pub(in crate::shard) fn split<'a>(
         &'a mut self,
         io: &'a mut dyn Io,
-        transport: &'a mut dyn Transport,
+        network: &'a mut Network,
         clock: Clock,
-        addresses: &'a AddressBook,
     ) -> Parts<'a> {
         let cx = Context {
             io,
             wal: &mut self.wal,
-            transport,
+            transport: &mut *network.transport,
             reads: &mut self.reads,
             returning: &mut self.returning,
             liveness: &mut self.liveness,
@@ -127,7 +128,7 @@ impl OpenWal {
             clock,
             disk: self.disk,
             cluster: self.cluster,
-            addresses,
+            addresses: &network.addresses,
         };
         (&mut self.replicas, &mut self.snapshots, cx)
     }
@@ -161,6 +162,28 @@ impl OpenWal {
         id != PartitionId::CORE && self.replicas.presence(id) == Presence::Absent && self.catalog.awaits(id)
     }
 
+    /// The end of a wait for a new partition that begins now.
+    pub(in crate::shard) fn end_of_wait(&self, now: Monotonic) -> Monotonic {
+        now.after(self.early_wait)
+    }
+
+    /// Holds this turn's messages for partitions that may begin soon. Returns the requests that need not wait longer.
+    #[cold]
+    pub(in crate::shard) fn release_early(&mut self, now: Monotonic) -> Vec<QueuedRequest> {
+        for (from, message) in std::mem::take(&mut self.replicas.strays) {
+            if self.awaits(message.partition) {
+                self.replicas.early.hold(from, message, self.end_of_wait(now));
+            }
+        }
+        let mut writes = std::mem::take(&mut self.replicas.writes);
+        let released = writes.release_led(now, |id| match self.replicas.partitions.get(id) {
+            Some(local) => local.replica().leader().is_some(),
+            None => !self.awaits(id),
+        });
+        self.replicas.writes = writes;
+        released
+    }
+
     /// Whether no request or message is under way.
     pub(in crate::shard) fn is_idle(&self) -> bool {
         self.reads.waiting() == 0 && self.replicas.are_idle()
@@ -184,10 +207,9 @@ impl OpenWal {
 pub(in crate::shard) fn split<'a>(
     state: &'a mut State,
     io: &'a mut dyn Io,
-    transport: &'a mut dyn Transport,
+    network: &'a mut Network,
     clock: Clock,
-    addresses: &'a AddressBook,
 ) -> Option<(&'a mut Replicas, Context<'a>)> {
-    let (replicas, _, cx) = state.open_mut()?.split(io, transport, clock, addresses);
+    let (replicas, _, cx) = state.open_mut()?.split(io, network, clock);
     Some((replicas, cx))
 }

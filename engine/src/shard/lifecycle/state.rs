@@ -54,6 +54,30 @@ impl State {
         self.open()?.replicas.partitions.get(PartitionId::CORE)
     }
 
+    /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
+    /// effect is that of a killed process, and waiting requests get *unknown*.
+    pub(in crate::shard) fn check_machines(&mut self) -> Result<(), Error> {
+        let open = self.open_mut().filter(|open| open.outbox.has_news());
+        open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
+    }
+
+    /// Wakes the callers whose answers are stored.
+    pub(in crate::shard) fn wake_answered(&mut self) {
+        if let Some(open) = self.open_mut() {
+            open.returning.wake();
+        }
+    }
+
+    /// Whether no request, no message and no operation of a failed WAL is under way.
+    pub(in crate::shard) fn drained(&self) -> bool {
+        !matches!(self, State::Draining(_)) && self.open().is_none_or(OpenWal::is_idle)
+    }
+
+    /// Bytes of the WAL's segments, including the prepared ones.
+    pub(in crate::shard) fn log_bytes(&self) -> u64 {
+        self.open().map_or(0, |open| open.wal.disk_bytes())
+    }
+
     /// Takes the open WAL, if there is one, and leaves `Closed`.
     pub(in crate::shard) fn take_open(&mut self) -> Option<OpenWal> {
         self.open()?;

@@ -155,7 +155,7 @@ impl CatalogFollower {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::CatalogStep::{Begin, Drop, Wake};
     use super::*;
     use tidelog_metadata::{Command, Core, LogSpec, Site};
@@ -164,7 +164,7 @@ mod tests {
     const OWN: (NodeId, Incarnation) = (NodeId(1), Incarnation(0));
 
     /// Returns the id of a log's only partition, and the catalogs before its creation, during its life, and after it.
-    fn history() -> (PartitionId, [Arc<Map>; 3]) {
+    pub(in crate::shard) fn history() -> (PartitionId, [Arc<Map>; 3]) {
         let (mut core, log) = (Core::bootstrap([vec![OWN.0]], 1), LogId(7));
         let mut create = Command::create_log(log, "orders", LogSpec::default());
         create.sites_mut().unwrap().insert(OWN.0, Site { is_up: true });

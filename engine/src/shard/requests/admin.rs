@@ -8,7 +8,7 @@ use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,
 };
-use crate::shard::{Shard, answer, status};
+use crate::shard::{Shard, status};
 use std::sync::Arc;
 use tidelog_io::Io;
 use tidelog_metadata::Command;
@@ -18,11 +18,11 @@ impl Shard {
     /// Handles a request that is neither an append to a partition nor a read.
     pub(in crate::shard) fn administer(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         if let Some(error) = self.refusals().by_core(&origin, &request) {
-            return answer(&mut *self.transport, origin, Err(error));
+            return self.network.answer(origin, Err(error));
         }
         if let Request::Read(Read::Routes { around }) = request {
             let routes = self.routes(around);
-            return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
+            return self.network.answer(origin, Ok(Reply::Routes(routes)));
         }
         let Some((origin, request)) = self.route_to_shard(origin, request) else { return };
         let response = match request {
@@ -41,7 +41,7 @@ impl Shard {
             }
             request => return self.administer_replica(io, origin, request),
         };
-        answer(&mut *self.transport, origin, response);
+        self.network.answer(origin, response);
     }
 
     /// Combines the answers of the other shards and this one into the answer of the whole node.
@@ -99,15 +99,15 @@ impl Shard {
             .of(partition, &request)
             .or_else(|| self.control_host().refused_members(partition, &request))
         {
-            return answer(&mut *self.transport, origin, Err(error));
+            return self.network.answer(origin, Err(error));
         }
         if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
             let response = self.control_host().admit(io, (*node, address, *replace));
             self.send_commands(io);
-            return answer(&mut *self.transport, origin, response);
+            return self.network.answer(origin, response);
         }
         let Some(open) = self.state.open_mut() else { return };
-        let (replicas, snapshots, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        let (replicas, snapshots, mut cx) = open.split(io, &mut self.network, self.clock);
         match request {
             Request::Admin(Admin::Snapshot { .. }) => snapshots.ask(&mut cx, partition, origin),
             Request::Read(Read::Export { end, part, .. }) => {
@@ -147,7 +147,7 @@ impl Shard {
                 None => self.refusals().holder(open, partition).map(RouteTarget::Replica),
             }
         };
-        let nodes = (self.options.node, &*self.node, &*self.addresses);
+        let nodes = (self.options.node, &*self.node, &*self.network.addresses);
         let routes = cache.page(self.clock.now, around, nodes, target);
         self.control.routes = cache;
         routes

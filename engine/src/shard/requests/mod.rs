@@ -9,14 +9,11 @@ pub(super) mod write_queue;
 use super::Shard;
 use super::replicas::Replicas;
 use crate::mailbox::origin::Origin;
-use crate::model::transport::Transport;
 use crate::replica::queued::QueuedRequest;
 use crate::request::{Read, Request, RequestError};
 use refusals::Refusals;
 use tidelog_io::Io;
-use tidelog_metadata::PartitionLifecycle;
-use tidelog_types::{Monotonic, PartitionId, ShardId};
-use write_queue::Lack;
+use tidelog_types::{PartitionId, ShardId};
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
@@ -27,8 +24,8 @@ impl Shard {
         Refusals {
             own: self.options.node,
             node: &self.node,
-            addresses: &self.addresses,
-            connected: &self.connected,
+            addresses: &self.network.addresses,
+            connected: &self.network.connected,
             state: &self.state,
             is_stopping: self.stop.refuses_work(),
         }
@@ -54,10 +51,13 @@ impl Shard {
         // A shard has no address before all shards listen, and without a network.
         let address = |shard: ShardId| {
             let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
-            self.addresses.get(&self.options.node).map(|base| base.with_port(*port))
+            self.network.addresses.get(&self.options.node).map(|base| base.with_port(*port))
         };
-        let refuse = |origin, error| answer(&mut *self.transport, origin, Err(error));
-        siblings.route(&self.options, self.clock.now, (origin, request), address, refuse)
+        let mut refused = None;
+        let refuse = |origin, error| refused = Some((origin, error));
+        let own = siblings.route(&self.options, self.clock.now, (origin, request), address, refuse);
+        refused.into_iter().for_each(|(origin, error)| self.network.answer(origin, Err(error)));
+        own
     }
 
     /// Collects a write, or dispatches any other request. [`Self::pass_writes`] must follow the last request.
@@ -102,11 +102,11 @@ impl Shard {
         let is_plain =
             refusal.is_none() && self.state.open().is_some_and(|open| !open.replicas.writes.has_holds());
         if !is_plain
-            && self.is_early(partition)
-            && let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut())
+            && self.refusals().is_early(partition)
+            && let Some(open) = self.state.open_mut()
         {
-            let refuse = |origin, error| answer(&mut *self.transport, origin, Err(error));
-            return open.replicas.writes.await_leader(queued, until, refuse);
+            let refuse = |origin, error| self.network.answer(origin, Err(error));
+            return open.replicas.writes.await_leader(queued, open.end_of_wait(self.clock.now), refuse);
         }
         self.serve(io, refusal, queued);
     }
@@ -114,72 +114,19 @@ impl Shard {
     #[inline(always)]
     fn serve(&mut self, io: &mut dyn Io, refusal: Option<RequestError>, queued: QueuedRequest) {
         match refusal {
-            Some(error) => answer(&mut *self.transport, queued.origin, Err(error)),
+            Some(error) => self.network.answer(queued.origin, Err(error)),
             None => self.with_replicas(io, |replicas, cx| replicas.give(cx, queued)),
         }
     }
 
-    // --- partitions that are not ready -------------------------------------------------------------------
-
-    /// Whether a request must wait for its partition.
-    #[cold]
-    fn is_early(&self, partition: PartitionId) -> bool {
-        let Some(open) = self.state.open() else { return false };
-        // No client knows of a partition before the core's leader does.
-        let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
-        let is_unheard_of = core.is_some_and(|core| {
-            core.map().is_bootstrapped() && core.map().fate(partition) == PartitionLifecycle::Unknown
-        });
-        open.replicas.writes.is_held(partition, Lack::Leader)
-            || open.awaits(partition) && !is_unheard_of && !self.stop.refuses_work()
-    }
-
-    /// The end of a wait that begins now. It leaves a client the time to try another node.
-    pub(super) fn end_of_wait(&self) -> Monotonic {
-        self.clock.now.after(self.options.election_timeout / 2)
-    }
-
-    /// Holds this turn's messages for partitions that may begin soon, and passes on the requests that need not wait longer.
+    /// Passes on the requests that need not wait longer for their partitions.
     #[inline]
     pub(super) fn poll_new_partitions(&mut self, io: &mut dyn Io) {
-        if self
-            .state
-            .open()
-            .is_some_and(|open| open.replicas.writes.has_holds() || !open.replicas.strays.is_empty())
+        if let Some(open) = self.state.open_mut()
+            && (open.replicas.writes.has_holds() || !open.replicas.strays.is_empty())
         {
-            self.release_early(io);
-        }
-    }
-
-    #[cold]
-    fn release_early(&mut self, io: &mut dyn Io) {
-        let (until, Some(open)) = (self.end_of_wait(), self.state.open_mut()) else { return };
-        for (from, message) in std::mem::take(&mut open.replicas.strays) {
-            if open.awaits(message.partition) {
-                open.replicas.early.hold(from, message, until);
-            }
-        }
-        let (now, replicas) = (self.clock.now, &mut open.replicas);
-        let mut writes = std::mem::take(&mut replicas.writes);
-        let released = writes.release_led(now, |id| match open.replicas.partitions.get(id) {
-            Some(local) => local.replica().leader().is_some(),
-            None => !open.awaits(id),
-        });
-        open.replicas.writes = writes;
-        for queued in released {
-            self.serve(io, self.refusals().of(queued.partition, &queued.request), queued);
-        }
-    }
-}
-
-/// Sends a response to the origin of a request.
-pub(super) fn answer(transport: &mut dyn Transport, origin: Origin, response: crate::request::Response) {
-    match origin {
-        Origin::Client(client) => transport.respond(client, response),
-        Origin::Node => {}
-        Origin::Local(asker) => {
-            if let Some(waker) = asker.answer(response) {
-                waker.wake();
+            for queued in open.release_early(self.clock.now) {
+                self.serve(io, self.refusals().of(queued.partition, &queued.request), queued);
             }
         }
     }

@@ -1,5 +1,6 @@
 //! [`Refusals`]: the reasons why a request does not reach a replica, and the node that its sender should ask instead.
 
+use super::write_queue::Lack;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
@@ -11,7 +12,7 @@ use crate::shard::DISK_FULL;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use crate::shard::lifecycle::state::State;
 use std::collections::BTreeSet;
-use tidelog_metadata::Command;
+use tidelog_metadata::{Command, PartitionLifecycle};
 use tidelog_types::{NodeId, PartitionId};
 
 /// The facts by which a shard refuses requests.
@@ -53,6 +54,19 @@ impl Refusals<'_> {
             return Some(self.refused_for_space(request, local.replica().leader()));
         }
         None
+    }
+
+    /// Whether a request must wait for its partition, instead of being served or refused.
+    #[cold]
+    pub(super) fn is_early(&self, partition: PartitionId) -> bool {
+        let Some(open) = self.state.open() else { return false };
+        // No client knows of a partition before the core's leader does.
+        let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
+        let is_unheard_of = core.is_some_and(|core| {
+            core.map().is_bootstrapped() && core.map().fate(partition) == PartitionLifecycle::Unknown
+        });
+        open.replicas.writes.is_held(partition, Lack::Leader)
+            || open.awaits(partition) && !is_unheard_of && !self.is_stopping
     }
 
     /// Returns the redirect for a partition that has no replica here. It names only a connected node, because any other

@@ -136,10 +136,6 @@ impl Meter {
         self.counted.pauses += 1;
     }
 
-    pub(in crate::shard) fn pauses(&self) -> u64 {
-        self.counted.pauses
-    }
-
     /// Returns all counters, and the gauges of the open WAL.
     #[inline]
     pub(in crate::shard) fn read(&self, open: Option<&OpenWal>) -> Metrics {

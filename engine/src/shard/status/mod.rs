@@ -4,24 +4,25 @@ pub(super) mod census;
 pub(super) mod meter;
 pub(super) mod monitor;
 
+use super::disk_watch::DiskWatch;
 use super::files::steady_clock::SteadyClock;
 use super::lifecycle::state::State;
+use super::network::Network;
 use super::requests::siblings::Siblings;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
-use crate::model::transport::{PeerShard, Queue, Transport};
+use crate::model::transport::Queue;
 use crate::model::view::NodeView;
 use crate::replica::{PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
     BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, Reply, Response, ScrubStatus,
     SlowStatus, SnapshotProgress, WaitStatus,
 };
-use crate::services::{ApplyThreads, DiskMonitor, Liveness, SpaceMonitor};
+use crate::services::{ApplyThreads, Liveness};
 use crate::snapshot::PIECES_WAITING_MAX;
 use census::{is_in_sync, wanted_voters};
 use monitor::Monitor;
-use std::collections::BTreeSet;
 use tidelog_consensus::{Peer, Replica, Role};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::{ScrubStats, Slow, SlowCause};
@@ -31,13 +32,11 @@ pub(crate) struct StatusView<'a> {
     pub(super) options: &'a Options,
     pub(super) node: &'a NodeView,
     pub(super) state: &'a State,
-    pub(super) connected: &'a BTreeSet<PeerShard>,
+    pub(super) network: &'a Network,
     pub(super) steady: &'a SteadyClock,
-    pub(super) disk: &'a DiskMonitor,
-    pub(super) space: &'a SpaceMonitor,
+    pub(super) disk: &'a DiskWatch,
     pub(super) monitor: &'a Monitor,
     pub(super) control: &'a ControlPlane,
-    pub(super) transport: &'a dyn Transport,
     pub(super) threads: &'a ApplyThreads,
     pub(super) siblings: Option<&'a Siblings>,
     pub(super) inbox_requests: usize,
@@ -48,7 +47,7 @@ pub(crate) struct StatusView<'a> {
 impl<'a> StatusView<'a> {
     /// The nodes with at least one connected shard.
     fn connected_nodes(&self) -> Vec<NodeId> {
-        let mut nodes: Vec<NodeId> = self.connected.iter().map(|peer| peer.node).collect();
+        let mut nodes: Vec<NodeId> = self.network.connected.iter().map(|peer| peer.node).collect();
         nodes.dedup();
         nodes
     }
@@ -167,14 +166,14 @@ impl<'a> StatusView<'a> {
             next_partition,
             wall_ms: self.steady.wall().get(),
             time_step_ms: self.steady.step_ms(),
-            stalled_ms: self.disk.stalled_ms(),
+            stalled_ms: self.disk.health.stalled_ms(),
             drained: self.control.balancer.is_drained(),
-            ranks_behind_ms: self.disk.behind_ms(),
-            stalls: self.disk.stalls(),
+            ranks_behind_ms: self.disk.health.behind_ms(),
+            stalls: self.disk.health.stalls(),
             waiting_bytes: self.state.open().map_or(0, |open| open.replicas.waiting_bytes() as u64),
-            disk_free_bytes: self.space.reported().map(|space| space.free_bytes),
+            disk_free_bytes: self.disk.space.reported().map(|space| space.free_bytes),
             disk_needed_bytes: SpaceRequirement::of(self.options).bytes(),
-            disk_log_bytes: self.log_bytes(),
+            disk_log_bytes: self.state.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
             slow_batches: self
                 .state
@@ -203,20 +202,16 @@ impl<'a> StatusView<'a> {
         status
     }
 
-    /// Bytes of the WAL's segments, including the prepared ones.
-    pub(super) fn log_bytes(&self) -> u64 {
-        self.state.open().map_or(0, |open| open.wal.disk_bytes())
-    }
-
     /// Returns a description of the lack of space, if there is one.
     pub(crate) fn space_trouble(&self) -> Option<String> {
         if let Some(why) = self.state.lacks_space() {
             return Some(format!("the WAL is not open for lack of disk space: {why}"));
         }
         let lacks = self
+            .disk
             .space
             .reported()
-            .and_then(|space| SpaceRequirement::of(self.options).lacks(space, self.log_bytes()));
+            .and_then(|space| SpaceRequirement::of(self.options).lacks(space, self.state.log_bytes()));
         let full = self.state.open().is_some_and(|open| open.wal.is_full());
         match (full, lacks) {
             (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),
@@ -229,7 +224,7 @@ impl<'a> StatusView<'a> {
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
         waits.extend(self.node.map.iter().flat_map(|map| self.control.controller.waits(self.clock.now, map)));
-        let full = self.state.lacks_space_since().or(self.space.full_since());
+        let full = self.state.lacks_space_since().or(self.disk.space.full_since());
         let full =
             full.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled = Some(status.stalled_ms).filter(|ms| *ms > 0);
@@ -292,7 +287,7 @@ impl<'a> StatusView<'a> {
     /// The queues of the shard as a whole, and those of its transport.
     fn own_queues(&self) -> Vec<Queue> {
         let options = self.options;
-        let mut queues = self.transport.queues();
+        let mut queues = self.network.transport.queues();
         queues.push(Queue::new("inbox_requests", self.inbox_requests, options.inbox_max));
         queues.extend(self.siblings.map(Siblings::queue));
         if let Some(open) = self.state.open() {
@@ -488,13 +483,11 @@ mod tests {
             options: &options,
             node: &NodeView::default(),
             state: &state,
-            connected: &BTreeSet::new(),
             steady: &SteadyClock::new(&options, clock),
-            disk: &DiskMonitor::new(options.stall_timeout, options.election_timeout, started),
-            space: &SpaceMonitor::default(),
+            disk: &DiskWatch::new(&options, started),
             monitor: &Monitor::new(&options, &Default::default()),
             control: &ControlPlane::new(&options),
-            transport: &crate::model::transport::NoTransport,
+            network: &Network::new(&options, Box::new(crate::model::transport::NoTransport)),
             threads: &ApplyThreads::new(None, Default::default()),
             siblings: None,
             inbox_requests: 3,

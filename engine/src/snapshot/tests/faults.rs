@@ -110,8 +110,11 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             // A WAL that found no space takes no entries for a moment.
             let is_full = logs_own && fault == DiskFault::NoSpace;
             life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
-            failed += life.node.shard().failures();
-            assert!(logs_own || life.node.shard().failures() == 0, "{what}: the WAL has not failed");
+            failed += life.node.shard().disk.health.failures();
+            assert!(
+                logs_own || life.node.shard().disk.health.failures() == 0,
+                "{what}: the WAL has not failed"
+            );
             append_all(&mut life, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
@@ -164,7 +167,7 @@ fn a_disk_without_room_for_a_snapshot() {
         }
         assert_eq!(snapshots(&world), before, "what did not fit is removed");
     }
-    assert_eq!(life.node.shard().failures(), 0);
+    assert_eq!(life.node.shard().disk.health.failures(), 0);
     world.set_capacity(1, None);
     life.run_for(Duration::from_secs(6)).unwrap();
     life.trim_all();
@@ -197,11 +200,15 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
                 | RequestError::Unavailable { .. }
                 | RequestError::NotLeader { hint: None, .. },
             ) => {
-                assert_eq!(life.node.shard().failures(), counted, "only a WAL that fails refuses");
+                assert_eq!(
+                    life.node.shard().disk.health.failures(),
+                    counted,
+                    "only a WAL that fails refuses"
+                );
             }
             Err(RequestError::Busy { reason: BusyReason::DiskFull, .. }) => {
                 assert_eq!(
-                    (life.node.shard().failures(), counted),
+                    (life.node.shard().disk.health.failures(), counted),
                     (0, 0),
                     "only a WAL that found no space refuses for that"
                 );
@@ -244,8 +251,8 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
             while !life.node.shard().is_settled() {
                 life.turn().unwrap();
             }
-            assert!(life.node.shard().failures() <= 1, "{what}");
-            assert!(taken || life.node.shard().failures() == counted, "{what}");
+            assert!(life.node.shard().disk.health.failures() <= 1, "{what}");
+            assert!(taken || life.node.shard().disk.health.failures() == counted, "{what}");
             let name = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
             assert!(snapshots(&world).contains(&name), "{what}: what is marked is there");
             if !taken {
@@ -317,7 +324,7 @@ fn a_snapshot_is_due_by_time() {
     world.set_capacity(1, None);
     life.run_for(Duration::from_secs(6)).unwrap();
     assert_eq!(life.covered(), acked[11]);
-    assert_eq!(life.node.shard().failures(), 0);
+    assert_eq!(life.node.shard().disk.health.failures(), 0);
     world.crash(1);
     drop(life);
     let life = opened(&world, keep);
@@ -341,7 +348,7 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
         let first = append(&life, b"fails");
         life.turn().unwrap();
         let second = append(&life, b"beside it");
-        while life.node.shard().failures() == 0 {
+        while life.node.shard().disk.health.failures() == 0 {
             life.turn().unwrap();
         }
         world.hang_disk(1, Duration::from_secs(30));

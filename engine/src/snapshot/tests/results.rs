@@ -28,7 +28,7 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         while world.step_until(end).is_some() {}
         life.wait = Wait::No;
         life.turn().unwrap();
-        if life.node.shard().failures() == 0 {
+        if life.node.shard().disk.health.failures() == 0 {
             continue; // there were fewer writes
         }
         let applied = life.machine.0.lock().unwrap().entries.len();
