@@ -178,14 +178,14 @@ fn transport(config: &Config, security: Security) -> MakeTransport {
     let channel_timeout = config.replication.channel_timeout;
     let own = config.clone();
     Box::new(move |options| {
-        let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        let net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
         let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
         Ok(Box::new(NetTransport::new(NetOptions {
             listen,
             security: security.clone(),
             seeds: options.seeds.clone(),
             channel_timeout,
-            election_timeout: options.election_timeout,
+            election_timeout: options.replication.election_timeout,
             limits: limits.clone().of_shard(options.shards),
             ..net
         })))

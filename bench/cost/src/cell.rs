@@ -104,7 +104,9 @@ impl Cell {
 /// The settings of a node that the benchmark turns itself. Buffers return to their pool only when the cache
 /// is full, so the cache is small enough for the warm-up to fill it.
 pub(crate) fn options(config: &Config) -> Options {
-    Options { cache_bytes_max: 1 << 20, ..Options::from(config) }
+    let mut options = Options::from(config);
+    options.wal.cache = 1 << 20;
+    options
 }
 
 impl fmt::Display for Cell {

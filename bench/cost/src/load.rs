@@ -66,7 +66,7 @@ pub(crate) struct Embedded<I> {
 impl<I: Io> Embedded<I> {
     /// Opens the node, and waits until it leads.
     pub(crate) fn open(cell: Cell, mut io: I, options: Options) -> Embedded<I> {
-        let (handing, commands) = commands(options.inbox_max, io.waker());
+        let (handing, commands) = commands(options.limits.inbox, io.waker());
         let mut node = Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines())
             .expect("the node opens in an empty directory");
         let handles = handing.handles();

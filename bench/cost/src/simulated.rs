@@ -89,8 +89,11 @@ impl Cluster {
         let open = |options: Options| {
             let mut io = Uncounted(world.node(options.node.0));
             world.wake(options.node.0);
-            let net =
-                NetTransport::new(NetOptions::new(options.node, options.nodes.clone(), options.heartbeat));
+            let net = NetTransport::new(NetOptions::new(
+                options.node,
+                options.nodes.clone(),
+                options.replication.heartbeat,
+            ));
             let node = Node::open(&mut io, options, Box::new(net), Commands::none(), no_machines());
             (node.expect("the node opens in an empty directory"), io)
         };

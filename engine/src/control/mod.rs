@@ -73,7 +73,7 @@ impl ControlPlane {
     pub(crate) fn new(options: &Options) -> ControlPlane {
         ControlPlane {
             controller: Controller::new(options.node, options.is_here(PartitionId::CORE)),
-            balancer: LeaderBalancer::new(options.node, options.balance_after),
+            balancer: LeaderBalancer::new(options.node, options.replication.balance_after),
             admission: Admission::default(),
             directories: PeerDirectories::default(),
             level_raise: LevelRaise::default(),

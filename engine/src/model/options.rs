@@ -1,6 +1,9 @@
-//! The settings of a shard, derived from the configuration, in the units that the shard works with.
+//! The settings of a shard: whole sections of the configuration, and the values that are derived from it.
 
-use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
+use crate::config::{
+    AdminSection, Config, LimitsSection, PlaceCheck, ReplicationSection, SHARDS_MAX, ScrubSection, Switch,
+    WalSection,
+};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::keep::RetentionOptions;
@@ -45,79 +48,33 @@ pub struct Options {
     /// Partitions of the log `default` at the bootstrap.
     pub partitions: u64,
     /// Replicas of each of these partitions.
-    pub replication: usize,
+    pub replicas: usize,
     /// The age at which their records are removed.
     pub retention_age: Option<Duration>,
     /// The bytes that each of them keeps.
     pub retention_bytes: Option<u64>,
-    /// Size of a WAL segment.
-    pub segment_bytes: u64,
-    /// Whether the first segments of a new WAL are short.
+    /// `[wal]`. [`Self::of_shard`] divides the cache.
+    pub wal: WalSection,
+    /// `[replication]`.
+    pub replication: ReplicationSection,
+    /// `[limits]`. [`Self::of_shard`] divides `peer_bytes`.
+    pub limits: LimitsSection,
+    /// `[scrub]`.
+    pub scrub: ScrubSection,
+    /// `[admin]`.
+    pub admin: AdminSection,
+    /// Whether the first segments of a new WAL are short: `wal.start_small`, if the segments are large enough.
     pub starts_small: bool,
-    /// The mean bytes of a batch from which new segments are only allocated, instead of being filled with zeros.
-    pub allocate_from: u64,
-    /// Largest batch.
-    pub batch_bytes_max: usize,
-    /// The longest time for which a batch waits for writers that were just answered.
-    pub batch_delay: Duration,
-    /// The size from which a batch does not wait.
-    pub batch_bytes_target: usize,
-    /// Batches in flight per WAL.
-    pub batches_in_flight_max: usize,
-    /// Prepared segments kept ready.
-    pub spares: usize,
-    /// The minimum bytes of WAL between two checkpoints.
-    pub checkpoint_every: u64,
-    /// The target size of a WAL in bytes, as far as its live entries allow.
-    pub log_bytes_target: u64,
-    /// Bytes that scrubbing reads per second. 0 disables scrubbing.
-    pub scrub_rate: u64,
-    /// The minimum time between the starts of two scrub passes over the WAL.
-    pub scrub_every: Duration,
-    /// The time from which a durable write counts as slow.
-    pub slow_write: Duration,
-    /// The bytes of one partition from which a cursor counts as behind.
-    pub cursor_bytes: u64,
     /// The keys that the status shows, with their values.
     pub settings: Arc<BTreeMap<String, String>>,
-    /// Idle time after which the WAL writes a sync marker.
-    pub marker_after: Duration,
-    /// Bytes of recent entries kept in memory.
-    pub cache_bytes_max: usize,
-    /// Heartbeat interval.
-    pub heartbeat: Duration,
-    /// Shortest election time-out.
-    pub election_timeout: Duration,
-    /// The age of the oldest write at which a disk counts as stalled.
-    pub stall_timeout: Duration,
-    /// Time without a change of leader after which leaderships are balanced over the nodes. Zero disables this.
-    pub balance_after: Duration,
     /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
     pub lease_drift_ppm: Option<u32>,
-    /// The largest difference of the wall clock that the node's time adopts without an operator.
-    pub time_step_max: Duration,
-    /// Append messages in flight to a peer.
-    pub in_flight_messages_max: usize,
-    /// Bytes of entries in flight to a peer.
-    pub in_flight_bytes_max: u64,
-    /// Bytes per second read from disk for lagging peers while the WAL is busy. 0 means no limit.
-    pub catch_up_rate: u64,
-    /// Entries of a partition proposed and not committed.
-    pub uncommitted_entries_max: u64,
-    /// Bytes of a partition's entries proposed and not committed.
-    pub uncommitted_bytes_max: u64,
-    /// Bytes of records of peers that wait for room in the WAL.
-    pub peer_bytes_max: usize,
-    /// A session expires when it was not used for this long, by replicated time.
-    pub session_expiry: Duration,
     /// The number of resources of a partition whose fencing tokens are remembered. Beyond that, tokens that the
     /// consistent core has granted are forgotten, because the core knows them.
     pub fences_kept: usize,
     /// The longest delay of a state machine's call on a node without threads. Simulations set it.
     #[cfg(feature = "testing")]
     pub call_delay_max: Duration,
-    /// Commands of this process waiting for the shard.
-    pub inbox_max: usize,
     /// The highest [feature level](crate::internal::feature_level) that the node supports: that of this program.
     /// Tests of clusters with programs of several versions set a higher one.
     pub feature_level: u32,
@@ -139,13 +96,9 @@ impl Options {
     /// Returns the settings of one of `shards` shards, with its share of the node's memory.
     pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
         let share = |bytes: usize| Options::share(shards, bytes, SHARE_MIN.min(bytes));
-        Options {
-            shard,
-            shards,
-            cache_bytes_max: share(self.cache_bytes_max),
-            peer_bytes_max: share(self.peer_bytes_max),
-            ..self.clone()
-        }
+        let mut own = Options { shard, shards, ..self.clone() };
+        (own.wal.cache, own.limits.peer_bytes) = (share(self.wal.cache), share(self.limits.peer_bytes));
+        own
     }
 
     /// The shape with which the log `default` is created, if this node is the core's first leader.
@@ -153,7 +106,7 @@ impl Options {
         let ms = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1);
         LogSpec {
             partitions: u32::try_from(self.partitions).unwrap_or(u32::MAX),
-            replicas: u32::try_from(self.replication).ok(),
+            replicas: u32::try_from(self.replicas).ok(),
             settings: LogSettings {
                 retention_age_ms: self.retention_age.map(ms).and_then(NonZeroU64::new),
                 retention_bytes: self.retention_bytes.and_then(NonZeroU64::new),
@@ -251,44 +204,21 @@ impl From<&Config> for Options {
             zone: config.node.zone.clone(),
             joins: config.joins,
             partitions: config.cluster.partitions,
-            replication: config.cluster.replication,
+            replicas: config.cluster.replication,
             retention_age: some(retention.age),
             retention_bytes: (retention.bytes > 0).then_some(retention.bytes),
-            segment_bytes: wal.segment_size,
+            wal: config.wal.clone(),
+            replication: config.replication.clone(),
+            limits: config.limits.clone(),
+            scrub: config.scrub.clone(),
+            admin: config.admin.clone(),
             starts_small: wal.start_small == Switch::On
                 && wal.segment_size >= 4 * tidelog_wal::Options::small_bytes(wal.batch_max),
-            allocate_from: wal.allocate_from,
-            batch_bytes_max: wal.batch_max,
-            batch_delay: wal.batch_delay,
-            batch_bytes_target: wal.batch_target,
-            batches_in_flight_max: wal.in_flight,
-            spares: wal.spare_segments,
-            checkpoint_every: wal.checkpoint_every,
-            log_bytes_target: wal.budget,
-            scrub_rate: config.scrub.rate,
-            scrub_every: config.scrub.every,
-            slow_write: config.admin.slow_write,
-            cursor_bytes: config.admin.cursor_bytes,
             settings: Arc::new(
                 shown.filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?))).collect(),
             ),
-            marker_after: wal.marker_after,
-            cache_bytes_max: wal.cache,
-            heartbeat: replication.heartbeat,
-            election_timeout: replication.election_timeout,
-            stall_timeout: replication.stall_timeout,
-            balance_after: replication.balance_after,
             lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
-            time_step_max: replication.time_step,
-            in_flight_messages_max: replication.in_flight_messages,
-            in_flight_bytes_max: replication.in_flight_bytes,
-            catch_up_rate: replication.catch_up_rate,
-            uncommitted_entries_max: replication.uncommitted_entries,
-            uncommitted_bytes_max: replication.uncommitted_bytes,
-            peer_bytes_max: config.limits.peer_bytes,
-            session_expiry: config.limits.session_expiry,
             fences_kept: FENCES_MAX / 4 * 3,
-            inbox_max: config.limits.inbox,
             feature_level: crate::model::feature_level::SPOKEN
                 + u32::from(Options::HAS_TEST_HOOKS && config.as_later_version),
             #[cfg(feature = "testing")]

@@ -32,9 +32,9 @@ impl SpaceRequirement {
 
     /// Returns the need of one shard with these settings.
     pub fn of(options: &Options) -> SpaceRequirement {
-        let least_bytes = tidelog_wal::Options::least_bytes(options.segment_bytes);
+        let least_bytes = tidelog_wal::Options::least_bytes(options.wal.segment_size);
         let kept_bytes = options.retention_bytes.map(|bytes| bytes.saturating_mul(held(options)));
-        SpaceRequirement { least_bytes, kept_bytes, segment_bytes: options.segment_bytes }
+        SpaceRequirement { least_bytes, kept_bytes, segment_bytes: options.wal.segment_size }
     }
 
     /// Returns the bytes needed in operation: the prepared segments, the retained bytes plus a quarter, and one segment
@@ -78,8 +78,8 @@ impl SpaceRequirement {
 
 /// Returns this shard's even share of the replicas of the log `default`.
 fn held(options: &Options) -> u64 {
-    let shards = options.nodes.len().max(options.replication) as u64 * u64::from(options.shards.max(1));
-    (options.partitions * options.replication as u64).div_ceil(shards)
+    let shards = options.nodes.len().max(options.replicas) as u64 * u64::from(options.shards.max(1));
+    (options.partitions * options.replicas as u64).div_ceil(shards)
 }
 
 /// Formats a byte count for a message, rounded down to a whole unit.

@@ -52,7 +52,7 @@ impl NodeView {
             payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
             feature_level: options.feature_level,
             feature_level_used: identity.feature_level,
-            heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
+            heartbeat_ms: u32::try_from(options.replication.heartbeat.as_millis()).unwrap_or(u32::MAX),
             excluded: identity.excluded.is_some(),
             joined: identity.joined,
             openings: identity.openings.clone(),

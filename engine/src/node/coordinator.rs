@@ -393,7 +393,7 @@ impl Coordinator {
             // One connected peer is enough, whatever the others' refusals are. The node also serves its log if its
             // peers are merely down.
             let heard = shard.network.is_connected() || self.record.is_alone();
-            let early = || shard.clock().now.since(self.opened) < self.options.election_timeout;
+            let early = || shard.clock().now.since(self.opened) < self.options.replication.election_timeout;
             if let Some((_, trouble)) = self.troubles.first_key_value() {
                 return Some(trouble.clone());
             }
@@ -412,7 +412,7 @@ impl Coordinator {
             let address = self.advertised().filter(|address| !address.is_wildcard());
             let at = address.map_or(String::new(), |address| format!(" --address {address}"));
             let others = if self.refusals.is_empty() { String::new() } else { format!(". {}", refused()) };
-            let is_late = shard.clock().now.since(self.opened) >= self.options.election_timeout;
+            let is_late = shard.clock().now.since(self.opened) >= self.options.replication.election_timeout;
             if is_late && self.book.peers().next().is_none() && !self.options.seeds.is_empty() {
                 let seeds: Vec<String> = self.options.seeds.iter().map(Address::to_string).collect();
                 return Some(format!("no node of a cluster answers at {}", seeds.join(", ")));

@@ -60,7 +60,7 @@ impl Assembly {
     /// Creates the inbox of a shard that has begun. The last one connects the shards, and wakes them.
     pub(super) fn arrive(&self, options: &Options, waker: Waker) -> Commands {
         self.life_cycle.enlist(waker.clone());
-        let (inbox, mut commands) = inbox(options.inbox_max, waker, Arc::clone(&self.life_cycle));
+        let (inbox, mut commands) = inbox(options.limits.inbox, waker, Arc::clone(&self.life_cycle));
         (commands.has_threads, commands.shared_view) = (true, self.shared_view.clone());
         let mut reports = self.reports();
         reports.inboxes.insert(options.shard, inbox);

@@ -53,7 +53,7 @@ pub(crate) struct Leases {
 impl Leases {
     /// Returns the lease settings, or `None` if lease reads are not allowed.
     pub(crate) fn of(options: &Options) -> Option<Leases> {
-        options.lease_drift_ppm.map(|drift_ppm| Leases::new(options.election_timeout, drift_ppm))
+        options.lease_drift_ppm.map(|drift_ppm| Leases::new(options.replication.election_timeout, drift_ppm))
     }
 
     /// Replicas promise only what they do anyway while they see no sign that their leader has ended.

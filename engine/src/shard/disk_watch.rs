@@ -24,7 +24,8 @@ pub(crate) struct DiskWatch {
 
 impl DiskWatch {
     pub(super) fn new(options: &Options, now: Monotonic) -> DiskWatch {
-        let health = DiskMonitor::new(options.stall_timeout, options.election_timeout, now);
+        let health =
+            DiskMonitor::new(options.replication.stall_timeout, options.replication.election_timeout, now);
         DiskWatch { options: options.clone(), health, space: SpaceMonitor::default() }
     }
 
@@ -72,7 +73,7 @@ impl DiskWatch {
         if let Some(OpenWal { wal, .. }) = state.open()
             && let Some(free_bytes) = wal.free_bytes()
             && let Some(event) =
-                self.space.observe(free_bytes, wal.needed_bytes(), self.options.segment_bytes)
+                self.space.observe(free_bytes, wal.needed_bytes(), self.options.wal.segment_size)
         {
             events.publish(event);
         }
@@ -84,7 +85,7 @@ impl DiskWatch {
         self.space.end_query();
         let Ok(Output::Space(space)) = completion.result else { return };
         // An opening needs one segment.
-        if space.free_bytes > self.options.segment_bytes {
+        if space.free_bytes > self.options.wal.segment_size {
             state.found_space();
         }
         if let Some(open) = state.open_mut() {
@@ -119,7 +120,8 @@ mod tests {
         let (world, mut io, options) = site();
         let (mut disk, mut state) = (DiskWatch::new(&options, io.clock().now), State::Unopened);
         disk.wait_for_space(io.clock().now, &mut state, "full".into());
-        for (capacity, opens) in [(options.segment_bytes / 2, false), (options.segment_bytes * 2, true)] {
+        for (capacity, opens) in [(options.wal.segment_size / 2, false), (options.wal.segment_size * 2, true)]
+        {
             world.set_capacity(1, Some(capacity));
             for _ in 0..3 {
                 let now = io.clock().now;

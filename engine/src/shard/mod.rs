@@ -332,7 +332,7 @@ impl Shard {
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
     /// closed.
     pub fn stop(&mut self) {
-        self.stop.begin(self.clock.now, self.options.election_timeout);
+        self.stop.begin(self.clock.now, self.options.replication.election_timeout);
     }
 
     /// Drops the state machines after the last turn, and waits for their calls through `io`.
@@ -488,7 +488,7 @@ impl Shard {
             let open = split(&mut self.state, io, &mut self.network, self.clock);
             let transfer =
                 open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
-            self.stop.advance(self.clock.now, self.options.heartbeat, transfer);
+            self.stop.advance(self.clock.now, self.options.replication.heartbeat, transfer);
         }
         let mut host = self.control_host();
         host.balance_leaders(io);
@@ -605,7 +605,7 @@ impl Shard {
     fn notice_pause(&mut self) {
         let late = self.clock.now.since(self.wanted);
         self.meter.turn_begins(late);
-        if late > self.options.election_timeout / 2 {
+        if late > self.options.replication.election_timeout / 2 {
             self.meter.paused();
             if !self.monitor.has(SymptomKind::NodeSlow) {
                 tracing::warn!(
@@ -636,7 +636,7 @@ impl Shard {
                     self.meter.wal_read(bytes);
                 }
                 open.wal.complete(io, completion, &mut self.wal_events);
-                self.meter.wal_completed(open, self.options.slow_write);
+                self.meter.wal_completed(open, self.options.admin.slow_write);
                 self.handle_wal_events(io);
             }
             (IoClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),
@@ -692,7 +692,7 @@ impl Shard {
                             &mut open.liveness,
                             self.clock,
                             peer,
-                            self.options.election_timeout,
+                            self.options.replication.election_timeout,
                         );
                     }
                 }
@@ -710,7 +710,7 @@ impl Shard {
                 }
                 Event::Ended(peer) => {
                     if let Some(open) = self.state.open_mut() {
-                        open.replicas.peer_ended(self.clock, peer, self.options.election_timeout);
+                        open.replicas.peer_ended(self.clock, peer, self.options.replication.election_timeout);
                     }
                 }
                 Event::Refused { node, reason, verdict } => {

@@ -48,7 +48,8 @@ fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
 #[test]
 fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     let world = World::new(1);
-    let in_memory = Options { cache_bytes_max: 64 * MIB, ..options(keep()) };
+    let mut in_memory = options(keep());
+    in_memory.wal.cache = 64 * MIB;
     let mut life = Process::open_with(&world, in_memory, false).unwrap().unwrap();
     for _ in 0..3 {
         life.append(&vec![7; MIB]).unwrap();
@@ -134,13 +135,10 @@ fn a_write_that_fails_during_a_wait_ends_the_wal_at_once() {
 fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     const PAYLOAD: usize = 1024;
     let world = World::new(1);
-    let options = Options {
-        cache_bytes_max: MIB,
-        checkpoint_every: 16 << 20,
-        marker_after: Duration::from_millis(50),
-        retention_bytes: Some(32 << 20),
-        ..options(keep())
-    };
+    let mut options = Options { retention_bytes: Some(32 << 20), ..options(keep()) };
+    options.wal.cache = MIB;
+    options.wal.checkpoint_every = 16 << 20;
+    options.wal.marker_after = Duration::from_millis(50);
     let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
     let payload = Bytes::from(vec![7; PAYLOAD]);
     let request = append_of(payload);

@@ -87,8 +87,9 @@ impl StateMachine for Machine {
 
 pub(crate) fn options(keep: RetentionOptions) -> Options {
     // No scrubbing and no early roll, because tests count the WAL's operations and expect a fault at one of them to hit a write.
-    let options = Options { scrub_rate: 0, starts_small: false, ..Options::from(&Config::single(DIR)) };
-    Options { segment_bytes: 8192 + (10 << 20), keep, ..options }
+    let mut options = Options { starts_small: false, keep, ..Options::from(&Config::single(DIR)) };
+    (options.scrub.rate, options.wal.segment_size) = (0, 8192 + (10 << 20));
+    options
 }
 
 pub(crate) fn keep() -> RetentionOptions {

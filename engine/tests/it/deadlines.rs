@@ -3,7 +3,6 @@
 use crate::turned::{NODE, Turned, options};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog::internal::Options;
 use tidelog::{Error, Level, Outcome, Start};
 use tidelog_sim::World;
 
@@ -27,7 +26,9 @@ fn an_append_whose_time_is_up_is_unknown_and_may_be_in_the_log() {
 #[test]
 fn a_read_whose_time_is_up_had_no_effect_and_costs_the_disk_nothing() {
     // Entries are not kept in memory.
-    let mut node = Turned::open(World::new(2), Options { cache_bytes_max: 0, ..options() });
+    let mut uncached = options();
+    uncached.wal.cache = 0;
+    let mut node = Turned::open(World::new(2), uncached);
     let log = node.log();
     let at = node.run(log.append("a")).unwrap();
     let reads = |node: &Turned| node.node().shard().wal().unwrap().stats().reads;

@@ -15,7 +15,7 @@ fn next_of_disk(node: &mut Turned, events: &mut Events) -> Event {
 #[test]
 fn a_disk_that_hangs_is_told_with_how_long_and_so_is_its_return() {
     let mut node = Turned::open(World::new(1), options());
-    let (timeout, mut events) = (options().stall_timeout, node.handles.events(8));
+    let (timeout, mut events) = (options().replication.stall_timeout, node.handles.events(8));
     node.world.hang_disk(NODE, 3 * SECOND);
     let pending = node.log().append("waits");
     let Event::DiskStalled { oldest } = next_of_disk(&mut node, &mut events) else { panic!("not a stall") };

@@ -39,7 +39,8 @@ impl Node {
     fn start(set: impl FnOnce(&mut Config)) -> Node {
         let mut config = Config::single("/data/n");
         set(&mut config);
-        let options = Options { segment_bytes: SEGMENT, scrub_rate: 0, ..Options::from(&config) };
+        let mut options = Options::from(&config);
+        (options.wal.segment_size, options.scrub.rate) = (SEGMENT, 0);
         let turned = Turned::open_with(
             World::new(1),
             options,

@@ -24,7 +24,9 @@ struct Node {
 }
 
 fn uncached() -> Options {
-    Options { cache_bytes_max: 0, ..options() }
+    let mut options = options();
+    options.wal.cache = 0;
+    options
 }
 
 impl Node {

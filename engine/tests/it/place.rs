@@ -14,7 +14,9 @@ const NODE: u64 = 1;
 const DIR: &str = "/data/n";
 
 fn options() -> Options {
-    Options { segment_bytes: 8192 + (10 << 20), scrub_rate: 0, ..Options::from(&Config::single(DIR)) }
+    let mut options = Options::from(&Config::single(DIR));
+    (options.wal.segment_size, options.scrub.rate) = (8192 + (10 << 20), 0);
+    options
 }
 
 /// Opens the node and crashes it. Returns the message if the opening was refused.

@@ -115,9 +115,9 @@ pub fn client_connection(data: &[u8]) {
     config.apply_profile("tiny").expect("a profile");
     config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![world.address(1, PORT)])];
     // Each input starts a node, so its segments are small.
-    let options =
-        Options { shards: 1, segment_bytes: 160 << 10, batch_bytes_max: 64 << 10, ..Options::from(&config) };
-    let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+    let mut options = Options { shards: 1, ..Options::from(&config) };
+    (options.wal.segment_size, options.wal.batch_max) = (160 << 10, 64 << 10);
+    let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
     let (data_dir, dials, is_required, admins, vouch_for) = Default::default();
     net.security.tls =
         Some(Tls { layers: PARTIES[0].0.clone(), data_dir, dials, is_required, admins, vouch_for });

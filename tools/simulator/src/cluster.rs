@@ -263,7 +263,7 @@ impl Cluster {
         let (world, limits) = (self.world.clone(), self.profile.net_limits());
         let net = |options: &Options| NetOptions {
             limits: limits.clone(),
-            election_timeout: options.election_timeout,
+            election_timeout: options.replication.election_timeout,
             listen: world.address(id, PORT + options.shard.get() as u16).into(),
             seeds: options.seeds.clone(),
             security: if self.profile.certificates {
@@ -271,7 +271,7 @@ impl Cluster {
             } else {
                 Default::default()
             },
-            ..NetOptions::new(options.node, options.nodes.clone(), options.heartbeat)
+            ..NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat)
         };
         node.sent.borrow_mut().clear();
         node.journal.restart();
@@ -314,7 +314,7 @@ impl Cluster {
         let several = node.shards > 1;
         let mut ends = Vec::new();
         if self.profile.embedded || several {
-            let end = |_| tidelog::internal::engine::commands(options.inbox_max, io.waker());
+            let end = |_| tidelog::internal::engine::commands(options.limits.inbox, io.waker());
             ends.extend((0..node.shards).map(end));
         }
         if several {
@@ -367,7 +367,7 @@ impl Cluster {
     /// Starts a second process of the node on another machine, whose disk is a copy. Returns how it ended, if it did.
     pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<End> {
         let options = self.profile.options(id, &self.world);
-        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
         net.listen = self.world.address(machine, net.listen.port()).into();
         let mut io = self.world.node(machine);
         let none = tidelog::no_machines();

@@ -5,6 +5,7 @@ use crate::machine::States;
 use crate::program::Programs;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tidelog::config::Config;
 use tidelog::internal::keep::RetentionOptions;
 use tidelog::internal::{DataDir, Options};
 
@@ -572,6 +573,37 @@ impl Profile {
         if self.joined_node == Some(node) || self.later_nodes.contains(&node) {
             nodes.push((NodeId(node), world.address(node, PORT)));
         }
+        let Config { mut wal, mut replication, mut limits, mut scrub, mut admin, .. } =
+            Config::single("/data/node");
+        wal.segment_size = self.segment_bytes();
+        wal.allocate_from = self.tuning.allocate_from;
+        wal.batch_max = self.batch_bytes_max();
+        wal.batch_delay = self.tuning.batch_delay;
+        wal.batch_target = self.tuning.batch_bytes_target;
+        wal.in_flight = self.batches_in_flight;
+        wal.checkpoint_every = CHECKPOINT_EVERY;
+        wal.budget = self.log_bytes_target;
+        wal.spare_segments = self.spares;
+        wal.marker_after = Duration::from_millis(5);
+        wal.cache = self.cache_bytes;
+        replication.catch_up_rate = self.catch_up_rate;
+        replication.heartbeat = self.heartbeat;
+        replication.election_timeout = self.election_timeout_of(node);
+        replication.stall_timeout = self.election_timeout_of(node) * 2;
+        // Short enough to trigger within the brief periods without faults.
+        replication.balance_after = if self.transfers { self.election_timeout * 2 } else { Duration::ZERO };
+        replication.time_step = TIME_STEP_MAX;
+        replication.in_flight_messages = 16;
+        replication.in_flight_bytes = self.in_flight_bytes;
+        replication.uncommitted_entries = self.uncommitted_entries;
+        replication.uncommitted_bytes = 8 << 20;
+        limits.peer_bytes = self.peer_bytes();
+        limits.session_expiry = self.session_expiry;
+        limits.inbox = 16;
+        scrub.rate = self.scrub_rate;
+        scrub.every = self.scrub_every;
+        admin.slow_write = Duration::from_millis(100);
+        admin.cursor_bytes = 1 << 30;
         Options {
             node: NodeId(node),
             shard: ShardId(0),
@@ -586,42 +618,18 @@ impl Profile {
             zone: String::new(),
             joins: false,
             partitions: self.partitions,
-            replication: self.replication,
+            replicas: self.replication,
+            wal,
+            replication,
+            limits,
+            scrub,
+            admin,
             retention_age: self.retention.age,
             retention_bytes: self.retention.bytes,
-            segment_bytes: self.segment_bytes(),
             starts_small: self.tuning.starts_small,
-            allocate_from: self.tuning.allocate_from,
-            batch_bytes_max: self.batch_bytes_max(),
-            batch_delay: self.tuning.batch_delay,
-            batch_bytes_target: self.tuning.batch_bytes_target,
-            batches_in_flight_max: self.batches_in_flight,
-            checkpoint_every: CHECKPOINT_EVERY,
-            log_bytes_target: self.log_bytes_target,
-            scrub_rate: self.scrub_rate,
-            catch_up_rate: self.catch_up_rate,
-            slow_write: Duration::from_millis(100),
-            cursor_bytes: 1 << 30,
             settings: Default::default(),
-            scrub_every: self.scrub_every,
-            spares: self.spares,
-            marker_after: Duration::from_millis(5),
-            cache_bytes_max: self.cache_bytes,
-            heartbeat: self.heartbeat,
-            election_timeout: self.election_timeout_of(node),
-            stall_timeout: self.election_timeout_of(node) * 2,
-            // Short enough to trigger within the brief periods without faults.
-            balance_after: if self.transfers { self.election_timeout * 2 } else { Duration::ZERO },
             lease_drift_ppm: self.leases,
-            time_step_max: TIME_STEP_MAX,
-            in_flight_messages_max: 16,
-            in_flight_bytes_max: self.in_flight_bytes,
-            uncommitted_entries_max: self.uncommitted_entries,
-            uncommitted_bytes_max: 8 << 20,
-            peer_bytes_max: self.peer_bytes(),
-            session_expiry: self.session_expiry,
             fences_kept: self.fences_kept,
-            inbox_max: 16,
             feature_level: tidelog::internal::feature_level::SPOKEN,
             call_delay_max: self.states.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),

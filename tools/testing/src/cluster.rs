@@ -177,10 +177,12 @@ impl TestCluster {
             return;
         }
         let (mut io, options) = (self.world.node(node.0), Options::from(&self.configs[&node.0]));
-        let net = NetOptions::new(node, options.nodes.clone(), options.heartbeat);
-        let transport =
-            Box::new(NetTransport::new(NetOptions { election_timeout: options.election_timeout, ..net }));
-        let (sender, commands) = commands(options.inbox_max, io.waker());
+        let net = NetOptions::new(node, options.nodes.clone(), options.replication.heartbeat);
+        let transport = Box::new(NetTransport::new(NetOptions {
+            election_timeout: options.replication.election_timeout,
+            ..net
+        }));
+        let (sender, commands) = commands(options.limits.inbox, io.waker());
         let (handles, machines) = (sender.handles().seeded(io.random()), (self.machines)(node));
         self.failures.remove(&node.0);
         match Node::open(&mut io, options, transport, commands, machines) {

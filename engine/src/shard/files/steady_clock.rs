@@ -51,7 +51,7 @@ impl SteadyClock {
     /// A clock that shows the wall clock until [`Self::start`].
     pub(in crate::shard) fn new(options: &Options, host: Clock) -> SteadyClock {
         let mut clock = SteadyClock {
-            step_max: options.time_step_max,
+            step_max: options.replication.time_step,
             offset_ms: 0,
             host,
             compared: host.now,

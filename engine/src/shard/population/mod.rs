@@ -70,7 +70,7 @@ impl Population {
             .chain(origins.keys().copied())
             .collect();
         let catalog = CatalogFollower::new(own, mark, found.clone());
-        let mut replicas = Replicas::new(directory, options.peer_bytes_max, origins);
+        let mut replicas = Replicas::new(directory, options.limits.peer_bytes, origins);
         let mut starter = Starter {
             options,
             machines: &mut self.machines,

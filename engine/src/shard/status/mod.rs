@@ -288,12 +288,12 @@ impl<'a> StatusView<'a> {
     fn own_queues(&self) -> Vec<Queue> {
         let options = self.options;
         let mut queues = self.network.transport.queues();
-        queues.push(Queue::new("inbox_requests", self.inbox_requests, options.inbox_max));
+        queues.push(Queue::new("inbox_requests", self.inbox_requests, options.limits.inbox));
         queues.extend(self.siblings.map(Siblings::queue));
         if let Some(open) = self.state.open() {
             queues.extend([
-                Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.peer_bytes_max),
-                Queue::new("cache_bytes", open.wal.stats().cache_bytes, options.cache_bytes_max),
+                Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.limits.peer_bytes),
+                Queue::new("cache_bytes", open.wal.stats().cache_bytes, options.wal.cache),
             ]);
         }
         queues
@@ -314,7 +314,7 @@ impl<'a> StatusView<'a> {
         Some(Queue::new(
             "uncommitted_entries",
             most.map_or(0, count),
-            count(self.options.uncommitted_entries_max),
+            count(self.options.replication.uncommitted_entries),
         ))
     }
 

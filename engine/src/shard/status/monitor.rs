@@ -72,8 +72,8 @@ impl Monitor {
         let last = Arc::new(filled!(ShardReport { shard: options.shard.get() }));
         shared.publish_report(&last);
         Monitor {
-            slow_round_trip: options.election_timeout / 4,
-            cursor_bytes_max: options.cursor_bytes,
+            slow_round_trip: options.replication.election_timeout / 4,
+            cursor_bytes_max: options.admin.cursor_bytes,
             census: Census::default(),
             count_at: Monotonic(0),
             report_at: Monotonic(0),

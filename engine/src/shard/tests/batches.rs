@@ -26,7 +26,8 @@ fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
         config.set(key, value).unwrap();
     }
     let world = World::new(1);
-    let options = Options { scrub_rate: 0, ..Options::from(&config) };
+    let mut options = Options::from(&config);
+    options.scrub.rate = 0;
     let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
     world.slow_disk(1, 20);
     let request = append_of(Bytes::from(vec![7; load.record_bytes]));

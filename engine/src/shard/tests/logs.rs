@@ -1,6 +1,5 @@
 //! Logs that are created and deleted on a single node, with a loss of power at each step.
 
-use crate::model::options::Options;
 use crate::request::{Admin, Batch, Reply, Request, RequestError, Response, Write};
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
@@ -95,7 +94,8 @@ fn with_crashes<T>(
 #[test]
 fn a_created_log_takes_its_first_append_at_once_and_starts_with_its_name() {
     let world = World::new(1);
-    let small = Options { checkpoint_every: 1 << 20, ..options(keep()) };
+    let mut small = options(keep());
+    small.wal.checkpoint_every = 1 << 20;
     let mut life = Process::open_with(&world, small, false).unwrap().unwrap();
     life.run_for(Duration::from_secs(2)).unwrap();
     let began = life.io.clock().now;

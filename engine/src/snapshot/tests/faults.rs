@@ -339,7 +339,8 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
     let mut held_up = 0;
     for seed in 0..20 {
         let world = World::new(seed);
-        let options = Options { batches_in_flight_max: 2, ..options(keep()) };
+        let mut options = options(keep());
+        options.wal.in_flight = 2;
         let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
         let mut acked = Vec::new();
         append_all(&mut life, &mut acked, 3).unwrap();

@@ -11,7 +11,8 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
     // Writes end in any order: in some of these worlds the one that fails is the last.
     for seed in 0..40 {
         let world = World::new(seed);
-        let options = Options { batches_in_flight_max: 4, ..options(keep()) };
+        let mut options = options(keep());
+        options.wal.in_flight = 4;
         let machine = Machine(Arc::new(Mutex::new(Kept { on_shard: true, ..Kept::default() })));
         let mut life = Process::open_as(&world, options, true, machine).unwrap().unwrap();
         append_all(&mut life, &mut Vec::new(), 3).unwrap();

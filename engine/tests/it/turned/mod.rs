@@ -31,7 +31,9 @@ pub(crate) struct Turned {
 }
 
 pub(crate) fn options() -> Options {
-    Options { segment_bytes: SEGMENT, scrub_rate: 0, ..Options::from(&Config::single("/data/n")) }
+    let mut options = Options::from(&Config::single("/data/n"));
+    (options.wal.segment_size, options.scrub.rate) = (SEGMENT, 0);
+    options
 }
 
 impl Turned {
@@ -63,7 +65,7 @@ impl Turned {
 
     fn begin_working(world: World, options: Options, machines: MachineFactory, work: &Work) -> Turned {
         let mut io = WorkingIo::new(world.node(NODE), work.clone());
-        let (handing, commands) = commands(options.inbox_max, io.waker());
+        let (handing, commands) = commands(options.limits.inbox, io.waker());
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, machines).unwrap();
         let handles = handing.handles();
         Turned { world, handles, io, node, wait: Wait::No }

@@ -99,7 +99,7 @@ impl Cluster {
         config.cluster.nodes = (1..=self.size.max(node)).map(member).collect();
         config.cluster.replication = config.cluster.nodes.len();
         let options = Options { shards: 1, joins: self.wiped.contains(&node), ..Options::from(&config) };
-        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
+        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
         (net.security, net.seeds) =
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
         let (mut io, transport) = (self.world.node(node), Box::new(NetTransport::new(net)));
