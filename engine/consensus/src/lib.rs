@@ -9,7 +9,7 @@
 //! | Verb | Input |
 //! |---|---|
 //! | [`Replica::step`] | a [`Message`] of a peer |
-//! | [`Replica::propose`] | a [`Proposal`] of a client |
+//! | [`Replica::propose`], [`Replica::propose_run`] | a [`Proposal`] of a client; several in a row |
 //! | [`Replica::durable`], [`Replica::tick`] | a ticket of the WAL; the time |
 //! | [`Replica::handle`] | any other [`Input`] that has effects and no answer |
 //! | [`Replica::observe`] | an [`Observation`], which has neither |

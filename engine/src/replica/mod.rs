@@ -21,7 +21,7 @@
 //! | File | Subject |
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
-//! | `writes` | appends and operations |
+//! | `queued`, `writes` | the room that a write needs; runs of appends, and operations |
 //! | `reads`, `extent` | reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
