@@ -7,10 +7,11 @@ import rig
 from backups import backup
 from commands import proxy, replace, tails
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
+from handshakes import connections, storm
 from members import members
 from monitoring import monitoring
 from store import remote_wal
 from trust import trust
 
-WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, trust], WITH_TLS)
+WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, trust, storm], WITH_TLS)

@@ -154,10 +154,9 @@ class Node:
         with open(self.config, 'w') as config:
             config.write(tidelog.configuration(self, self.rig.founders, files | self.rig.settings))
 
-    def start(self, under=()):
-        """`under` is a program that runs the node, with its options."""
+    def start(self):
         self.configure()
-        command, group = (*under, *tidelog.serve(self.config, self.seeds, self.later)), self.rig.network and GROUP + self.id
+        command, group = tidelog.serve(self.config, self.seeds, self.later), self.rig.network and GROUP + self.id
         environment = os.environ | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)

@@ -17,7 +17,7 @@ Record = collections.namedtuple('Record', 'ordinal generation payload rest', def
 
 # Texts in a node's output.
 READY, PANICKED, ELECTED = '"event":"ready"', 'panicked', 'role=Leader'
-CORE_SNAPSHOT, REPLICA_BEGUN = 'snapshot taken partition=core', 'has a replica on this node from now on'
+CORE_SNAPSHOT = 'snapshot taken partition=core'
 # In the error of a command that was interrupted.
 REPEAT = 'give the command again'
 # In the errors of a raise before all nodes are upgraded, and of a roll-back after the raise.
@@ -295,12 +295,6 @@ def append(partition, batch, session=b'', sequence=0, fence=None):
 def read(partition, first, level='linearizable', most=2 << 20, wait=b''):
     """`wait` comes from `patience`."""
     return 34, partition, first - 1, NO_END, most | LEVELS.index(level) << 32, wait or patience(seconds=0)
-
-
-def flood(count):
-    """The bytes of a client that asks `count` times for the whole of partition 0."""
-    kind, *fields, payload = read(0, 1, most=3 << 20)
-    return frame(CLIENT_HELLO) + b''.join(frame(kind, (number, *fields), payload=payload) for number in range(count))
 
 
 def encode(*fields):
