@@ -63,17 +63,11 @@ pub trait Processes {
     /// Returns the process ids of the running nodes.
     fn ids(&self) -> Vec<u32>;
 
-    /// Kills a node with SIGKILL, and waits until its process is gone.
-    ///
-    /// # Errors
-    /// If the process cannot be killed.
-    fn kill(&self, node: NodeId) -> Result<(), BenchError>;
+    /// Kills a running node with SIGKILL, and waits until its process is gone.
+    fn kill(&self, node: NodeId);
 
-    /// Sends a signal to a node, and does not wait. Only [`Processes::kill`] makes the node ready for a restart.
-    ///
-    /// # Errors
-    /// If the signal cannot be sent.
-    fn signal(&self, node: NodeId, signal: Signal) -> Result<(), BenchError>;
+    /// Sends a signal to a running node, and does not wait. Only [`Processes::kill`] makes the node ready for a restart.
+    fn signal(&self, node: NodeId, signal: Signal);
 
     /// Starts all killed nodes, and waits until they are ready.
     ///

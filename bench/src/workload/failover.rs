@@ -73,7 +73,7 @@ impl Failover {
             })?;
             span.figure("gap_ms", gap.longest.as_secs_f64() * 1e3);
             span.mark(at, format!("node {} {fate}", leader.get()));
-            nodes.kill(leader)?;
+            nodes.kill(leader);
             nodes.restart()?;
             // A linearizable read at the node waits until it has caught up.
             let end = partition.describe().wait().map_err(cannot("find the new leader"))?.bounds.end;
@@ -114,7 +114,7 @@ impl Target for Killing<'_> {
         if self.gap.is_none() && clock::now() >= self.at {
             self.gap = Some(Gap { since: clock::now(), longest: Duration::ZERO });
             // A wait for the end of the process would delay the old leader's last answers, and so split the gap.
-            self.nodes.signal(self.leader, if self.freezes { Signal::SIGSTOP } else { Signal::SIGKILL })?;
+            self.nodes.signal(self.leader, if self.freezes { Signal::SIGSTOP } else { Signal::SIGKILL });
         }
         self.writer.poll(if self.gap.is_none() { until.min(self.at) } else { until }, done)?;
         if let Some(gap) = &mut self.gap

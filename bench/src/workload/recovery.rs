@@ -53,7 +53,7 @@ impl Recovery {
         let report = run.measure((Workload::Recovery, "tidelog", shape), Some(&subject), |span| {
             span.drive(&mut driver, &mut *append.target(&subject)?)?;
             let end = partition.describe().wait().map_err(cannot("find the end of the log"))?.bounds.end;
-            (1..=count).try_for_each(|node| nodes.kill(NodeId(node.into())))?;
+            (1..=count).for_each(|node| nodes.kill(NodeId(node.into())));
             let began = clock::now();
             nodes.restart()?;
             span.figure("open_ms", clock::now().since(began).as_secs_f64() * 1e3);

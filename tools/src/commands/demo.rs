@@ -4,6 +4,7 @@
 //! to it under open-loop load. The leader gets SIGKILL half-way. The verdict compares the clients' own list ([`ledger`]) with
 //! the answers of each node from its own log, and with the files after the nodes have stopped.
 
+mod certificates;
 mod check;
 mod drive;
 mod ledger;
@@ -16,14 +17,15 @@ use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::interrupted;
-use crate::local_cluster::{LocalCluster, Nodes, Shape};
 use crate::logging;
 use crate::output::{Output, OutputArgs, count};
+use crate::own_nodes;
 use crate::preflight::Preflight;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog::LogOptions;
 use tidelog::config::Config;
+use tidelog_launcher::{LocalCluster, Shape};
 use tidelog_net::{Client, ClientOptions};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -124,8 +126,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if let Some(refusal) = DiskSpace::of(&profiled).ok().and_then(|space| space.refusal_of_several(shards)) {
         return Err(Failure::failed(refusal).advise("make room, or name another --dir"));
     }
-    let nodes = Nodes::default();
-    leave_nothing_when_interrupted(&nodes, base.clone())?;
+    leave_nothing_when_interrupted(base.clone())?;
     for path in [&dir, &report_dir] {
         std::fs::create_dir_all(path)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", path.display())))?;
@@ -134,43 +135,31 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let preflight = Preflight::measure(&dir, &profiled).map_err(Failure::failed)?;
     preflight.lines().iter().for_each(|line| talk.say(format!("  {line}")));
 
-    let program =
-        std::env::current_exe().map_err(|e| Failure::failed(format!("cannot find this program: {e}")))?;
-    let shape = Shape {
-        name: "demo".into(),
-        nodes: args.nodes,
-        shards: args.shards,
-        partitions: 1,
-        replication: args.nodes,
-        port: None,
-        profiles,
-        extra: String::new(),
-        tls: args.tls,
-    };
     let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
     talk.say(format!(
         "\n{}{}, the log `{LOG}` with {}, replicated to every node{}",
-        if shape.nodes == 1 {
-            "1 node process".to_owned()
-        } else {
-            format!("{} node processes", shape.nodes)
-        },
-        if shape.shards == 1 { String::new() } else { format!(" of {} shards", shape.shards) },
+        if args.nodes == 1 { "1 node process".to_owned() } else { format!("{} node processes", args.nodes) },
+        if args.shards == 1 { String::new() } else { format!(" of {} shards", args.shards) },
         count(partitions.into(), "partition"),
         if args.tls { ", over TLS" } else { "" }
     ));
-    let mut cluster = LocalCluster::start(&program, &dir, &shape, nodes).map_err(Failure::failed)?;
+    let addresses = own_nodes::free_addresses(args.nodes, args.shards).map_err(Failure::failed)?;
+    let shape =
+        own_nodes::shape("demo", addresses.clone(), args.shards, args.nodes).map_err(Failure::failed)?;
+    let mut cluster = LocalCluster::prepare(&dir, Shape { profiles, ..shape }).map_err(Failure::failed)?;
+    let tls = args.tls.then(|| certificates::create(&cluster)).transpose()?;
+    cluster.start_stopped().map_err(Failure::failed)?;
     let config = Config::load(cluster.config_path(1))?;
-    let options = ClientOptions::new(cluster.addresses().to_vec()).timeout(writers::TIMEOUT);
-    let options = super::pki::secure(options, cluster.admin_files())?;
+    let options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);
+    let options = super::pki::secure(options, tls.clone())?;
     let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
     let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
     let log = client.cluster().create_log(LOG, options).wait();
     let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG}: {error}")))?;
-    let subject = check::Subject { client, log };
+    let subject = check::Subject { client, log, shards: args.shards };
     let rate = args.rate.unwrap_or(if args.tour { RATE / 4 } else { RATE });
     let outcome = match &source {
-        _ if args.tour => tour::run(&args, rate, &subject, &mut cluster, &talk),
+        _ if args.tour => tour::run(&args, rate, tls, &subject, &mut cluster, &talk),
         Some(source) => lines::run(&args, source, &subject, &mut cluster, &talk),
         None => drive::run(&args, rate, &subject, &mut cluster, &talk),
     }?;
@@ -218,10 +207,9 @@ fn load_of(args: &Args, rate: u64, partitions: u32) -> tidelog_bench::Shape {
 
 /// Installs an interruption handler that kills the nodes and removes the temporary directory. A directory named by
 /// --dir or --report stays.
-fn leave_nothing_when_interrupted(nodes: &Nodes, base: PathBuf) -> Result<(), Failure> {
-    let nodes = nodes.clone();
+fn leave_nothing_when_interrupted(base: PathBuf) -> Result<(), Failure> {
     interrupted::on_interruption(move || {
-        nodes.kill_all();
+        tidelog_launcher::kill_all();
         let removed = interrupted::remove(&base);
         logging::say("error: interrupted before the end, so the result is not known");
         if let Err(error) = removed {

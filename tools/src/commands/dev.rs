@@ -2,17 +2,18 @@
 
 use super::member::LOOK;
 use crate::failure::{Exit, Failure};
-use crate::local_cluster::{ADMIN_PORT_OFFSET, LocalCluster, Nodes, Shape};
 use crate::output::{OutputArgs, count, unless_gone};
 use crate::roll_call::ClusterName;
-use crate::{interrupted, logging};
+use crate::{interrupted, logging, own_nodes};
 use serde_json::json;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidelog::config::Config;
 use tidelog::internal::{Options, directory};
 use tidelog_io::{BackEnd, IoOptions, open_back_end};
+use tidelog_launcher::LocalCluster;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog dev
@@ -22,6 +23,8 @@ The cluster runs until Ctrl-C. The examples of the other commands work against i
 process: kill one, and the others go on. With --dir, the same command starts the same cluster again.";
 
 const NAME: &str = "dev";
+/// The distance from a node's port to that of its metrics: from 7101 to 7180.
+const ADMIN_PORT_OFFSET: u16 = 79;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -94,33 +97,29 @@ fn first_node(dir: &Path) -> Option<Config> {
 fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     static IS_UP: AtomicBool = AtomicBool::new(false);
     static STOPS: AtomicBool = AtomicBool::new(false);
-    let processes = Nodes::default();
-    let shared = processes.clone();
-    let stop = move |_| {
+    let stop = |_| {
         if STOPS.swap(true, Ordering::SeqCst) || !IS_UP.load(Ordering::SeqCst) {
-            shared.kill_all();
+            tidelog_launcher::kill_all();
         }
     };
     tidelog_io::signals::on_termination(stop).map_err(Failure::failed)?;
-    let shape = Shape {
-        name: NAME.into(),
-        nodes: args.nodes.into(),
-        shards: 1,
-        partitions: 1,
-        replication: args.nodes.min(3).into(),
-        port: Some(args.port),
-        profiles: vec!["laptop".into()],
-        extra: String::new(),
-        tls: false,
-    };
-    let program =
-        std::env::current_exe().map_err(|e| Failure::failed(format!("cannot find this program: {e}")))?;
-    let started = LocalCluster::start(&program, dir, &shape, processes);
+    let addresses = (args.port..args.port + args.nodes).map(|port| ([127, 0, 0, 1], port).into()).collect();
+    let mut shape =
+        own_nodes::shape(NAME, addresses, 1, args.nodes.min(3).into()).map_err(Failure::failed)?;
+    shape.profiles.push("laptop".into());
+    // Ctrl-C must not reach a node, which would take the signal of `stop` for a second one, and abort.
+    shape.adjust = |command| own_nodes::adjust(command.process_group(0));
+    let mut cluster = LocalCluster::prepare(dir, shape).map_err(Failure::failed)?;
+    for node in cluster.nodes() {
+        let admin = format!("[admin]\nlisten = \"{}\"\n", admin_address(cluster.address(node)));
+        cluster.add_section(node, &admin).map_err(Failure::failed)?;
+    }
+    let started = cluster.start_stopped();
     IS_UP.store(true, Ordering::SeqCst);
     if STOPS.load(Ordering::SeqCst) {
         return Ok(());
     }
-    let mut cluster = started.map_err(Failure::failed)?;
+    started.map_err(Failure::failed)?;
     unless_gone(announce(args, dir, &cluster))?;
     let mut stops = false;
     while !stops {
@@ -137,6 +136,10 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     cluster.stop().map_err(Failure::failed)
 }
 
+fn admin_address(node: SocketAddr) -> SocketAddr {
+    SocketAddr::new(node.ip(), node.port() + ADMIN_PORT_OFFSET)
+}
+
 /// Says how to reach the cluster.
 fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<()> {
     let id = first_node(dir).and_then(|config| {
@@ -146,12 +149,12 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
     let mut text =
         format!("{} is up. Its files and logs are in {}\n", ClusterName::new(NAME, id), dir.display());
     let mut nodes = Vec::new();
-    for ((node, address), pid) in cluster.nodes().zip(cluster.addresses()).zip(cluster.process_ids()) {
-        let admin = cluster.admin_address(node);
+    for (node, pid) in cluster.nodes().zip(cluster.process_ids()) {
+        let (address, admin) = (cluster.address(node), admin_address(cluster.address(node)));
         text += &format!("  node {node}  {address}  http://{admin}/metrics  pid {pid}\n");
         nodes.push(json!({ "node": node, "address": address, "admin": admin, "pid": pid }));
     }
-    let addresses = cluster.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let addresses = cluster.contact();
     text += &format!(
         "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append\n  tidelog read\n\nCtrl-C stops the cluster."
     );

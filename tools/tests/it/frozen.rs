@@ -5,12 +5,12 @@
 
 use crate::clock::wait_for;
 use crate::command::{PROGRAM, Said, run};
-use crate::node::{Process, free_address};
+use crate::node::{self, Process, ProcessExt, free_address};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use tempfile::TempDir;
 use tidelog::internal::request::{Read, Reply, Request, Write};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
@@ -62,7 +62,7 @@ impl Release {
     }
 
     fn serve(&self) -> [Process; 2] {
-        let start = |node| Process::of(self.command(&format!("serve --config {node}.toml")), Stdio::piped());
+        let start = |node| node::spawn(self.command(&format!("serve --config {node}.toml")));
         let mut nodes = NODES.map(start);
         nodes.iter_mut().for_each(|node| _ = node.wait_ready());
         // Some commands give up early while a partition elects its leader.

@@ -3,10 +3,10 @@
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::PROGRAM;
-use crate::node::Process;
+use crate::node::{self, ProcessExt};
 use serde_json::Value;
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 const ADMIN: &str = "[admin]\nlisten = \"127.0.0.1:0\"\ncursor_bytes = \"1KiB\"\n";
 
@@ -73,7 +73,7 @@ fn systemd_hears_of_a_node_whose_peers_are_missing_and_the_log_can_be_json() {
     let mut serve = Command::new(PROGRAM);
     serve.args(["serve", "--config", cluster.place(1).config_name()]);
     serve.env("NOTIFY_SOCKET", path).env("TIDELOG_LOG_FORMAT", "json");
-    let node = Process::of(serve, Stdio::piped());
+    let node = node::spawn(serve);
     socket.set_nonblocking(true).unwrap();
     for expected in ["READY=1\n", "WATCHDOG=1\n"] {
         let bytes = wait_for(expected, || socket.recv(&mut message).ok());

@@ -4,6 +4,7 @@ use crate::clock::{Deadline, wait_for};
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{tidelog, tidelog_with};
 use crate::history::{Load, judge_all, read_local};
+use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
 fn keys(object: &Value) -> Vec<&str> {

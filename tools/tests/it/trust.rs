@@ -1,11 +1,11 @@
 //! A real node with certificates. The rules are tested in `net/tests/it/trust`; this shows that the commands fit them.
 
 use crate::command::{PROGRAM, Said, run};
-use crate::node::{Process, free_address};
+use crate::node::{self, ProcessExt, free_address};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 fn command(dir: &Path, line: &str) -> Command {
     let mut command = Command::new(PROGRAM);
@@ -50,7 +50,7 @@ fn rights_are_granted_enforced_audited_and_revoked() {
     let files = [("CA", "ca.pem"), ("CERTIFICATE", "node-1.pem"), ("KEY", "node-1.key")];
     serve.envs(files.map(|(key, file)| (format!("TIDELOG_SECURITY_{key}"), file)));
     serve.envs([("TIDELOG_ADMIN_LISTEN", "127.0.0.1:0"), ("TIDELOG_LOG", "error")]);
-    let mut node = Process::of(serve, Stdio::piped());
+    let mut node = node::spawn(serve);
     let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
 
     expect(&by("shop", "read"), 1, "lacks the right read --logs");

@@ -1,14 +1,15 @@
 //! Several nodes that make a cluster, and what clients do with them.
 
 use crate::clock::{Watch, wait_for};
-use crate::command::{Said, tidelog, tidelog_with};
-use crate::node::{Place, Process, free_address};
+use crate::command::{PROGRAM, Said, tidelog, tidelog_with};
+use crate::node::{Place, ProcessExt, free_address};
+use nix::sys::signal::Signal;
 use serde_json::Value;
-use std::fmt::Write;
-use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::TempDir;
+use tidelog_launcher::LocalCluster;
 
 /// The id of the consistent core.
 pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
@@ -36,11 +37,10 @@ pub(crate) const STEADY: &str =
 /// Small files: a node of a test writes little.
 const SMALL: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
 
-/// Node processes, numbered from 1, each with its configuration and data in one temporary directory.
+/// A [`LocalCluster`] in a temporary directory. Its nodes log to pipes, because some tests fill the disk.
 pub(crate) struct Cluster {
-    addresses: Vec<SocketAddr>,
+    local: LocalCluster,
     places: Vec<Place>,
-    running: Vec<Option<Process>>,
     _dir: Option<TempDir>,
     _watch: Watch,
 }
@@ -56,28 +56,22 @@ impl Cluster {
 
     /// Like `prepare`, in an existing directory that is not deleted.
     pub(crate) fn prepare_in(dir: &Path, shape: &Shape<'_>) -> Cluster {
-        let addresses: Vec<_> = (0..shape.nodes).map(|_| free_address()).collect();
-        let mut initial_members = String::new();
-        for (id, address) in (1..).zip(&addresses) {
-            writeln!(initial_members, "  {{ id = {id}, address = \"{address}\" }},").expect("a string grows");
-        }
-        let place = |id: u64| {
-            let place = Place { config: dir.join(format!("n{id}.toml")), data: dir.join(format!("n{id}")) };
-            let text = format!(
-                "profile = [\"laptop\", \"balanced\"]\n[node]\nid = {id}\ndata_dir = {:?}\ncreate = true\n\
-                 [cluster]\nname = {:?}\nnodes = [\n{initial_members}]\npartitions = {}\n{}{}",
-                place.data,
-                shape.name,
-                shape.partitions,
-                if shape.extra.contains("[wal]") { "" } else { SMALL },
-                shape.extra
-            );
-            std::fs::write(&place.config, text).expect("a configuration");
-            place
+        let small = if shape.extra.contains("[wal]") { "" } else { SMALL };
+        let shape = tidelog_launcher::Shape {
+            program: PROGRAM.into(),
+            adjust: |_| (),
+            name: shape.name.into(),
+            addresses: (0..shape.nodes).map(|_| free_address()).collect(),
+            profiles: vec!["laptop".into(), "balanced".into()],
+            node_lines: "create = true\n".into(),
+            cluster_lines: format!("partitions = {}\n{small}{}", shape.partitions, shape.extra),
         };
-        let places: Vec<_> = (1..=shape.nodes).map(place).collect();
-        let running = places.iter().map(|_| None).collect();
-        Cluster { addresses, places, running, _dir: None, _watch: Watch::over_this_test() }
+        let local = LocalCluster::prepare(dir, shape).expect("the configurations");
+        let places = local
+            .nodes()
+            .map(|id| Place { config: local.config_path(id), data: local.data_dir(id) })
+            .collect();
+        Cluster { local, places, _dir: None, _watch: Watch::over_this_test() }
     }
 
     /// Raises the time limit of the whole test.
@@ -87,30 +81,14 @@ impl Cluster {
 
     /// Writes the configuration of one more node, which is not an initial member.
     pub(crate) fn prepare_joined_node(&mut self) -> u64 {
-        let id = self.places.len() as u64 + 1;
-        let (address, first) = (free_address(), self.place(1));
-        let place = Place {
-            config: first.config.with_file_name(format!("n{id}.toml")),
-            data: first.data.with_file_name(format!("n{id}")),
-        };
-        let text = std::fs::read_to_string(&first.config).expect("the configuration");
-        let text = text
-            .replace("id = 1\n", &format!("id = {id}\n"))
-            .replace(&format!("{:?}", first.data), &format!("{:?}", place.data))
-            .replace("nodes = [\n", &format!("nodes = [\n  {{ id = {id}, address = \"{address}\" }},\n"));
-        std::fs::write(&place.config, text).expect("a configuration");
-        self.addresses.push(address);
-        self.places.push(place);
-        self.running.push(None);
+        let id = self.add_node(free_address()).expect("a configuration");
+        self.places.push(Place { config: self.config_path(id), data: self.data_dir(id) });
         id
     }
 
     /// Starts a node with a new directory that is to join the cluster of node 1 or 2.
     pub(crate) fn begin_joining(&mut self, node: u64) {
-        let others = self.nodes().filter(|other| *other != node);
-        let join = others.map(|other| self.address(other).to_string()).collect::<Vec<_>>().join(",");
-        let process = Process::joining(&self.place(node).config, &join);
-        assert!(self.running[slot(node)].replace(process).is_none(), "node {node} runs already");
+        self.spawn_with(node, true, Some(Stdio::piped())).expect("the program starts");
     }
 
     /// Puts a node's data somewhere else, before its first start.
@@ -134,25 +112,8 @@ impl Cluster {
         cluster
     }
 
-    pub(crate) fn nodes(&self) -> std::ops::RangeInclusive<u64> {
-        1..=self.places.len() as u64
-    }
-
     pub(crate) fn place(&self, node: u64) -> &Place {
         &self.places[slot(node)]
-    }
-
-    pub(crate) fn address(&self, node: u64) -> SocketAddr {
-        self.addresses[slot(node)]
-    }
-
-    pub(crate) fn node(&mut self, node: u64) -> &mut Process {
-        self.running[slot(node)].as_mut().expect("the node runs")
-    }
-
-    /// All addresses, as `--cluster` takes them.
-    pub(crate) fn contact(&self) -> String {
-        self.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
 
     /// Starts a node without waiting for it.
@@ -162,8 +123,7 @@ impl Cluster {
 
     /// Like `begin`, with another stderr.
     pub(crate) fn begin_logging_to(&mut self, node: u64, stderr: Stdio) {
-        let process = Process::start(&self.places[slot(node)].config, stderr);
-        assert!(self.running[slot(node)].replace(process).is_none(), "node {node} runs already");
+        self.spawn_with(node, false, Some(stderr)).expect("the program starts");
     }
 
     pub(crate) fn start_node(&mut self, node: u64) -> Value {
@@ -176,25 +136,14 @@ impl Cluster {
         self.nodes().for_each(|node| drop(self.node(node).wait_ready()));
     }
 
-    /// Takes ownership of a node's process.
-    pub(crate) fn take(&mut self, node: u64) -> Process {
-        self.running[slot(node)].take().expect("the node runs")
-    }
-
     /// Sends SIGKILL to all nodes, so that none has time to notice the others' end.
     pub(crate) fn kill_all(&mut self) {
-        for process in self.running.iter().flatten() {
-            process.signal(nix::sys::signal::Signal::SIGKILL);
-        }
-        self.running.iter_mut().for_each(|process| drop(process.take()));
+        drop(self.end_all(Signal::SIGKILL));
     }
 
     /// SIGTERM to all; each must end with exit code 0.
     pub(crate) fn stop(&mut self) {
-        for process in self.running.iter().flatten() {
-            process.signal(nix::sys::signal::Signal::SIGTERM);
-        }
-        for process in self.running.iter_mut().filter_map(Option::take) {
+        for process in self.end_all(Signal::SIGTERM).into_values() {
             let (code, log) = process.wait_end();
             assert_eq!(code, Some(0), "a node that was asked to stop: {log}");
         }
@@ -260,10 +209,6 @@ impl Cluster {
         self.wait_leader_among(partition, &self.running())
     }
 
-    pub(crate) fn running(&self) -> Vec<u64> {
-        self.nodes().filter(|node| self.running[slot(*node)].is_some()).collect()
-    }
-
     /// Like `wait_leader`, among the given nodes only.
     pub(crate) fn wait_leader_among(&self, partition: u64, nodes: &[u64]) -> u64 {
         wait_for("one leader that all know", || {
@@ -303,6 +248,20 @@ impl Cluster {
             let mark = self.partition(node, partition)?["high_water"].as_u64()?;
             (mark >= index).then_some(())
         });
+    }
+}
+
+impl Deref for Cluster {
+    type Target = LocalCluster;
+
+    fn deref(&self) -> &LocalCluster {
+        &self.local
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut LocalCluster {
+        &mut self.local
     }
 }
 

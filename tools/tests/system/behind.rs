@@ -5,6 +5,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, Record, judge, last_acked, read_local};
+use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
 /// Short retention, and shorter still for absent followers.

@@ -5,12 +5,12 @@ use crate::cluster::{Cluster, Shape};
 use crate::command::{PROGRAM, Said, tidelog};
 use crate::commands::{is_empty, processes_below};
 use crate::disk::Disk;
-use crate::node::Process;
+use crate::node::{self, Process, ProcessExt};
 use crate::rig::NEEDS_ROOT;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// Runs a workload with small files below `dir`. Neither a file nor a process may stay.
 fn bench(dir: &Path, line: &str) -> Said {
@@ -33,7 +33,7 @@ fn begun(args: &[&str]) -> Process {
     command
         .args(["bench", "append", "--rate", "100", "--seconds", "60", "--rounds", "300", "--warmup", "0"])
         .args(args);
-    let bench = Process::of(command, Stdio::piped());
+    let bench = node::spawn(command);
     bench.wait_logged(&["1/300 "]);
     bench
 }

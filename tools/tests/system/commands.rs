@@ -4,7 +4,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::{PROGRAM, run, tidelog};
-use crate::node::Process;
+use crate::node::{self, ProcessExt};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
@@ -67,7 +67,7 @@ fn an_interrupted_demo_leaves_neither_nodes_nor_files() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(PROGRAM);
         command.arg("demo").env("TMPDIR", dir.path());
-        let demo = Process::of(command, Stdio::piped());
+        let demo = node::spawn(command);
         wait_for("the three nodes of the demo", || (processes_below(dir.path()) == 3).then_some(()));
         demo.signal(signal);
         demo.wait_logged(&["error: interrupted before the end"]);

@@ -4,6 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge, last_acked, read_local};
+use crate::node::ProcessExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tidelog_net::{Client, ClientOptions};

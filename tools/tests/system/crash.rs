@@ -4,6 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge_all};
+use crate::node::ProcessExt;
 use nix::sys::signal::Signal;
 
 /// A short time-out, so that the appends in flight end soon after all nodes are killed.

@@ -5,6 +5,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge_all, read_local};
+use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use serde_json::Value;

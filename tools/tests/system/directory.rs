@@ -3,6 +3,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{PROGRAM, Said, run, tidelog, tidelog_with};
+use crate::node::ProcessExt;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use tidelog::internal::identity::Identity;

@@ -4,6 +4,7 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::history::{Told, judge, judge_all, read_local};
+use crate::node::ProcessExt;
 use crate::rig::{NEEDS_ROOT, done, mount};
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
@@ -95,7 +96,7 @@ fn filled_and_freed(disk: &Disk) {
     let refused = outcomes.iter().find(|line| line["outcome"] == "refused").expect("the disk is full");
     assert!(refused["error"].as_str().is_some_and(|why| why.contains("busy: the disk is full")), "{refused}");
     cluster.node(1).wait_logged(&["appends are refused until there is"]);
-    assert!(cluster.node(1).is_running() && cluster.status(1).is_some(), "it stays up");
+    assert!(cluster.node(1).ended().is_none() && cluster.status(1).is_some(), "it stays up");
     assert!(!read_local(&cluster, 1).is_empty(), "and is read from");
 
     // A new process on the full disk also refuses appends, and loses nothing.

@@ -6,6 +6,7 @@ use crate::command::{tidelog, tidelog_with};
 use crate::disk::Disk;
 use crate::history::{Told, judge, judge_all, last_acked, read_local_from};
 use crate::kernel::{sound, with_data_on};
+use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::path::Path;
 use tidelog_metadata::Query;

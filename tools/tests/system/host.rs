@@ -2,12 +2,12 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::command::{PROGRAM, run, tidelog};
-use crate::node::{Process, free_address};
+use crate::node::{self, ProcessExt, free_address};
 use nix::sys::signal::Signal;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use tidelog_io::conformance::{IO_URING_SETUP, forbid};
 
 const EPERM: i32 = 1;
@@ -45,7 +45,7 @@ fn io_uring_forbidden() {
     said.refused(1, &["io_uring is forbidden here", "seccomp", "backend = \"blocking\"", "[io]"]);
     assert!(!cluster.place(1).data.join("shard-0000").exists());
 
-    let mut node = without_io_uring(|| Process::of(serve(), Stdio::piped()));
+    let mut node = without_io_uring(|| node::spawn(serve()));
     node.wait_ready();
     let index = cluster.append_all("by blocking calls\n", &[])[0];
     node.signal(Signal::SIGKILL);
@@ -90,7 +90,7 @@ fn a_limit_on_the_size_of_files() {
         let mut command = Command::new("sh");
         command.args(["-c", "ulimit -f 8192; exec \"$0\" serve --config \"$1\"", PROGRAM]);
         command.arg(cluster.place(1).config_name());
-        Process::of(command, Stdio::piped())
+        node::spawn(command)
     };
     let busy = |cluster: &Cluster, line: &str| {
         let why = crate::full::refusal(cluster, line);

@@ -2,6 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
+use crate::node::ProcessExt;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;

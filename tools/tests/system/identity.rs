@@ -4,7 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::tidelog;
 use crate::kernel::with_data_on;
-use crate::node::{Process, free_address};
+use crate::node::{self, ProcessExt, free_address};
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -250,7 +250,7 @@ fn a_directory_that_runs_twice() {
     // With that check turned off, the node warns, and every peer refuses it.
     std::fs::write(&config, text.replace("[node]\n", "[node]\nplace = \"unchecked\"\n"))
         .expect("a configuration");
-    let second = Process::start(&config, std::process::Stdio::piped());
+    let second = node::serve(&config, &[]);
     second.wait_logged(&["place = \"unchecked\" is set", "would not notice"]);
     second.wait_waiting(&["older state of itself", "no longer votes or confirms"]);
     let more = cluster.append_all(&"on\n".repeat(20), &[]).pop().expect("twenty");

@@ -5,6 +5,7 @@
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, Told, judge_all};
+use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 
 /// A short time-out, so that the appends in flight end soon after all nodes are killed.

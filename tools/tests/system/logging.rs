@@ -3,6 +3,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::PROGRAM;
+use crate::node::ProcessExt;
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::process::{Command, Stdio};
@@ -34,7 +35,7 @@ fn works_with(stderr: impl Fn() -> Stdio) {
     cluster.wait_leader(0);
     cluster.append_all("after\n", &[]);
     for node in cluster.nodes() {
-        assert!(cluster.node(node).is_running(), "node {node} is gone");
+        assert!(cluster.node(node).ended().is_none(), "node {node} is gone");
     }
     cluster.stop();
 }

@@ -5,6 +5,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, Shape};
 use crate::command::tidelog;
+use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
 /// The core moves no partition from now on.

@@ -3,7 +3,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, Shape};
 use crate::command::tidelog;
-use crate::node::free_address;
+use crate::node::{ProcessExt, free_address};
 use serde_json::{Value, json};
 
 /// The last line of a command that must succeed.

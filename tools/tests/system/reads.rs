@@ -3,6 +3,7 @@
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::{Running, tidelog};
+use crate::node::ProcessExt;
 
 #[test]
 fn a_read_takes_every_level() {

@@ -2,9 +2,9 @@
 
 use crate::clock::Deadline;
 use crate::command::{PROGRAM, tidelog, tidelog_with};
-use crate::node::{Process, free_address};
+use crate::node::{self, ProcessExt, free_address};
 use std::net::TcpListener;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -24,7 +24,7 @@ fn a_node_that_cannot_listen_leaves_no_directory() {
     }
     let mut command = Command::new(PROGRAM);
     command.args(["serve", "--dev", "--dir", name, "--listen", &free_address().to_string()]);
-    Process::of(command, Stdio::piped()).wait_ready();
+    node::spawn(command).wait_ready();
 }
 
 /// Regression: every 256 lines waited for a time-out of their own.

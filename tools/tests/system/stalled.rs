@@ -4,6 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::disk::Disk;
 use crate::history::{Load, judge_all};
+use crate::node::ProcessExt;
 use crate::rig::{NEEDS_ROOT, done};
 use serde_json::Value;
 use std::path::{Path, PathBuf};

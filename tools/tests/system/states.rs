@@ -6,11 +6,11 @@
 use crate::clock::{Deadline, wait_for};
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{Said, tidelog};
-use crate::node::Process;
+use crate::node::{self, Process};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -109,7 +109,7 @@ fn start_embedded(config: &Path, joins: bool) -> Process {
     let mut command = Command::new(std::env::current_exe().expect("this program"));
     command.args(["--exact", TEST, "--nocapture"]).env("STATES_NODE", config);
     command.envs(joins.then_some(("STATES_JOINS", "1")));
-    Process::of(command, Stdio::piped())
+    node::spawn(command)
 }
 
 /// The digest of a log after each number of records.
@@ -219,8 +219,8 @@ impl Trial {
     fn start(&mut self, node: u64) {
         let config = &self.cluster.place(node).config;
         let process = match (is_plain(node), node > 3) {
-            (true, true) => Process::joining(config, &self.contact),
-            (true, false) => Process::start(config, Stdio::piped()),
+            (true, true) => node::serve(config, &["--join", &self.contact]),
+            (true, false) => node::serve(config, &[]),
             (false, joins) => start_embedded(config, joins),
         };
         self.nodes.insert(node, process);
@@ -309,7 +309,7 @@ impl Trial {
         }
         self.nodes
             .iter_mut()
-            .for_each(|(node, process)| assert!(process.is_running(), "node {node} has ended"));
+            .for_each(|(node, process)| assert!(process.ended().is_none(), "node {node} has ended"));
     }
 }
 

@@ -2,10 +2,10 @@
 
 use crate::command::{PROGRAM, tidelog};
 use crate::commands::{is_empty, processes_below};
-use crate::node::Process;
+use crate::node::{self, ProcessExt};
 use nix::sys::signal::Signal;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// Splits a command line, in which `DIR` stands for `dir`.
 fn words(line: &str, dir: &Path) -> Vec<String> {
@@ -66,7 +66,7 @@ fn an_interruption_leaves_neither_a_profile_nor_a_round() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(PROGRAM);
         command.args(words(&line, dir.path()));
-        let process = Process::of(command, Stdio::piped());
+        let process = node::spawn(command);
         let is_data = |entry: std::fs::DirEntry| entry.path().is_dir();
         crate::clock::wait_for("a round", || {
             std::fs::read_dir(dir.path()).ok()?.flatten().any(is_data).then_some(())

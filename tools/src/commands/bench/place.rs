@@ -4,14 +4,14 @@ use super::node::{NodeArgs, is_own};
 use crate::commands::pki;
 use crate::failure::Failure;
 use crate::interrupted::{self, Undo};
-use crate::local_cluster::{ClusterError, LocalCluster, Nodes, Shape};
-use crate::{flag, logging};
+use crate::{flag, logging, own_nodes};
 use nix::sys::signal::Signal;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use tidelog::config::{self, Config};
 use tidelog_bench::site::{Launcher, Processes};
 use tidelog_bench::{BenchError, OwnLog, Site};
+use tidelog_launcher::{ClusterError, LocalCluster};
 use tidelog_net::ClientOptions;
 use tidelog_types::{Address, NodeId};
 
@@ -137,35 +137,21 @@ struct Started {
 
 impl Launcher for ThisProgram {
     fn launch(&self, config: &Config, nodes: u32) -> Result<Box<dyn Processes>, BenchError> {
-        let program = std::env::current_exe()
-            .map_err(|e| BenchError::Target(format!("cannot find this program: {e}")))?;
-        let mut extra = String::new();
+        let mut shape = own_nodes::free_addresses(nodes.into(), config.node.shards)
+            .and_then(|addresses| own_nodes::shape("bench", addresses, config.node.shards, nodes.into()))
+            .map_err(|error| BenchError::Target(error.to_string()))?;
         let keys =
             Vec::from_iter(config::keys().iter().filter(|key| key.section() != "node" && !is_own(key)));
         for section in keys.chunk_by(|a, b| a.section() == b.section()) {
-            extra += &format!("\n[{}]\n", section[0].section());
-            extra.extend(
+            shape.cluster_lines += &format!("\n[{}]\n", section[0].section());
+            shape.cluster_lines.extend(
                 section.iter().filter_map(|key| Some(format!("{} = {}\n", key.short(), key.value(config)?))),
             );
         }
-        let (name, shards, profiles) = ("bench".into(), config.node.shards, Vec::new());
-        let shape = Shape {
-            name,
-            nodes: nodes.into(),
-            shards,
-            partitions: 1,
-            replication: nodes.into(),
-            port: None,
-            profiles,
-            extra,
-            tls: false,
-        };
-        let running = Nodes::default();
-        let shared = running.clone();
-        let undo = interrupted::undo(move || shared.kill_all());
+        let undo = interrupted::undo(tidelog_launcher::kill_all);
         let undo = undo.map_err(|_| BenchError::Target("cannot listen for signals".into()))?;
-        let cluster =
-            LocalCluster::start(&program, &config.node.data_dir, &shape, running).map_err(failed)?;
+        let mut cluster = LocalCluster::prepare(&config.node.data_dir, shape).map_err(failed)?;
+        cluster.start_stopped().map_err(failed)?;
         Ok(Box::new(Started { cluster: RefCell::new(cluster), _undo: undo }))
     }
 }
@@ -180,19 +166,20 @@ fn failed(error: ClusterError) -> BenchError {
 
 impl Processes for Started {
     fn addresses(&self) -> Vec<Address> {
-        self.cluster.borrow().addresses().iter().map(|address| (*address).into()).collect()
+        let cluster = self.cluster.borrow();
+        cluster.nodes().map(|node| cluster.address(node).into()).collect()
     }
 
     fn ids(&self) -> Vec<u32> {
         self.cluster.borrow().process_ids()
     }
 
-    fn kill(&self, node: NodeId) -> Result<(), BenchError> {
-        self.cluster.borrow_mut().kill(node.get()).map_err(failed)
+    fn kill(&self, node: NodeId) {
+        self.cluster.borrow_mut().take(node.get()).kill();
     }
 
-    fn signal(&self, node: NodeId, signal: Signal) -> Result<(), BenchError> {
-        self.cluster.borrow_mut().signal(node.get(), signal).map_err(failed)
+    fn signal(&self, node: NodeId, signal: Signal) {
+        self.cluster.borrow_mut().node(node.get()).signal(signal);
     }
 
     fn restart(&self) -> Result<(), BenchError> {

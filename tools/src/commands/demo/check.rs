@@ -3,12 +3,12 @@
 use super::{ProgressPrinter, pause};
 use crate::commands::read::{Reading, read_all};
 use crate::failure::Failure;
-use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::{Level, Log, NodeStatus, PartitionStatus, Record, Start};
 use tidelog_bench::clock;
 use tidelog_io::{BackEnd, IoOptions, open_back_end};
+use tidelog_launcher::LocalCluster;
 use tidelog_net::{Client, Target};
 use tidelog_types::{Index, NodeId, PartitionId, RecordKind, ShardId};
 use tidelog_wal::inspect::{self, Item};
@@ -25,6 +25,8 @@ pub(super) type Kept<T> = Vec<(u64, T)>;
 pub(super) struct Subject {
     pub(super) client: Client,
     pub(super) log: Log,
+    /// Shards of each node.
+    pub(super) shards: u32,
 }
 
 impl Subject {
@@ -39,7 +41,7 @@ impl Subject {
 
     /// Returns a node's replicas of the log, by their numbers. A node that does not answer has none.
     fn replicas(&self, cluster: &LocalCluster, node: u64) -> BTreeMap<u64, PartitionStatus> {
-        let address = Target::Address(cluster.addresses()[node as usize - 1].into());
+        let address = Target::Address(cluster.address(node).into());
         let status: NodeStatus = self.client.status(address).wait_timeout(STATUS_TIMEOUT).unwrap_or_default();
         status.partitions.into_iter().filter_map(|p| Some((self.number_of(p.partition)?, p))).collect()
     }
@@ -107,7 +109,7 @@ impl Subject {
     ) -> Result<BTreeMap<u64, Kept<T>>, Failure> {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
         let mut logs: BTreeMap<u64, BTreeMap<Index, Kept<T>>> = BTreeMap::new();
-        for shard in (0..cluster.shards()).map(ShardId) {
+        for shard in (0..self.shards).map(ShardId) {
             let dir = tidelog::internal::DataDir::new(cluster.data_dir(node)).wal(shard);
             let report = inspect::walk(&mut *io, &dir, inspect::InspectOptions::default(), &mut |item| {
                 let Item::Record { header, payload, .. } = item else { return };

@@ -6,12 +6,12 @@ use super::report::{Copy, Kill, Outcome};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
-use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_bench::Mark;
 use tidelog_bench::clock::{self, Moment};
 use tidelog_bench::load::Measured;
+use tidelog_launcher::LocalCluster;
 
 /// The most records in flight. Records beyond that are not sent, and count as refused.
 const IN_FLIGHT_MAX: usize = 1 << 16;
@@ -71,17 +71,17 @@ pub(super) fn run(
         let leaders = subject.leaders(cluster)?;
         let node = leaders.get(&0).copied().ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
         let at = clock::now().since(begun);
-        cluster.kill(node).map_err(Failure::failed)?;
+        cluster.take(node).kill();
         load.second.note = Some(format!("node {node}, the leader of partition 0, killed"));
         let led = leaders.iter().filter(|(_, n)| **n == node).map(|(p, _)| *p).collect();
         load.until((at + DOWN).min(run), talk);
         let restarted = clock::now();
-        let ready = cluster.begin_restart(node).map_err(Failure::failed)?;
+        cluster.spawn(node).map_err(Failure::failed)?;
         load.second.note = Some(format!("node {node} started again"));
         load.mark(format!("node {node} started again"));
         let mut restart_ms = None;
         while clock::now().since(begun) < run || restart_ms.is_none() {
-            if restart_ms.is_none() && cluster.is_ready(node, &ready).map_err(Failure::failed)? {
+            if restart_ms.is_none() && cluster.is_ready(node, Duration::ZERO).map_err(Failure::failed)? {
                 restart_ms = Some(millis(clock::now().since(restarted)));
             }
             let step = clock::now().since(begun) + Duration::from_millis(20);

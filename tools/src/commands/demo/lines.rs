@@ -8,7 +8,6 @@ use super::{Args, ProgressPrinter};
 use crate::commands::Framing;
 use crate::failure::Failure;
 use crate::framing::Records;
-use crate::local_cluster::LocalCluster;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,6 +17,7 @@ use std::time::Duration;
 use tidelog::{Batch, Error};
 use tidelog_bench::clock;
 use tidelog_bench::load::Measured;
+use tidelog_launcher::LocalCluster;
 
 /// The most lines in flight.
 pub(super) const IN_FLIGHT: usize = 1024;
@@ -155,7 +155,7 @@ pub(super) fn run(
             let node = subject.leaders(cluster)?.get(&0).copied();
             let node = node.ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
             let at_ms = u64::try_from(clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
-            cluster.kill(node).map_err(Failure::failed)?;
+            cluster.take(node).kill();
             talk.say(format!("        node {node}, the leader, killed at line {acked}"));
             kill = Some(Kill { node, partitions: vec![0], at_ms, fail_over_ms: None, restart_ms: None });
         }
@@ -173,7 +173,7 @@ pub(super) fn run(
     (measured.acked, measured.errors.unknown, measured.errors.refused) = (acked, unknown, refused);
     if let Some(kill) = &mut kill {
         let restarted = clock::now();
-        cluster.restart(kill.node).map_err(Failure::failed)?;
+        cluster.start_stopped().map_err(Failure::failed)?;
         kill.restart_ms = Some(u64::try_from(clock::now().since(restarted).as_millis()).unwrap_or(u64::MAX));
         // If every line was acknowledged before the kill, the fail-over delayed nothing.
         if acked == lines {

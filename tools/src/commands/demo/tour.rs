@@ -3,6 +3,7 @@
 //! The tour gives the commands that an operator would give, and shows them with their answers. A tail follows each
 //! partition all the time. In the end, the clients' own list is compared with the tails and with every replica.
 
+use super::certificates;
 use super::check::Subject;
 use super::drive::{Load, read_back};
 use super::ledger::{Findings, number_of};
@@ -10,12 +11,13 @@ use super::report::{Copy, Outcome};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
-use crate::local_cluster::LocalCluster;
+use crate::own_nodes::free_addresses;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidelog::{Partition, Start, TailEvent};
 use tidelog_io::wait_on_this_thread;
+use tidelog_launcher::LocalCluster;
 use tidelog_net::Client;
 use tidelog_net::client::PartitionView;
 use tidelog_types::NodeId;
@@ -96,29 +98,23 @@ impl Tour<'_> {
 pub(super) fn run(
     args: &Args,
     rate: u64,
+    tls: Option<tidelog_tls::Files>,
     subject: &Subject,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
     let (partitions, leaders) = (subject.partitions(), subject.leaders(cluster)?);
-    let contact: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let run = Duration::from_secs(args.seconds) + REST_MAX;
     let load = Load::begin(rate, Writers::open(&subject.log)?, args.payload as usize, run);
     let pause = Duration::from_secs(args.seconds) / PAUSES;
-    let mut tour = Tour {
-        load,
-        talk,
-        client: subject.client.clone(),
-        contact: contact.join(","),
-        tls: cluster.admin_files(),
-        pause,
-    };
+    let mut tour =
+        Tour { load, talk, client: subject.client.clone(), contact: cluster.contact(), tls, pause };
     let ends: Vec<_> = (0..partitions).map(|partition| (partition, AtomicU64::new(GOES_ON))).collect();
     let (tailed, views) = std::thread::scope(|scope| {
         let followed = subject.log.partitions().zip(&ends);
         let tails: Vec<_> =
             followed.map(|(partition, (_, end))| scope.spawn(move || follow(&partition, end))).collect();
-        let views = steps(&mut tour, cluster, leaders.get(&0).copied().unwrap_or(1));
+        let views = steps(&mut tour, cluster, args.shards, leaders.get(&0).copied().unwrap_or(1));
         tour.load.end(talk);
         // The ends are set even after a failure, because a tail without an end would never return.
         let mut tailed = Findings::default();
@@ -157,6 +153,7 @@ pub(super) fn run(
 fn steps(
     tour: &mut Tour<'_>,
     cluster: &mut LocalCluster,
+    shards: u32,
     leader: u64,
 ) -> Result<Vec<PartitionView>, Failure> {
     let go_on = |tour: &mut Tour<'_>| tour.load.go_on(tour.pause, tour.talk);
@@ -164,17 +161,21 @@ fn steps(
 
     tour.say(&format!("1. Node {leader}, the leader of partition 0, is killed. The others go on."));
     tour.load.mark(format!("leader (node {leader}) killed"));
-    tour.meanwhile(|| cluster.kill(leader)).map_err(Failure::failed)?;
+    tour.meanwhile(|| cluster.take(leader).kill());
     go_on(tour);
-    tour.meanwhile(|| cluster.restart(leader)).map_err(Failure::failed)?;
+    tour.meanwhile(|| cluster.start_stopped()).map_err(Failure::failed)?;
     tour.say(&format!("   Node {leader} is back, and catches up."));
     tour.load.mark(format!("node {leader} is back"));
 
     tour.say("2. A fourth node joins. Partitions move to it.");
-    let node = cluster.add_node().map_err(Failure::failed)?;
+    let address = free_addresses(1, shards).map_err(Failure::failed)?[0];
+    let node = cluster.add_node(address).map_err(Failure::failed)?;
+    if tour.tls.is_some() {
+        certificates::issue(cluster, node)?;
+    }
+    cluster.spawn_with(node, true, None).map_err(Failure::failed)?;
     tour.load.mark(format!("node {node} joins"));
-    let address = cluster.addresses().last().map_or(String::new(), ToString::to_string);
-    tour.command(&["member", "add", &node.to_string(), "--address", &address])?;
+    tour.command(&["member", "add", &node.to_string(), "--address", &address.to_string()])?;
     let holds = |node: u64, views: &[PartitionView]| views.iter().any(|view| view.members.has(NodeId(node)));
     tour.rest(|views| holds(node, views))?;
     tour.command(&["partition", "list"])?;
@@ -183,8 +184,10 @@ fn steps(
     let lost = leader % 3 + 1;
     tour.say(&format!("3. Node {lost} loses its disk. A new directory takes the place of the lost one."));
     tour.load.mark(format!("node {lost} loses its disk"));
-    tour.meanwhile(|| cluster.kill(lost)).map_err(Failure::failed)?;
-    cluster.restart_empty(lost).map_err(Failure::failed)?;
+    tour.meanwhile(|| cluster.take(lost).kill());
+    let data = cluster.data_dir(lost);
+    std::fs::remove_dir_all(&data).map_err(|e| Failure::failed(format!("{}: {e}", data.display())))?;
+    cluster.spawn_with(lost, true, None).map_err(Failure::failed)?;
     tour.command(&["member", "replace", &lost.to_string()])?;
     go_on(tour);
 
