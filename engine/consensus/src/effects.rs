@@ -34,7 +34,7 @@ pub enum LogOpKind {
         /// Last index.
         last: Index,
     },
-    /// Rewrite the damaged entries `first ..= last` with the bytes from the stepped message or the call of `repair`.
+    /// Rewrite the damaged entries `first ..= last` with the bytes from the stepped message or [`crate::Input::Repair`].
     /// This changes where entries are stored, never which entries exist.
     Repair {
         /// First index.

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`Replica::step`] | a [`Message`] of a peer |
 //! | [`Replica::propose`], [`Replica::propose_run`] | a [`Proposal`] of a client; several in a row |
+//! | [`Replica::request_round`] | a read or a refusal that needs the proof of a leadership: a [`RoundKind`] |
 //! | [`Replica::durable`], [`Replica::tick`] | a ticket of the WAL; the time |
 //! | [`Replica::handle`] | any other [`Input`] that has effects and no answer |
 //! | [`Replica::observe`] | an [`Observation`], which has neither |
@@ -141,8 +142,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Marks,
-    NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, SPARE_ENTRIES, Status,
+    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease,
+    Marks, NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -248,7 +248,7 @@ pub enum Refused {
 
 impl Refused {
     /// Whether the refusal rests on entries that may still be truncated, or that a later leader may have followed by
-    /// others. The client may be told only after [`crate::Replica::confirm`] has answered.
+    /// others. The client may be told only after a round for the [`crate::RoundKind::LogEnd`].
     pub const fn needs_confirmation(&self) -> bool {
         use Refused::{Busy, FencesFull, KeyInUse, NotLeader, SessionsFull, Transferring};
         !matches!(self, NotLeader { .. } | Busy | Transferring | SessionsFull { .. } | FencesFull | KeyInUse)

@@ -73,7 +73,7 @@ pub(crate) fn is_lacking(local: &PartitionReplica) -> bool {
     let log = local.replica.log();
     let is_cut_off =
         local.lacks_state() || local.applier.is_stopped() && log.snapshot().index < log.base().index;
-    local.replica.environment().is_plain || local.id != PartitionId::CORE && is_cut_off
+    local.replica.status().environment.is_plain || local.id != PartitionId::CORE && is_cut_off
 }
 
 /// Judges the replica's own copy.
@@ -137,7 +137,7 @@ pub(super) fn hear(
     }
     local.copies.note((from, asked, copy), local.replica.log().base().index);
     local.heartbeats().hear(cx.liveness, cx.clock);
-    if local.replica.environment().is_plain
+    if local.replica.status().environment.is_plain
         && matches!(copy, StateCopy::Usable(_))
         && now >= local.copies.transfer_at
         && local.replica.heir(cx.clock, &|node| node == from.node).is_some()
@@ -157,7 +157,7 @@ pub(crate) fn check(
 ) -> Result<(), ChangeRefused> {
     let (replica, held) = (&leader.replica, map.and_then(|map| map.held(leader.id)));
     let is_fed = leader.applier.machine().is_some()
-        || replica.environment().is_plain
+        || replica.status().environment.is_plain
         || held.is_some_and(|held| held.machines.fed);
     // Every node has the state machine of the core.
     if !is_fed || leader.id == PartitionId::CORE {

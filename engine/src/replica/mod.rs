@@ -328,7 +328,7 @@ impl PartitionReplica {
         self.settle(cx, Source::None);
         self.poll_transfer(cx);
         self.transfer_if_stalled(cx);
-        if self.replica.environment().is_plain {
+        if self.replica.status().environment.is_plain {
             copies::tick_plain(self, cx);
         }
         self.end_reads(cx);
@@ -644,7 +644,7 @@ impl PartitionReplica {
     /// The replica could not rebuild the state meanwhile, so no new append may depend on it (`keep_committed` in `peers`).
     /// It does not stand for election.
     pub(crate) fn lacks_state(&self) -> bool {
-        self.replica.environment().lacks_state
+        self.replica.status().environment.lacks_state
     }
 
     /// Records whether the partition feeds a state machine on any node.
@@ -700,9 +700,10 @@ impl PartitionReplica {
         if may_write
             && retainer.begin_check(view, now)
             && !self.trails_catalog(cx)
-            && let Some(entry) = self.replica.retain(cx.clock, &mut cx.scratch.effects)
+            && self.replica.handle(cx.clock, Input::Retain, &mut cx.scratch.effects)
         {
-            tracing::info!(partition = %id, start = ?entry.control, "a later log start is proposed");
+            let start = self.replica.log().newest_state().start();
+            tracing::info!(partition = %id, %start, "a later log start is proposed");
             self.settle(cx, Source::None);
         }
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;

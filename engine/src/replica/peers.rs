@@ -89,7 +89,7 @@ impl PartitionReplica {
         if self.replica.is_leader() {
             self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         }
-        let body = &mut message.message;
+        let (body, malformed) = (&mut message.message, self.replica.status().malformed_messages);
         let left = match (sound, &*body) {
             (true, _) if cx.wal.is_full() && !metas.is_empty() => {
                 self.step_on_a_full_disk(cx, sender, body, records, came);
@@ -101,7 +101,8 @@ impl PartitionReplica {
         };
         cx.scratch.metas = metas;
         cx.scratch.changes = changes;
-        if let Some(why) = self.replica.take_accusation() {
+        if self.replica.status().malformed_messages > malformed {
+            let why = self.replica.status().malformed_reason;
             tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
             cx.outbox.accuse(from, self.id, why);
         }
@@ -218,8 +219,8 @@ impl PartitionReplica {
         let waits = self.read_again_at.is_some();
         for at in 0..self.replica.peers().len() {
             let Some(&peer) = self.replica.peers().get(at) else { break };
-            if self.replica.needs_base(peer) {
-                send_base(cx, &mut self.replica, peer);
+            if let Some(offer) = self.replica.take_base(cx.clock, peer, || cx.transport.room(peer, id) > 0) {
+                send_base(cx, &mut self.replica, peer, offer);
             }
             while let Some(next) = self.replica.next_append(peer) {
                 let mut carried: Option<Run> = None;

@@ -20,7 +20,7 @@ use crate::request::{
 use crate::services::{PendingRead, STALLS_AFTER, Search};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Observation, ReadOutcome, Refused};
+use tidelog_consensus::{Observation, ReadOutcome, Refused, RoundKind};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{At, Index, Offset, Offsets, Position, filled};
 use tidelog_wal::{ReadError, Run, Seek};
@@ -61,7 +61,8 @@ impl PartitionReplica {
             }
             Level::Lease => {
                 self.heartbeats().hear(cx.liveness, cx.clock);
-                match self.replica.leased(cx.io.moment()) {
+                let now = cx.io.moment();
+                match self.replica.lease().and_then(|lease| lease.read_index(now)) {
                     Some(index) => self.proven(cx, wanted, index),
                     None => self.read_round(cx, wanted),
                 }
@@ -176,7 +177,8 @@ impl PartitionReplica {
         }
         let round = self.reads.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
-        let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
+        let mut asked =
+            self.replica.request_round(cx.clock, RoundKind::LeaderRead, round, &mut cx.scratch.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
             let high_water = self.marks().high_water;
             if self.refused_for_damage().is_some()
@@ -186,7 +188,12 @@ impl PartitionReplica {
                 return self.proven(cx, wanted, high_water);
             }
             if wanted.until.is_some() {
-                asked = self.replica.ask_read_index(round);
+                asked = self.replica.request_round(
+                    cx.clock,
+                    RoundKind::FollowerRead,
+                    round,
+                    &mut cx.scratch.effects,
+                );
             }
         }
         match asked {

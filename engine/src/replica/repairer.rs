@@ -190,8 +190,9 @@ impl Repairer {
     pub(super) fn truncate_torn_write(&self, Step { id, replica, clock, effects, .. }: Step<'_>) -> bool {
         if replica.log().is_damaged()
             && (replica.peers().is_empty() || self.unrepairable(replica).is_some())
-            && let Some(first) = replica.truncate_torn_write(clock, effects)
+            && replica.handle(clock, Input::Unrepairable, effects)
         {
+            let first = replica.log().last().index.next();
             tracing::warn!(partition = %id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
             return true;
         }
@@ -352,12 +353,12 @@ impl Repairer {
         if let Some(asked) = asked.filter(|asked| asked.first < first.index) {
             self.note_lacked(replica, from.node, asked.first);
         }
-        let taken = replica.repair(clock, came, effects);
-        if taken > 0 {
-            tracing::info!(partition = %id, %from, first = %first.index, taken, "damaged entries came back");
+        let taken = replica.handle(clock, Input::Repair(came), effects);
+        if taken {
+            tracing::info!(partition = %id, %from, first = %first.index, entries = came.metas.len(), "damaged entries came back");
         }
         if asked.is_some() {
-            self.end_fetch(reads, clock.now, taken > 0);
+            self.end_fetch(reads, clock.now, taken);
         }
     }
 
@@ -504,7 +505,7 @@ pub(crate) fn give_run(cx: &mut Context<'_>, replica: &Replica, to: Member, run:
 /// Handles a base from a peer.
 pub(super) fn take_base(Step { id, replica, clock, effects, .. }: Step<'_>, from: Member, base: &Base) {
     let damaged = replica.log().damaged_entries();
-    if replica.recover(clock, base, effects) {
+    if replica.handle(clock, Input::Base(base), effects) {
         tracing::warn!(
             partition = %id, from = %from.node, first = %base.start().index.next(), damaged,
             "the log begins later: no replica has the damaged entries before that any more, and readers do not see them"

@@ -8,7 +8,7 @@ use crate::model::transport::PeerBody;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::{Base, Message, Observation, Replica};
+use tidelog_consensus::{Base, Free, Message, Observation, Replica};
 use tidelog_types::memory::Rare;
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId, RecordHeader, RecordKind};
 use tidelog_wal::Run;
@@ -113,15 +113,15 @@ impl Replicator {
     }
 }
 
-/// Sends a peer the base of this log, if it needs one.
+/// Sends a peer the base of this log, or tells it that it needs a snapshot.
 #[cold]
-pub(super) fn send_base(cx: &mut Context<'_>, replica: &mut Replica, peer: NodeId) {
+pub(super) fn send_base(
+    cx: &mut Context<'_>,
+    replica: &mut Replica,
+    peer: NodeId,
+    (message, base): (Free, Option<Base>),
+) {
     let id = replica.status().partition;
-
-    if cx.transport.room(peer, id) == 0 {
-        return;
-    }
-    let Some((message, base)) = replica.take_base(cx.clock, peer) else { return };
     let Some(to) = replica.configuration().member(peer) else { return };
     match &base {
         Some(base) => tracing::info!(

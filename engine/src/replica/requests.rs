@@ -31,7 +31,7 @@ impl PartitionReplica {
 
     /// Whether this is the leader of a created partition whose log has no settings yet. It must get no write.
     pub(crate) fn lacks_settings(&self) -> bool {
-        self.replica.lacks_settings() && self.replica.is_leader()
+        self.replica.status().lacks_settings && self.replica.is_leader()
     }
 
     /// Handles the first request of `line`, and with an append the run of appends that it begins. Returns the number of

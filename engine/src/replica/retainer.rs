@@ -103,7 +103,7 @@ impl Retainer {
             return Some(soon);
         }
         let Some(machine) = view.machine() else {
-            if view.replica.environment().is_plain && view.replica.is_leader() {
+            if view.replica.status().environment.is_plain && view.replica.is_leader() {
                 return Some(soon);
             }
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
@@ -212,7 +212,7 @@ impl Retainer {
         if let Some(at) = reader {
             hold(at, HeldBy::Reader);
         }
-        if view.replica.environment().is_plain {
+        if view.replica.status().environment.is_plain {
             hold(view.copies.needed(), HeldBy::State);
         }
         if view.replica.is_alone() {

@@ -108,7 +108,8 @@ impl Snapshotter<'_> {
                 return Installation::StateOnly;
             }
             self.replica.handle(clock, Input::SnapshotTaken(covered), effects);
-        } else if view.awaits_base(meta) || !self.replica.install(clock, meta, from, effects) {
+        } else if view.awaits_base(meta) || !self.replica.handle(clock, Input::Snapshot(from, meta), effects)
+        {
             return Installation::Obsolete;
         }
         // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
@@ -185,7 +186,7 @@ impl View<'_> {
     }
 
     fn lacks_state(&self) -> bool {
-        self.replica.environment().lacks_state
+        self.replica.status().environment.lacks_state
     }
 }
 

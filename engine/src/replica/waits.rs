@@ -90,5 +90,5 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
             PLAN.into(),
         ),
     };
-    Some(wait(kind, local.replica.leaderless_for(now), waits_for, command))
+    Some(wait(kind, local.replica.status().leaderless_for(now), waits_for, command))
 }

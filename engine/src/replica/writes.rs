@@ -18,7 +18,7 @@ use crate::request::{
 use crate::services::Ration;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
+use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, RoundKind, SESSIONS_MAX};
 use tidelog_metadata::{Eras, FirstCursors, Goal, Granted, Quota};
 use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
@@ -135,7 +135,8 @@ impl PartitionReplica {
         // Without an account, the key is a node's or an admin's.
         let limit = access.limit(owner, Quota::Sessions).filter(|_| access.knows(owner))?;
         let why = Quota::Sessions.reached(limit);
-        self.replica.exceeds_sessions(cx.clock, key, limit).then_some(RequestError::Denied { why })
+        let now = self.replica.agreed_time(cx.clock)?;
+        self.replica.log().exceeds_sessions(key, now, limit).then_some(RequestError::Denied { why })
     }
 
     fn await_known(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
@@ -342,7 +343,7 @@ impl PartitionReplica {
             &Goal { version, settings, .. } => Proposal::Settings { version, settings },
         };
         self.heartbeats().hear(cx.liveness, cx.clock);
-        let cursors = cursors.filter(|_| self.replica.lacks_settings() && !goal.deleted);
+        let cursors = cursors.filter(|_| self.replica.status().lacks_settings && !goal.deleted);
         for (&name, &expiry_ms) in cursors.into_iter().flatten() {
             let cursor =
                 Proposal::Cursor { name, at: Some(Offset::ZERO.into()), expiry_ms, by: Authority::None };
@@ -460,7 +461,7 @@ impl PartitionReplica {
     fn confirm(&mut self, cx: &mut Context<'_>, request: Round) {
         let round = self.reads.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
-        match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
+        match self.replica.request_round(cx.clock, RoundKind::LogEnd, round, &mut cx.scratch.effects) {
             Ok(()) => self.reads.await_round(round, request),
             Err(refused) => {
                 let error = self.error_of(cx, refused, None);

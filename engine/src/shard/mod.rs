@@ -275,7 +275,7 @@ impl Shard {
                                     && marks.applied == marks.high_water
                                     && !p.is_restoring()
                                     && p.core().is_none_or(|core| is_followed(core.map()))
-                                    && !(replica.lacks_settings()
+                                    && !(replica.status().lacks_settings
                                         && open.catalog.map().is_some_and(|map| map.held(p.id()).is_some()))
                         })
             })

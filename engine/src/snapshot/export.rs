@@ -81,7 +81,7 @@ impl Exports {
         (name, number): (u64, u64),
     ) -> Result<Stream, RequestError> {
         check_leader(cx, replica, end)?;
-        if replica.replica().environment().is_plain {
+        if replica.replica().status().environment.is_plain {
             let why = "the leader runs no state machine for the partition, and no voter with the state has taken over";
             return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, why));
         }

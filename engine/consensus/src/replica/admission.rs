@@ -2,7 +2,7 @@
 //!
 //! An admitted proposal gets the log's next index and offsets at once. This file finds retries, and [`super::rules`]
 //! judges new requests. A refusal based on the log (a gap, an expiry, a fence, a seal)
-//! depends on entries that a later leader may truncate. It is definite only once [`Replica::confirm`] has
+//! depends on entries that a later leader may truncate. It is definite only once [`crate::RoundKind::LogEnd`] has
 //! answered. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
@@ -248,14 +248,6 @@ impl Replica {
         Ok(Decision::Enter(Control::TakeOver { key, expiry_ms, token, window }))
     }
 
-    /// Whether this leader would give the owner of `key` more than `limit` sessions by opening one under that key.
-    pub fn exceeds_sessions(&mut self, clock: Clock, key: SessionKey, limit: u64) -> bool {
-        self.is_leader() && {
-            let (now, sessions) = (self.next_timestamp(clock), self.log.sessions());
-            sessions.by_key(key, now).is_none() && sessions.of_same_owner(key, now) as u64 >= limit
-        }
-    }
-
     /// Returns the receipt of a proposal that changes nothing. It holds once the whole log is committed.
     fn unchanged(&self) -> Receipt {
         Receipt { position: self.log.last(), offset: Rules(&self.log).end(), count: 0, token: 0 }
@@ -297,14 +289,12 @@ impl Replica {
 
     /// Confirms a refusal that was based on the current end of the log. That end may still be truncated, and this
     /// replica may no longer be the leader.
-    ///
-    /// The answer appears in [`Effects::reads`] under the caller's number, once the log is committed up to its current
-    /// end and a round begun after the request has confirmed the leadership. The refused request is then not in the
-    /// log, and no earlier message can add it.
-    ///
-    /// # Errors
-    /// If this replica is not the leader, or too many confirmations are pending.
-    pub fn confirm(&mut self, clock: Clock, request: u64, effects: &mut Effects) -> Result<(), Refused> {
+    pub(super) fn confirm(
+        &mut self,
+        clock: Clock,
+        request: u64,
+        effects: &mut Effects,
+    ) -> Result<(), Refused> {
         let index = self.log.last().index;
         let State::Leader(leader) = &mut self.state else {
             return Err(self.not_leading());

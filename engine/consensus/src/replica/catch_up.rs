@@ -11,7 +11,7 @@
 //!
 //! **After a snapshot.** A state machine would miss the entries before a base. A leader with a state machine therefore
 //! only reports that the peer is too far behind. The peer's shard then fetches a snapshot from any replica that has
-//! one. The log restarts after it ([`Replica::install`]), in the same durable step that commits the snapshot.
+//! one. The log restarts after it ([`crate::Input::Snapshot`]), in the same durable step that commits the snapshot.
 //!
 //! **With both.** A log that has settings keeps its records from the log start on, whatever a snapshot covers. So its
 //! peer gets a base even if it has a state machine, also for damage. The shard marks a fetched snapshot once the log has
@@ -80,19 +80,24 @@ impl Replica {
             .filter(|it| it.encode().len() <= base::BYTES_MAX)
     }
 
-    /// Whether `peer` needs removed entries. Otherwise [`Self::take_base`] has nothing for it.
-    #[inline]
-    pub fn needs_base(&self, peer: NodeId) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
-        leader
-            .progress
-            .get(peer)
-            .is_some_and(|peer| peer.next() <= self.log.base().index || peer.wants_base())
-    }
-
     /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
     /// [`Self::take_append`]. If there is no base, the peer needs a snapshot.
-    pub fn take_base(&mut self, clock: Clock, peer: NodeId) -> Option<(Free, Option<Base>)> {
+    /// `has_room` says whether the channel takes a message now.
+    #[inline]
+    pub fn take_base(
+        &mut self,
+        clock: Clock,
+        peer: NodeId,
+        has_room: impl FnOnce() -> bool,
+    ) -> Option<(Free, Option<Base>)> {
+        let State::Leader(leader) = &self.state else { return None };
+        let progress = leader.progress.get(peer)?;
+        let is_short = progress.next() <= self.log.base().index || progress.wants_base();
+        if is_short && has_room() { self.offer_base(clock, peer) } else { None }
+    }
+
+    #[cold]
+    fn offer_base(&mut self, clock: Clock, peer: NodeId) -> Option<(Free, Option<Base>)> {
         let begin = self.log.base().index;
         let State::Leader(leader) = &mut self.state else { return None };
         let round = leader.round;
@@ -176,29 +181,23 @@ impl Replica {
         }
     }
 
-    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. Returns
-    /// true if the snapshot is accepted; it is valid once that step is durable. Otherwise it is of no use here.
-    pub fn install(
-        &mut self,
-        clock: Clock,
-        meta: &SnapshotMeta,
-        from: NodeId,
-        effects: &mut Effects,
-    ) -> bool {
+    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk.
+    /// A snapshot that is of no use here is ignored.
+    pub(super) fn install(&mut self, clock: Clock, meta: &SnapshotMeta, from: NodeId, effects: &mut Effects) {
         let covered = meta.position();
         let of_use = covered.index > self.log.snapshot().index.max(self.log.base().index);
         if !of_use || self.is_leader() || self.excluded || self.status().raising || self.status().marking {
-            return false;
+            return;
         }
         let base = Base::of_snapshot(meta);
         if self.log.contradicted_by_base(&base).is_some() {
-            return false;
+            return;
         }
         if self.log.contains(covered) {
             return self.keep_behind(clock, &base, true, effects);
         }
         if covered.index <= self.log.high_water() {
-            return false;
+            return;
         }
         // A log holds no entry of a generation above its hard state.
         if covered.generation > self.generation {
@@ -209,7 +208,6 @@ impl Replica {
         self.begin_behind(clock, &base, true, effects);
         self.verified = verified;
         tidelog_types::Branch::SnapshotInstalled.mark();
-        true
     }
 
     /// Restarts the log after a base. Each dropped entry is either covered by the base or will never be committed.
@@ -243,9 +241,9 @@ impl Replica {
         (wanted && !self.excluded).then_some(removed)
     }
 
-    /// Handles a requested base from a peer. Returns true if it is accepted: it is at an entry of this log, and it
+    /// Handles a requested base from a peer. It is accepted if it is at an entry of this log, and it
     /// restores lost state or allows damaged entries to be dropped.
-    pub fn recover(&mut self, clock: Clock, base: &Base, effects: &mut Effects) -> bool {
+    pub(super) fn recover(&mut self, clock: Clock, base: &Base, effects: &mut Effects) {
         let (start, removed) = (base.start, self.log.base().index);
         let there = self.log.contains(start);
         // No entry that readers may see is dropped.
@@ -255,17 +253,17 @@ impl Replica {
             self.log.has_forgotten() || self.log.damaged_from(Index(1)).is_some_and(|at| at <= start.index);
         let wanted = self.base_wanted().is_some() && helps && !self.status().raising;
         if !there || !allowed || !wanted || self.log.contradicted_by_base(base).is_some() {
-            return false;
+            return;
         }
-        self.keep_behind(clock, base, false, effects)
+        self.keep_behind(clock, base, false, effects);
     }
 
-    /// Drops all entries up to a base whose entry is in this log, and takes their effects from the base. Returns false
+    /// Drops all entries up to a base whose entry is in this log, and takes their effects from the base. Does nothing
     /// if the base contradicts the log.
-    fn keep_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) -> bool {
+    fn keep_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
         let start = base.start;
         if !self.log.recall_base(base) {
-            return false;
+            return;
         }
         self.commit(self.log.committed_by(base), effects);
         self.follow_configuration(clock.now);
@@ -278,7 +276,6 @@ impl Replica {
         }
         self.pending.set_low_water(ticket, first);
         tidelog_types::Branch::LogKeptBehindBase.mark();
-        true
     }
 
     /// Records that the log can continue without a peer's snapshot.

@@ -16,7 +16,7 @@ use crate::disk::Health;
 use crate::effects::{Effects, Outgoing, Trouble};
 use crate::membership::Member;
 use crate::message::{Asserting, Free, Message};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, Ticket, WallMs};
+use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
 #[derive(Clone, Debug, Default)]
@@ -43,12 +43,6 @@ impl Votes {
 }
 
 impl Replica {
-    /// Whether a tick now would start a campaign.
-    pub fn wants_to_campaign(&self, now: Monotonic) -> bool {
-        let waits = !self.is_leader() && !self.removed && !self.contact.is_quiesced();
-        waits && !self.is_alone() && self.timer.is_due(now)
-    }
-
     /// Campaigns without waiting for an election time-out, if the partition has never had an election. The first initial
     /// voter of a created partition does this.
     pub(super) fn campaign_now(&mut self, clock: Clock, effects: &mut Effects) {

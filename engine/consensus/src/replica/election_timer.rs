@@ -35,6 +35,7 @@ impl ElectionTimer {
         ElectionTimer { deadline: now, wait: Duration::ZERO, random, hasty: 0, excused: None }
     }
 
+    #[inline]
     pub(super) fn deadline(&self) -> Monotonic {
         self.deadline
     }

@@ -4,7 +4,7 @@ use crate::disk::Disk;
 
 /// The surroundings of a replica, as its shard reported them last. A change has no effect of its own; the replica reads
 /// the fields when it handles its next input.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Environment {
     /// The state of the WAL's disk. If it has changed, set it before a message or a tick.
     pub disk: Disk,

@@ -236,13 +236,8 @@ impl Replica {
         tidelog_types::Branch::ReplicaExcluded.mark();
     }
 
-    /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
-    /// which must be higher than all earlier ones. If this replica becomes leader meanwhile, the answer is
-    /// [`crate::ReadOutcome::NotLeader`], and the caller uses [`Replica::read_index`] instead.
-    ///
-    /// # Errors
-    /// If too many reads are pending.
-    pub fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
+    /// Starts a linearizable read at a non-leader.
+    pub(super) fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
         assert!(!self.is_leader(), "a leader asks nobody");
         self.follower_reads.push(request)
     }

@@ -30,7 +30,7 @@ const NOT_RESTORING: Refused = Refused::Import("the log is not being restored");
 impl Replica {
     /// Whether this is a partition of a log that has no settings yet.
     #[inline]
-    pub fn lacks_settings(&self) -> bool {
+    pub(super) fn lacks_settings(&self) -> bool {
         let state = || self.log.newest_state();
         self.environment.expects_settings && state().settings_version().is_none() && !state().is_deleted()
     }

@@ -8,8 +8,8 @@ use tidelog_types::memory::Unused;
 pub(super) struct Incidents {
     /// The number of received messages that no correct peer sends.
     malformed: u64,
-    /// The reason why the last such message was malformed, until it is taken.
-    accusation: Option<&'static str>,
+    /// The reason why the last such message was malformed.
+    accusation: &'static str,
     /// The number of received messages with a generation that no election explains.
     pub(super) jumps: u64,
     /// The generation of the leader that contradicted what is committed here, if one did.
@@ -23,7 +23,7 @@ pub(super) struct Incidents {
 impl Unused for Incidents {
     const UNUSED: &Incidents = &Incidents {
         malformed: 0,
-        accusation: None,
+        accusation: "",
         jumps: 0,
         contradicted: None,
         needs_snapshot: None,
@@ -39,10 +39,11 @@ impl Incidents {
     /// Counts a message that no correct peer sends.
     pub(super) fn note_malformed(&mut self, why: &'static str) {
         self.malformed += 1;
-        self.accusation = Some(why);
+        self.accusation = why;
     }
 
-    pub(super) fn take_accusation(&mut self) -> Option<&'static str> {
-        self.accusation.take()
+    #[inline]
+    pub(super) fn accusation(&self) -> &'static str {
+        self.accusation
     }
 }

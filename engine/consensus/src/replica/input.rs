@@ -1,9 +1,13 @@
-//! The inputs of a replica whose only outcome is [`Effects`], other than messages, tickets and time.
+//! The inputs of a replica whose outcome is in [`Effects`], other than messages, tickets and time.
 
 use super::Replica;
 use crate::effects::Effects;
 use crate::membership::Member;
+use crate::message::Entries;
+use crate::proposal::Refused;
+use crate::state::base::Base;
 use crate::state::damage::DamagedRange;
+use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 /// An input for [`Replica::handle`].
@@ -27,6 +31,18 @@ pub enum Input<'a> {
     Damaged(DamagedRange),
     /// The member [denies](crate::Log::denies) this entry, and has this durable generation.
     Denied(Member, Position, Generation),
+    /// A peer has sent these verified entries. The damaged ones become [`crate::LogOpKind::Repair`] steps, for which the
+    /// caller has the bytes.
+    Repair(Entries<'a>),
+    /// A peer has sent the [wanted](Replica::base_wanted) base.
+    Base(&'a Base),
+    /// No peer has the first damaged entry. The only voter then truncates a torn last write, and begins a new era.
+    Unrepairable,
+    /// A snapshot from the given peer is complete and durable here. If it is of use, the log restarts after it. The snapshot
+    /// is valid once that step is durable.
+    Snapshot(NodeId, &'a SnapshotMeta),
+    /// A leader is to propose a later log start, if the log's settings require one.
+    Retain,
     /// A snapshot up to this committed entry is durable and was read back. It must cover more than the last one, and
     /// [fit the log](Replica::takes_snapshot). No other snapshot mark may be pending.
     SnapshotTaken(Position),
@@ -35,13 +51,50 @@ pub enum Input<'a> {
     RaiseLowWater(Index),
 }
 
+/// The subject of [`Replica::request_round`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RoundKind {
+    /// A linearizable read at the leader.
+    LeaderRead,
+    /// A linearizable read at any other replica. Its number must be higher than all earlier ones. If this replica
+    /// becomes leader meanwhile, the answer is [`crate::ReadOutcome::NotLeader`].
+    FollowerRead,
+    /// An answer that the leader has based on the current end of its log. The round ends once the log is committed up to
+    /// there. A refused request is then not in the log, and no earlier message can add it.
+    LogEnd,
+}
+
 impl Replica {
-    /// Handles an input.
+    /// Asks for the proof that the leader still led after this call. The answer appears in [`Effects::reads`] under the
+    /// number `request`.
+    ///
+    /// # Errors
+    /// If the kind needs a leader and this replica is none, or too many requests are pending.
+    ///
+    /// # Panics
+    /// If a leader is given [`RoundKind::FollowerRead`].
+    #[inline]
+    pub fn request_round(
+        &mut self,
+        clock: Clock,
+        kind: RoundKind,
+        request: u64,
+        effects: &mut Effects,
+    ) -> Result<(), Refused> {
+        match kind {
+            RoundKind::LeaderRead => self.read_index(clock, request, effects),
+            RoundKind::FollowerRead => self.ask_read_index(request),
+            RoundKind::LogEnd => self.confirm(clock, request, effects),
+        }
+    }
+
+    /// Handles an input. Returns whether it has led to a log step.
     ///
     /// # Panics
     /// If the conditions of [`Input::SnapshotTaken`] or [`Input::RaiseLowWater`] do not hold.
     #[inline(always)] // callers name the variant, so only its arm remains
-    pub fn handle(&mut self, clock: Clock, input: Input<'_>, effects: &mut Effects) {
+    pub fn handle(&mut self, clock: Clock, input: Input<'_>, effects: &mut Effects) -> bool {
+        let steps = effects.append.len();
         match input {
             Input::FirstCampaign => self.campaign_now(clock, effects),
             Input::AskStrangers(nodes) => self.ask_strangers(nodes.iter().copied(), effects),
@@ -52,8 +105,14 @@ impl Replica {
             Input::HeartbeatsAnswered => self.serve_reads(clock, effects),
             Input::Damaged(range) => self.damaged(clock, range, effects),
             Input::Denied(from, entry, promised) => self.denied(clock, from, entry, promised, effects),
+            Input::Repair(entries) => self.repair(clock, entries, effects),
+            Input::Base(base) => self.recover(clock, base, effects),
+            Input::Unrepairable => _ = self.truncate_torn_write(clock, effects),
+            Input::Snapshot(from, meta) => self.install(clock, meta, from, effects),
+            Input::Retain => _ = self.retain(clock, effects),
             Input::SnapshotTaken(covered) => self.snapshot_taken(covered, effects),
             Input::RaiseLowWater(first) => self.raise_low_water(first, effects),
         }
+        effects.append.len() > steps
     }
 }

@@ -299,11 +299,13 @@ impl Replica {
         }
     }
 
-    /// Starts a linearizable read. The answer appears in [`Effects::reads`] under the caller's number.
-    ///
-    /// # Errors
-    /// If this replica is not the leader, or too many reads are pending.
-    pub fn read_index(&mut self, clock: Clock, request: u64, effects: &mut Effects) -> Result<(), Refused> {
+    /// Starts a linearizable read at the leader.
+    pub(super) fn read_index(
+        &mut self,
+        clock: Clock,
+        request: u64,
+        effects: &mut Effects,
+    ) -> Result<(), Refused> {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else {
             return Err(self.not_leading());

@@ -84,9 +84,10 @@ impl LeaderContact {
         now < self.silent_until.max(self.promised_until) || self.is_led(now, timeout)
     }
 
-    /// Returns how long the replica has been without a leader, at most since its start.
-    pub(super) fn leaderless_for(&self, now: Monotonic) -> Duration {
-        now.since(self.leaderless_since.min(now))
+    /// The time since which the replica has had no leader, at the earliest its start. With a leader, it never comes.
+    #[inline]
+    pub(super) fn leaderless_since(&self) -> Monotonic {
+        self.leaderless_since
     }
 
     /// Records a message of `leader`. Returns true if no leader was known.

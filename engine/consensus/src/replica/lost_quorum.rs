@@ -36,13 +36,10 @@ use crate::message::{Free, Message};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, SessionId, is_before_recovery};
+use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId, is_before_recovery};
 
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
-
-/// A partition with a working majority has a leader within so many election time-outs (invariant 18).
-const LEADERLESS_TIMEOUTS: u32 = 10;
 
 /// The reason why a replica refuses a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -71,22 +68,12 @@ pub enum NoRecovery {
 }
 
 impl Replica {
-    /// Returns how long this replica has been without a leader, at most since its start.
-    pub fn leaderless_for(&self, now: Monotonic) -> Duration {
-        self.contact.leaderless_for(now)
-    }
-
-    /// Whether it has had no leader for longer than elections take.
-    pub fn is_long_leaderless(&self, now: Monotonic) -> bool {
-        self.leaderless_for(now) >= self.config.election_timeout * LEADERLESS_TIMEOUTS
-    }
-
     fn may_recover(&self, clock: Clock, generation: Generation) -> Result<(), NoRecovery> {
         match self.contact.leader().filter(|_| self.is_leader() || self.is_led(clock)) {
             Some(leader) => Err(NoRecovery::Led(leader)),
             None if self.removed || self.excluded || generation.0 > NUMBER_MAX => Err(NoRecovery::Excluded),
-            None if !self.is_long_leaderless(clock.now) => {
-                Err(NoRecovery::Early(self.leaderless_for(clock.now)))
+            None if !self.status().is_long_leaderless(clock.now) => {
+                Err(NoRecovery::Early(self.status().leaderless_for(clock.now)))
             }
             None => Ok(()),
         }

@@ -45,7 +45,7 @@ mod transfer;
 
 pub use admission::{ProposalRun, SPARE_ENTRIES};
 pub use environment::Environment;
-pub use input::Input;
+pub use input::{Input, RoundKind};
 pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
@@ -53,7 +53,7 @@ pub use memory::Common;
 pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub use retention::GAIN;
-pub use shard_heartbeats::AnsweredHeartbeat;
+pub use shard_heartbeats::{AnsweredHeartbeat, Lease};
 pub use status::{Peer, Status};
 
 use crate::codec::NUMBER_MAX;
@@ -362,11 +362,6 @@ impl Replica {
         &mut self.environment
     }
 
-    /// The surroundings, as they were reported last.
-    pub fn environment(&self) -> &Environment {
-        &self.environment
-    }
-
     /// Whether the message would make this replica adopt a higher generation.
     fn adopts(&self, message: &Message) -> bool {
         message.generation() > self.generation
@@ -442,12 +437,6 @@ impl Replica {
             high_water: self.log.high_water(),
             whole: self.log.damaged_from(Index(1)).map_or(last, Index::prev),
         }
-    }
-
-    /// Takes the reason why the message just stepped was malformed. Returns `None` if it was not.
-    #[inline]
-    pub fn take_accusation(&mut self) -> Option<&'static str> {
-        self.incidents.used()?.take_accusation()
     }
 
     /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.

@@ -47,7 +47,7 @@ pub enum Observation<'a> {
     HeartbeatsCrowded(Duration),
     /// Too many other replicas are campaigning. This one campaigns after the given time.
     CampaignsCrowded(Duration),
-    /// Nobody waits any more for the read with this number, which [`Replica::ask_read_index`] has started.
+    /// Nobody waits any more for the [follower read](crate::RoundKind::FollowerRead) with this number.
     ReadCancelled(u64),
 }
 

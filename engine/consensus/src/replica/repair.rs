@@ -65,9 +65,8 @@ impl Replica {
     }
 
     /// Takes verified entries from a peer. The ones that are damaged here become [`LogOpKind::Repair`] steps, for which
-    /// the caller has the bytes. Returns the number of entries taken.
-    pub fn repair(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> usize {
-        let mut taken = 0;
+    /// the caller has the bytes.
+    pub(super) fn repair(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) {
         let mut rest = came.metas;
         while let Some((first, _)) = rest.split_first() {
             // A step is a run of consecutive damaged entries.
@@ -92,11 +91,9 @@ impl Replica {
             let (first, last) = (first.position.index, last.position.index);
             let ticket = self.order(LogOpKind::Repair { first, last }, effects);
             self.log.begin_repair(ticket, first, last);
-            taken += fits;
             tidelog_types::Branch::EntriesRepaired.mark();
         }
         self.follow_configuration(clock.now);
-        taken
     }
 
     fn is_wanted_as(&self, entry: &EntryMeta) -> bool {
@@ -250,7 +247,7 @@ impl Replica {
     /// entries, and the caller knows that no learner has them. Returns the first truncated index.
     ///
     /// The write may have been complete, and damaged later. So a new era begins.
-    pub fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
+    pub(super) fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
         let (damage, above) = (self.log.damage(), self.log.high_water().next());
         // An earlier run may have found the write torn, and ended before its truncation was durable.
         let first = damage.torn.or_else(|| damage.suspect_tail(above, self.log.last().index));

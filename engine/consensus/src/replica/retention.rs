@@ -108,7 +108,7 @@ impl Replica {
 
     /// Proposes a later log start if the log's settings require one. Its log step is among the effects. Only a leader
     /// proposes, one log start at a time, only over committed entries, and only if the log has clients' entries.
-    pub fn retain(&mut self, clock: Clock, effects: &mut Effects) -> Option<EntryMeta> {
+    pub(super) fn retain(&mut self, clock: Clock, effects: &mut Effects) -> Option<EntryMeta> {
         let now = self.agreed_time(clock)?;
         if self.log.starts().is_pending() || self.is_full(0) || self.is_in_final_transfer_stage() {
             return None;
@@ -144,7 +144,7 @@ impl Replica {
         Some(entry)
     }
 
-    /// Whether [`Self::retain`] may find something to release.
+    /// Whether [`crate::Input::Retain`] may find something to release.
     pub fn may_expire(&self) -> bool {
         self.has_active_retention() || Overhead(&self.log).is_releasable()
     }

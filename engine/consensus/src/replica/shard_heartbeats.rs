@@ -62,6 +62,23 @@ pub struct AnsweredHeartbeat {
     pub lease_promised_until: Monotonic,
 }
 
+/// A leader's right to serve reads without a round.
+#[derive(Clone, Copy, Debug)]
+pub struct Lease {
+    /// The end of the lease, which may have passed.
+    pub until: Monotonic,
+    high_water: Index,
+}
+
+impl Lease {
+    /// Returns the read index for a read that arrived before `now`, if the lease still held at `now`. Read `now` from
+    /// the clock after the read arrived. The start time of the turn is too early for a read that arrived during the
+    /// turn.
+    pub fn read_index(self, now: Monotonic) -> Option<Index> {
+        (now < self.until).then_some(self.high_water)
+    }
+}
+
 impl Replica {
     /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
@@ -168,18 +185,11 @@ impl Replica {
             && configuration.is_won(connected)
     }
 
-    /// Returns the end of this leader's lease, or `None` if it may not serve lease reads.
-    pub fn leased_until(&self) -> Option<Monotonic> {
+    /// Returns this leader's lease, or `None` if it may not serve lease reads.
+    pub fn lease(&self) -> Option<Lease> {
         let State::Leader(leader) = &self.state else { return None };
         // Before its first own entry is committed, it does not know what its predecessors committed.
         let able = self.log.high_water() >= leader.first && !leader.hands_on;
-        able.then(|| leader.lease(&self.membership))
-    }
-
-    /// Returns the read index for a read that arrived before `now`, if the lease still held at `now`. Read `now` from
-    /// the clock after the read arrived. The start time of the turn is too early for a read that arrived during the
-    /// turn.
-    pub fn leased(&self, now: Monotonic) -> Option<Index> {
-        self.leased_until().filter(|until| now < *until).map(|_| self.log.high_water())
+        able.then(|| Lease { until: leader.lease(&self.membership), high_water: self.log.high_water() })
     }
 }

@@ -1,8 +1,11 @@
 //! The state of a replica and of its peers, as the shard, reports and checkers see it.
 
-use super::{Replica, Role, State};
+use super::{Environment, Replica, Role, State};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId, PartitionId};
+
+/// A partition with a working majority has a leader within so many election time-outs (invariant 18).
+const LEADERLESS_TIMEOUTS: u32 = 10;
 
 /// The state of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,6 +15,12 @@ pub struct Status {
     pub partition: PartitionId,
     /// Its role now.
     pub role: Role,
+    /// The surroundings, as they were reported last.
+    pub environment: Environment,
+    /// Whether this is a partition of a log that has no settings yet.
+    pub lacks_settings: bool,
+    /// The time from which a tick starts a campaign, if the replica waits for a leader.
+    pub campaign_at: Option<Monotonic>,
     /// The first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark may be
     /// higher (a snapshot covers the rest) or lower (something still needs the bytes).
     pub log_start: Index,
@@ -48,8 +57,25 @@ pub struct Status {
     pub awaits_recovery: bool,
     /// The number of received messages that no correct peer sends.
     pub malformed_messages: u64,
+    /// The fault of the last such message.
+    pub malformed_reason: &'static str,
     /// The number of received messages with a generation that no election explains.
     pub generation_jumps: u64,
+    leaderless_since: Monotonic,
+}
+
+impl Status {
+    /// Returns how long the replica has been without a leader, at most since its start.
+    #[inline]
+    pub fn leaderless_for(&self, now: Monotonic) -> Duration {
+        now.since(self.leaderless_since.min(now))
+    }
+
+    /// Whether it has had no leader for longer than elections take.
+    #[inline]
+    pub fn is_long_leaderless(&self, now: Monotonic) -> bool {
+        self.leaderless_for(now) >= self.election_timeout * LEADERLESS_TIMEOUTS
+    }
 }
 
 /// One peer, as its leader sees it.
@@ -84,6 +110,10 @@ impl Replica {
                 State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => Role::Candidate,
                 State::Leader(_) => Role::Leader,
             },
+            environment: self.environment,
+            lacks_settings: self.lacks_settings(),
+            campaign_at: (leader.is_none() && !self.removed && !self.contact.is_quiesced())
+                .then_some(self.timer.deadline()),
             log_start: self.log_start(),
             marking: self.pending.snapshot().is_some() || self.pending.has_base(),
             raising: self.pending.low_water().is_some() || self.pending.has_base(),
@@ -102,7 +132,9 @@ impl Replica {
             contradicted: self.incidents.contradicted.is_some_and(|generation| generation >= self.generation),
             awaits_recovery: self.awaits_recovery(),
             malformed_messages: self.incidents.malformed(),
+            malformed_reason: self.incidents.accusation(),
             generation_jumps: self.incidents.jumps,
+            leaderless_since: self.contact.leaderless_since(),
         }
     }
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{
     EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
-    SessionRef, Ticket,
+    SessionKey, SessionRef, Ticket,
 };
 
 /// The log of one replica, without the entries' bytes.
@@ -168,6 +168,11 @@ impl Log {
     /// The client that has opened a session, if the log has that session.
     pub fn session_owner(&self, session: tidelog_types::SessionId) -> Option<tidelog_types::PrincipalId> {
         self.sessions.owner(session)
+    }
+
+    /// Whether a session that is opened under `key` at `now` would give the key's owner more than `limit` sessions.
+    pub fn exceeds_sessions(&self, key: SessionKey, now: ReplicatedMs, limit: u64) -> bool {
+        self.sessions().by_key(key, now).is_none() && self.sessions().of_same_owner(key, now) as u64 >= limit
     }
 
     /// Returns the highest token of a resource in the log, or 0 if there is none.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use tidelog_consensus::{
     Append, Asserting, Base, Change, Config, Configuration, Disk, Effects, Entries, Free, Health, Member,
-    Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role,
+    Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role, RoundKind,
 };
 use tidelog_types::record::Extension;
 use tidelog_types::{
@@ -309,8 +309,8 @@ fn play(events: Vec<Event>) -> Replica {
             }
             Event::Read => {
                 reads += 1;
-                if replica.read_index(clock, reads, &mut effects).is_err() {
-                    let _ = replica.ask_read_index(reads);
+                if replica.request_round(clock, RoundKind::LeaderRead, reads, &mut effects).is_err() {
+                    let _ = replica.request_round(clock, RoundKind::FollowerRead, reads, &mut effects);
                 }
             }
             Event::Disk(disk) => replica.environment_mut().disk = disk,

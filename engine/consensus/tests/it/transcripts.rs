@@ -441,12 +441,26 @@ impl Script {
             }
             ["quiet"] => same("quiet", "true", &node.replica().is_quiet().to_string()),
             ["not", "quiet"] => same("quiet", "false", &node.replica().is_quiet().to_string()),
-            ["leased"] => {
-                same("leased", "true", &node.replica().leased(self.world.now).is_some().to_string())
-            }
-            ["not", "leased"] => {
-                same("leased", "false", &node.replica().leased(self.world.now).is_some().to_string())
-            }
+            ["leased"] => same(
+                "leased",
+                "true",
+                &node
+                    .replica()
+                    .lease()
+                    .and_then(|lease| lease.read_index(self.world.now))
+                    .is_some()
+                    .to_string(),
+            ),
+            ["not", "leased"] => same(
+                "leased",
+                "false",
+                &node
+                    .replica()
+                    .lease()
+                    .and_then(|lease| lease.read_index(self.world.now))
+                    .is_some()
+                    .to_string(),
+            ),
             ["fresh"] => same("fresh", "true", &is_fresh().to_string()),
             ["not", "fresh"] => same("fresh", "false", &is_fresh().to_string()),
             ["vouched"] => same("vouched for", "true", &node.replica().status().quiesced.to_string()),

@@ -690,7 +690,10 @@ impl Replicas {
                 continue;
             }
             self.touched.insert(id);
-            if p.replica().wants_to_campaign(now) && !self.candidates.contains(&id) {
+            let is_due = |p: &PartitionReplica| {
+                p.replica().status().campaign_at.is_some_and(|at| at <= now) && !p.replica().is_alone()
+            };
+            if is_due(p) && !self.candidates.contains(&id) {
                 if self.candidates.len() < CAMPAIGNS_MAX {
                     self.candidates.insert(id);
                 } else {
@@ -699,7 +702,7 @@ impl Replicas {
                     p.observe(now, Observation::CampaignsCrowded(CAMPAIGNS_EVERY * (groups + 1)));
                 }
             }
-            if p.replica().wants_to_campaign(now) {
+            if is_due(p) {
                 p.ask_strangers(cx, map);
             }
             p.tick(cx);

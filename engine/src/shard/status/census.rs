@@ -77,7 +77,7 @@ impl Count {
         let (log, members, own) = (replica.log(), replica.configuration(), replica.member().node);
         self.replicas.all += 1;
         self.replicas.damaged_entries += log.damaged_entries();
-        if replica.is_long_leaderless(now) {
+        if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else if self.stuck.is_none() {
             self.stuck = waits::obstacle(local, now).map(|why| (id, why));
@@ -89,7 +89,7 @@ impl Count {
             return;
         }
         let is_copy = |node| members.is_voter(node) && !map.is_some_and(|map| map.is_plain(id, node));
-        let mut in_sync = usize::from(!replica.environment().is_plain);
+        let mut in_sync = usize::from(!replica.status().environment.is_plain);
         for follower in replica.followers() {
             in_sync += usize::from(is_copy(follower.node) && is_in_sync(id, replica, &follower, liveness));
             let peer = self.peer(follower.node);

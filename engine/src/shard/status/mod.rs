@@ -120,7 +120,7 @@ impl<'a> StatusView<'a> {
                         damaged: replica.log().damaged_entries(),
                         damage: p.damage_status(),
                         promised: status.durable_generation,
-                        leaderless: replica.is_long_leaderless(self.clock.now),
+                        leaderless: replica.status().is_long_leaderless(self.clock.now),
                         lost: lost.map(|peer| peer.node).collect(),
                         contradicted: status.contradicted,
                         awaits_recovery: status.awaits_recovery,

@@ -29,7 +29,7 @@ impl Leases {
     ) -> Verdict {
         let leads = replica.filter(|replica| replica.is_leader() && !replica.peers().is_empty());
         let generation = leads.map_or(0, |replica| replica.generation().0);
-        match leads.and_then(Replica::leased_until) {
+        match leads.and_then(Replica::lease).map(|lease| lease.until) {
             Some(until) => _ = self.held.insert((partition, node), (world.lives(node), generation, until)),
             None => _ = self.held.remove(&(partition, node)),
         }

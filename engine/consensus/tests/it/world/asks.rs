@@ -7,7 +7,7 @@ use super::{ELECTION, World};
 use core::num::NonZeroU64;
 use tidelog_consensus::{
     Admitted, Change, ChangeRefused, Effects, Input, NoRecovery, NoTransfer, Proposal, Receipt, Refused,
-    Replica,
+    Replica, RoundKind,
 };
 use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey, SessionRef};
 
@@ -153,7 +153,7 @@ impl World {
                 // A refusal based on the log is reported only once that part of the log can no longer change.
                 self.refusals += 1;
                 let (number, end) = (self.refusals, replica.marks().last);
-                let outcome = match replica.confirm(clock, number, &mut effects) {
+                let outcome = match replica.request_round(clock, RoundKind::LogEnd, number, &mut effects) {
                     Ok(()) => Outcome::Waiting,
                     Err(refused) => Outcome::Refused(refused),
                 };
@@ -213,7 +213,7 @@ impl World {
 
     /// Applies the log's retention limits on node `id`.
     pub fn retain(&mut self, id: u64) -> bool {
-        self.input(id, &[], |replica, clock, effects| replica.retain(clock, effects).is_some())
+        self.input(id, &[], |replica, clock, effects| replica.handle(clock, Input::Retain, effects))
             .unwrap_or(false)
     }
 
@@ -234,7 +234,7 @@ impl World {
         let result = self
             .input(id, &[], |replica, clock, effects| {
                 replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
-                replica.read_index(clock, request, effects)
+                replica.request_round(clock, RoundKind::LeaderRead, request, effects)
             })
             .unwrap_or(Err(Refused::Busy));
         if result.is_err() {
@@ -249,7 +249,9 @@ impl World {
             return self.read(id, request);
         }
         self.reads.insert(request, (self.checker.acked_index(), None));
-        let result = self.input(id, &[], |replica, _, _| replica.ask_read_index(request));
+        let result = self.input(id, &[], |replica, clock, effects| {
+            replica.request_round(clock, RoundKind::FollowerRead, request, effects)
+        });
         if !matches!(result, Some(Ok(()))) {
             self.reads.remove(&request);
         }

@@ -537,7 +537,7 @@ impl World {
                 }
                 Some((fits, bytes))
             };
-            if let Some((message, base)) = replica.take_base(clock, peer) {
+            if let Some((message, base)) = replica.take_base(clock, peer, || true) {
                 let to = replica.configuration().member(peer).expect("a peer is a member");
                 let mut packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
                 packet.base = base;

@@ -28,8 +28,9 @@ impl World {
             }
             Repair::Base => {
                 let base = base.expect("it travels beside the message");
-                let taken =
-                    self.input(to, &[], |replica, clock, effects| replica.recover(clock, base, effects));
+                let taken = self.input(to, &[], |replica, clock, effects| {
+                    replica.handle(clock, Input::Base(base), effects)
+                });
                 self.recovered += u64::from(taken == Some(true));
             }
             Repair::Fetch { generation, first, last } => {
@@ -63,7 +64,11 @@ impl World {
                 let metas: Vec<EntryMeta> = entries.iter().map(|e| e.meta).collect();
                 let changes = changes(entries);
                 self.input(to, entries, |replica, clock, effects| {
-                    replica.repair(clock, Entries { metas: &metas, changes: &changes, base: None }, effects)
+                    replica.handle(
+                        clock,
+                        Input::Repair(Entries { metas: &metas, changes: &changes, base: None }),
+                        effects,
+                    )
                 });
             }
             Repair::Missing { generation, first, damaged, promised } => {
@@ -147,8 +152,9 @@ impl World {
     /// Node `id` has fetched the snapshot that `peer` took last. False if there is none, or it is of no use.
     pub fn install(&mut self, id: u64, peer: u64) -> bool {
         let Some(meta) = self.node(peer).disk.snapshot_taken() else { return false };
-        let taken = self
-            .input(id, &[], |replica, clock, effects| replica.install(clock, &meta, NodeId(peer), effects));
+        let taken = self.input(id, &[], |replica, clock, effects| {
+            replica.handle(clock, Input::Snapshot(NodeId(peer), &meta), effects)
+        });
         self.installed += u64::from(taken == Some(true));
         taken == Some(true)
     }

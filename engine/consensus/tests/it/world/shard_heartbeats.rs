@@ -40,7 +40,9 @@ impl World {
     pub fn check_leases(&self, id: u64) {
         let generation_led = |node: &Node| {
             let replica = node.replica.as_ref().filter(|replica| replica.is_leader());
-            replica.map(|replica| (replica.generation(), replica.leased(self.now)))
+            replica.map(|replica| {
+                (replica.generation(), replica.lease().and_then(|lease| lease.read_index(self.now)))
+            })
         };
         let Some((newest, _)) = self.nodes.get(&id).and_then(generation_led).filter(|_| self.lease_promises)
         else {

@@ -23,7 +23,7 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
     while let Some(step) = stage.run.world.step_until(begun) {
         broken.extend(stage.run.step(step).err().map(|violation| violation.invariant));
     }
-    assert!(stage.leader() == old && stage.replica(old).leased_until().is_some());
+    assert!(stage.leader() == old && stage.replica(old).lease().is_some());
     stage.cut(&[(old, one), (old, other)]);
     let end = stage.run.world.now() + 1000 * MILLI;
     stage.run.workload.leader_lost(old, end);
