@@ -143,7 +143,8 @@ pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
     AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease,
-    Marks, NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES, Status,
+    Marks, NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES,
+    Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -10,6 +10,7 @@ use super::stall::Stall;
 use super::waiters::WaitingList;
 use super::{AwaitedEntry, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::marks::Marks;
 use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use crate::services::Task;
@@ -134,6 +135,16 @@ impl Applier {
     /// The last entry that the state machine does not need after a restart.
     pub(super) fn flushed(&self, replica: &Replica) -> Index {
         self.machine().map_or(Index::ZERO, |machine| machine.flushed(replica.log().snapshot().index))
+    }
+
+    /// The marks of the log and of the state machine, as readers see them.
+    #[inline]
+    pub(super) fn marks(&self, replica: &Replica) -> Marks {
+        let (m, applied) = (replica.marks(), self.applied(replica));
+        // A committed log start counts for readers also where entries below it are still held.
+        let first_readable = replica.status().log_start.max(m.low_water);
+        let (low_water, flushed) = (m.low_water, self.flushed(replica));
+        Marks { low_water, first_readable, flushed, applied, durable: m.durable, high_water: m.high_water }
     }
 
     /// The offset after the last applied record. Returns `None` without a state machine.

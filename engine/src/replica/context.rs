@@ -10,7 +10,7 @@ use crate::model::transport::{PeerBody, PeerMessage, ReplicaPair, SnapshotMessag
 use crate::request::{AdminReply, Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
 use bytes::Bytes;
-use tidelog_consensus::{Disk, Effects, Member, Reconfiguration, Replica};
+use tidelog_consensus::{Asserting, Disk, Effects, Member, Message, Outgoing, Reconfiguration, Replica};
 use tidelog_io::{Io, Pieces};
 use tidelog_metadata::{Granted, Map};
 use tidelog_types::{Clock, EntryMeta, Incarnation, Index, Monotonic, NodeId, PartitionId, Position};
@@ -85,6 +85,20 @@ impl Context<'_> {
         let ends = ReplicaPair { from: replica.member().added, to: to.added, directory };
         let message = PeerMessage { partition: replica.status().partition, ends, message, records };
         self.transport.send(to.node, message)
+    }
+
+    /// Sends a message whose ticket is durable.
+    pub(super) fn send_asserting(&mut self, replica: &Replica, out: Outgoing<Asserting>) {
+        self.send(replica, out.to, PeerBody::Raft(Message::Asserting(out.message)), Pieces::new());
+    }
+
+    /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
+    /// again.
+    pub(crate) fn send_command(&mut self, replica: &Replica, command: Bytes) {
+        let leader = replica.leader().and_then(|leader| replica.configuration().member(leader));
+        if let Some(leader) = leader.filter(|leader| leader.node != replica.member().node) {
+            self.send(replica, leader, PeerBody::Command, [command].into());
+        }
     }
 
     /// Sends a message about a snapshot. The peer repeats its request if that is dropped.

@@ -22,12 +22,12 @@ pub(super) enum Verdict {
     Refused(RequestError),
 }
 
-/// Returns the bounds of a replica whose WAL keeps the entries from `low_water` on.
+/// Returns the bounds of the committed records that readers see at a replica.
 ///
 /// After a base, the committed state can be ahead of the entries. The log counts as sealed only when they have arrived.
 /// Where a snapshot has removed entries above the log start, `start` is a lower bound, and the WAL has the exact value.
-pub(super) fn bounds(replica: &Replica, low_water: Index) -> Bounds {
-    let state = replica.state();
+pub(super) fn bounds(replica: &Replica) -> Bounds {
+    let (state, low_water) = (replica.state(), replica.marks().low_water);
     let kept = if low_water > replica.status().log_start {
         replica.log().end_at_least(low_water.prev())
     } else {

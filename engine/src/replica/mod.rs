@@ -12,6 +12,7 @@
 //! | [`ReadQueue`] | reads that wait for a proof, an entry or the state machine |
 //! | [`Repairer`] | requests for damaged entries, and the peers' denials |
 //! | [`HeartbeatState`] | the role on which peers rely through shard heartbeats |
+//! | [`Transfers`] | the requests that wait for a leadership transfer |
 //! | [`Copies`] | the other members' answers about their copies of the state |
 //! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
 //!
@@ -22,10 +23,10 @@
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
 //! | `queued`, `writes` | the room that a write needs; runs of appends, and operations |
-//! | `reads`, `extent` | reads and queries; the place of a read in the committed records |
+//! | `reads`, `extent` | the [`Reader`], which serves reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
-//! | `waiters`, `transfer` | requests that wait for an entry; requests that wait for a leadership transfer |
+//! | `waiters` | requests that wait for an entry |
 //! | `fencing` | the check of an append's fencing token |
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
 //! | `imported_state` | the snapshot that a restore has written into the log |
@@ -85,13 +86,14 @@ use crate::mailbox::origin::Origin;
 use crate::model::keep::{HeldBy, RetentionOptions};
 use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
-use crate::services::ReadFor;
+use crate::services::{PendingRead, ReadFor};
 use applier::Applier;
 use copies::Copies;
 use core_machine::CoreMachine;
 use heartbeats::HeartbeatState;
 use log_writer::{LogWriter, Source};
-use read_queue::ReadQueue;
+use read_queue::{ReadQueue, Round};
+use reads::Reader;
 use repairer::{Repairer, Step};
 use replicator::Replicator;
 use retainer::{Retainer, View};
@@ -102,7 +104,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{
-    Common, DamagedRange, Input, LogOpKind, Message, Observation, Replica, SnapshotMeta,
+    Common, DamagedRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SnapshotMeta,
 };
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
@@ -111,7 +113,7 @@ use tidelog_types::{
     Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
 use tidelog_wal::{ReadError, Run, Wal};
-use transfer::Transfer;
+use transfer::Transfers;
 
 /// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
 /// that is being moved cannot be read until its batch is written.
@@ -150,8 +152,7 @@ pub(crate) struct PartitionReplica {
     marks: Arc<SharedMarks>,
     /// The leadership that was last published to the handles.
     shown: Option<Leadership>,
-    /// A planned transfer of the leadership that has no outcome yet.
-    transfer: Option<Box<Transfer>>,
+    transfers: Transfers,
     /// The entry of the newest configuration at the last check.
     configured: Option<Position>,
     heartbeats: HeartbeatState,
@@ -181,7 +182,7 @@ impl PartitionReplica {
             read_again_at: None,
             marks,
             shown: None,
-            transfer: None,
+            transfers: Transfers::default(),
             configured: None,
             heartbeats: HeartbeatState::default(),
         };
@@ -193,16 +194,10 @@ impl PartitionReplica {
     /// Answers all waiting requests when the shard fails or closes. Appends that are not committed get *unknown*, and
     /// reads get *unavailable*.
     pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
-        self.forget_transfer(cx, TransferReason::Other, why);
+        self.transfers.fail(cx, TransferReason::Other, why);
         let error = RequestError::unavailable(reason, why);
         self.applier.abandon(cx);
         self.reads.abandon().for_each(|request| request.fail(cx, error.clone()));
-    }
-
-    /// Begins an election without waiting for a time-out. The first initial voter of a created partition does this.
-    pub(crate) fn campaign_now(&mut self, cx: &mut Context<'_>) {
-        self.replica.environment_mut().disk = cx.disk;
-        self.handle(cx, Input::FirstCampaign);
     }
 
     /// Ends a replica that has left this node, and clears the leadership that the handles see. Returns its state machine.
@@ -233,8 +228,7 @@ impl PartitionReplica {
 
     /// The numbers of held messages, of read rounds, of parked reads, and of requests that wait for a transfer.
     pub(crate) fn queue_lengths(&self) -> [usize; 4] {
-        let transfers = self.transfer.as_ref().map_or(0, |transfer| transfer.waiting());
-        [self.writer.held(), self.reads.rounds(), self.reads.parked(), transfers]
+        [self.writer.held(), self.reads.rounds(), self.reads.parked(), self.transfers.waiting()]
     }
 
     /// The number of reads that wait for an entry or for the state machine.
@@ -253,17 +247,12 @@ impl PartitionReplica {
     }
 
     pub(crate) fn marks(&self) -> Marks {
-        let m = self.replica.marks();
-        let applied = self.applier.applied(&self.replica);
-        // A committed log start counts for readers also where entries below it are still held.
-        let first_readable = self.replica.status().log_start.max(m.low_water);
-        let (low_water, flushed) = (m.low_water, self.applier.flushed(&self.replica));
-        Marks { low_water, first_readable, flushed, applied, durable: m.durable, high_water: m.high_water }
+        self.applier.marks(&self.replica)
     }
 
     /// The committed records that readers see here.
     pub(crate) fn bounds(&self) -> Bounds {
-        extent::bounds(&self.replica, self.replica.marks().low_water)
+        extent::bounds(&self.replica)
     }
 
     /// An estimate of the stored bytes of the records from the committed start on.
@@ -326,12 +315,14 @@ impl PartitionReplica {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
         self.settle(cx, Source::None);
-        self.poll_transfer(cx);
+        self.transfers.poll(cx, &self.replica);
         self.transfer_if_stalled(cx);
         if self.replica.status().environment.is_plain {
             copies::tick_plain(self, cx);
         }
-        self.end_reads(cx);
+        while let Some((place, wanted)) = self.reads.pop_expired(cx.clock.now) {
+            self.with_reader(cx, |reader, cx| reader.expire(cx, place, wanted));
+        }
         self.seek_repair(cx);
         if self.repairer.is_base_due(&self.replica, cx.clock.now) {
             self.repairer.fetch_base(cx, &self.replica);
@@ -348,7 +339,7 @@ impl PartitionReplica {
             Some(self.replica.deadline()),
             self.repairer.deadline(&self.replica),
             self.retainer.deadline(self.view()),
-            self.transfer.as_deref().map(Transfer::deadline),
+            self.transfers.deadline(),
             self.reads.deadline(),
             self.read_again_at,
         ])
@@ -413,7 +404,7 @@ impl PartitionReplica {
             let mut held = take(&mut cx.scratch.effects.send_when_durable);
             for (ticket, out) in held.drain(..) {
                 if self.writer.is_durable(ticket) {
-                    self.send_asserting(cx, out);
+                    cx.send_asserting(&self.replica, out);
                 } else {
                     self.writer.hold(ticket, out);
                 }
@@ -445,7 +436,9 @@ impl PartitionReplica {
                 again.extend(self.end_round(cx, round, outcome));
             }
             cx.scratch.effects.reads = reads;
-            again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
+            for wanted in again {
+                self.with_reader(cx, |reader, cx| reader.read_round(cx, wanted));
+            }
         }
     }
 
@@ -459,7 +452,8 @@ impl PartitionReplica {
             cx.outbox.report(self.id, &trouble);
         }
         if let Some(why) = aborted {
-            self.transfer_aborted(cx, why);
+            tracing::warn!(partition = %self.id, %why, "the leadership was not transferred; this node leads on");
+            self.transfers.fail(cx, transfer::reason(&why), &why.to_string());
         }
         if let Some(generation) = deposed {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");
@@ -476,7 +470,7 @@ impl PartitionReplica {
                 "role"
             );
             self.advance_machine(cx);
-            self.poll_transfer(cx);
+            self.transfers.poll(cx, &self.replica);
         }
     }
 
@@ -497,6 +491,49 @@ impl PartitionReplica {
         }
     }
 
+    // --- reads ----------------------------------------------------------------------------------------------
+
+    /// Makes one call of the [`Reader`], and carries out the effects if it has begun a round.
+    #[inline]
+    pub(crate) fn with_reader<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        call: impl FnOnce(&mut Reader<'_>, &mut Context<'_>) -> T,
+    ) -> T {
+        let PartitionReplica { reads, replica, applier, repairer, heartbeats, .. } = self;
+        let mut reader = Reader::new(reads, replica, applier, repairer, heartbeats);
+        let result = call(&mut reader, cx);
+        if reader.began_round() {
+            self.settle(cx, Source::None);
+        }
+        result
+    }
+
+    /// Continues the request that waited for a round. Returns a read that must start a new round.
+    fn end_round(&mut self, cx: &mut Context<'_>, round: u64, outcome: ReadOutcome) -> Option<PendingRead> {
+        match (self.reads.end_round(round)?, outcome) {
+            (Round::Read(wanted), _) => {
+                return self.with_reader(cx, |reader, cx| reader.end_round(cx, wanted, outcome));
+            }
+            (Round::Refusal(origin, error), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
+            (Round::Operation(origin, awaited), ReadOutcome::At(_)) => {
+                let response = self.outcome_of(cx.clock, awaited);
+                cx.respond(origin, response);
+            }
+            (request, ReadOutcome::NotLeader) => {
+                let error = cx.not_leader(self.id, self.replica.leader());
+                request.fail(cx, error);
+            }
+        }
+        None
+    }
+
+    /// Forgets the readers that are gone. Returns whether other reads still wait.
+    pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
+        self.reads.forget(gone);
+        self.reads.parked() > 0
+    }
+
     // --- the WAL --------------------------------------------------------------------------------------------
 
     /// Handles the WAL's report that everything up to `ticket` is durable here.
@@ -512,7 +549,7 @@ impl PartitionReplica {
         self.settle(cx, Source::None);
         while let Some(out) = self.writer.release() {
             if self.replica.release(&out.message) {
-                self.send_asserting(cx, out);
+                cx.send_asserting(&self.replica, out);
             }
         }
         self.apply(cx);
@@ -585,7 +622,9 @@ impl PartitionReplica {
         }
         self.applier.note_applicable(limit);
         self.applier.answer_unapplied(&self.replica, cx);
-        self.wake_reads(cx);
+        if self.reads.parked() > 0 {
+            while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
+        }
     }
 
     /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.

@@ -18,7 +18,7 @@ use crate::request::Request;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use tidelog_consensus::{
-    Append, Asserting, Base, DamagedRange, Entries, Free, Input, Member, Message, Observation, Outgoing,
+    Append, Base, DamagedRange, Entries, Free, Input, Member, Message, Observation, Outgoing,
     Reconfiguration, Repair,
 };
 use tidelog_io::Pieces;
@@ -189,10 +189,6 @@ impl PartitionReplica {
 
     // --- sending --------------------------------------------------------------------------------------------
 
-    pub(super) fn send_asserting(&self, cx: &mut Context<'_>, out: Outgoing<Asserting>) {
-        cx.send(&self.replica, out.to, PeerBody::Raft(Message::Asserting(out.message)), Pieces::new());
-    }
-
     /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
     /// for the WAL's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
@@ -276,15 +272,6 @@ impl PartitionReplica {
     /// Handles a completed disk read for a peer.
     pub(crate) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
         self.replicator.fetched(peer, run);
-    }
-
-    /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
-    /// again.
-    pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
-        let leader = self.replica.leader().and_then(|leader| self.replica.configuration().member(leader));
-        if let Some(leader) = leader.filter(|leader| leader.node != self.replica.member().node) {
-            cx.send(&self.replica, leader, PeerBody::Command, [command].into());
-        }
     }
 
     /// Asks other nodes whether this replica, which has no leader, was removed while it was down. It asks all nodes if

@@ -1,31 +1,71 @@
 //! A replica's side of reads and queries.
 //!
 //! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its level says. Until
-//! then it is in the [`super::ReadQueue`], if it may wait. For a linearizable read, a leader proves that it still leads.
+//! then it is in the [`ReadQueue`], if it may wait. For a linearizable read, a leader proves that it still leads.
 //! Any other replica asks the leader how far its log must be committed.
 //!
 //! The read's place is then [judged](extent::judge), and again whenever the read has waited. The WAL finds the entry
 //! that holds the first record. Entries travel whole, and the answer names the offsets that count.
+//!
+//! The [`Reader`] writes nothing, applies nothing and sends nothing to a peer. Its only step of the protocol is the
+//! beginning of a round.
 
+use super::Context;
+use super::applier::Applier;
 use super::extent::{self, Verdict};
-use super::log_writer::Source;
-use super::read_queue::{Condition, READS_WAITING_MAX, Round};
+use super::heartbeats::HeartbeatState;
+use super::read_queue::{Condition, Place, READS_WAITING_MAX, ReadQueue, Round};
+use super::repairer::Repairer;
 use super::writes::{TRANSFERRING, restoring};
-use super::{Context, PartitionReplica};
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::Origin;
 use crate::request::{
     Bounds, InvalidReason, Level, Records, Reply, RequestError, Response, Start, UnavailableReason, Until,
 };
 use crate::services::{PendingRead, STALLS_AFTER, Search};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Observation, ReadOutcome, Refused, RoundKind};
+use tidelog_consensus::{Observation, ReadOutcome, Refused, Replica, RoundKind};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{At, Index, Offset, Offsets, Position, filled};
+use tidelog_types::{At, Index, Offset, Offsets, PartitionId, Position, filled};
 use tidelog_wal::{ReadError, Run, Seek};
 
-impl PartitionReplica {
+/// Takes reads from their arrival to their answer. Its state is the [`ReadQueue`].
+pub(crate) struct Reader<'a> {
+    id: PartitionId,
+    queue: &'a mut ReadQueue,
+    replica: &'a mut Replica,
+    applier: &'a mut Applier,
+    repairer: &'a Repairer,
+    heartbeats: &'a mut HeartbeatState,
+    began_round: bool,
+}
+
+impl<'a> Reader<'a> {
+    #[inline]
+    pub(super) fn new(
+        queue: &'a mut ReadQueue,
+        replica: &'a mut Replica,
+        applier: &'a mut Applier,
+        repairer: &'a Repairer,
+        heartbeats: &'a mut HeartbeatState,
+    ) -> Reader<'a> {
+        Reader {
+            id: replica.status().partition,
+            queue,
+            replica,
+            applier,
+            repairer,
+            heartbeats,
+            began_round: false,
+        }
+    }
+
+    /// Whether the last call has ended with the beginning of a round. The caller must then carry out the effects, before
+    /// it makes another reader.
+    pub(super) fn began_round(&self) -> bool {
+        self.began_round
+    }
+
     /// Handles a new read, or resumes one that has waited.
     pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         match wanted.level {
@@ -35,12 +75,13 @@ impl PartitionReplica {
             Level::Local => self.reflect(cx, wanted, Index::ZERO),
             Level::Stale(most) => match self.replica.fresh_since(cx.clock) {
                 Some(fresh) if cx.clock.now.since(fresh) <= most => {
-                    self.reflect(cx, wanted, self.marks().high_water)
+                    self.reflect(cx, wanted, self.replica.marks().high_water)
                 }
                 _ => self.read_round(cx, wanted),
             },
             Level::Session(token) => {
-                let (high_water, Position { index, generation }) = (self.marks().high_water, token.position);
+                let (high_water, Position { index, generation }) =
+                    (self.replica.marks().high_water, token.position);
                 let wrong = |why| Err(RequestError::invalid(InvalidReason::Token, why));
                 if token.cluster != cx.cluster {
                     cx.respond_reader(wanted, wrong("the token is of another cluster"));
@@ -60,7 +101,7 @@ impl PartitionReplica {
                 }
             }
             Level::Lease => {
-                self.heartbeats().hear(cx.liveness, cx.clock);
+                self.heartbeats.of(self.id, self.replica).hear(cx.liveness, cx.clock);
                 let now = cx.io.moment();
                 match self.replica.lease().and_then(|lease| lease.read_index(now)) {
                     Some(index) => self.proven(cx, wanted, index),
@@ -73,7 +114,7 @@ impl PartitionReplica {
 
     /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
     fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
-        let marks = self.marks();
+        let marks = self.applier.marks(self.replica);
         match wanted.awaits {
             // A reader would take a part of the log for all of it.
             _ if self.replica.state().is_restoring() => cx.respond_reader(wanted, Err(restoring())),
@@ -93,7 +134,7 @@ impl PartitionReplica {
     fn answer_applied(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) {
         if let Some(query) = &wanted.query {
             if let Some(answer) = self.applier.answer_query(self.id, query) {
-                return self.answer_query(cx, wanted, answer, self.marks().applied);
+                return self.answer_query(cx, wanted, answer, self.applier.applied(self.replica));
             }
             // A query that may not wait for entries still waits for its thread.
             if !wanted.may_wait(cx.clock.now) && !self.applier.is_away() {
@@ -106,7 +147,7 @@ impl PartitionReplica {
         if self.applier.is_away() {
             return self.park(cx, Condition::Applied, 0, wanted);
         }
-        let applied = self.applier.applied_end().unwrap_or_else(|| self.bounds().end);
+        let applied = self.applier.applied_end().unwrap_or_else(|| extent::bounds(self.replica).end);
         self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
     }
 
@@ -125,7 +166,7 @@ impl PartitionReplica {
             if let Some((applied, answers)) = self.applier.take_answers() {
                 let has_failed = answers.is_empty();
                 for (number, answer) in answers {
-                    if let Some(wanted) = self.reads.remove((Condition::Query, 0, number)) {
+                    if let Some(wanted) = self.queue.remove((Condition::Query, 0, number)) {
                         self.answer_query(cx, wanted, answer, applied);
                     }
                 }
@@ -133,7 +174,7 @@ impl PartitionReplica {
                     return;
                 }
             }
-            match self.applier.may_ask().then(|| self.reads.queries()) {
+            match self.applier.may_ask().then(|| self.queue.queries()) {
                 Some(queries) if !queries.is_empty() => self.applier.ask(self.id, queries),
                 _ => return,
             }
@@ -149,7 +190,7 @@ impl PartitionReplica {
     ) {
         let records = filled!(Records {
             offsets,
-            bounds: self.bounds(),
+            bounds: extent::bounds(self.replica),
             high_water: self.replica.marks().high_water,
             staleness: self.staleness_of(cx, &wanted),
             records,
@@ -171,17 +212,17 @@ impl PartitionReplica {
 
     /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
     pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
-        if self.reads.rounds() >= READS_WAITING_MAX {
+        if self.queue.rounds() >= READS_WAITING_MAX {
             let busy = RequestError::busy(RETRY_AFTER);
             return cx.respond_reader(wanted, Err(busy));
         }
-        let round = self.reads.next_round();
+        let round = self.queue.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         let mut asked =
             self.replica.request_round(cx.clock, RoundKind::LeaderRead, round, &mut cx.scratch.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
-            let high_water = self.marks().high_water;
-            if self.refused_for_damage().is_some()
+            let high_water = self.replica.marks().high_water;
+            if self.repairer.refusal(self.replica).is_some()
                 && self.replica.log().damaged_from(high_water.next()).is_none()
             {
                 // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
@@ -198,8 +239,8 @@ impl PartitionReplica {
         }
         match asked {
             Ok(()) => {
-                self.reads.await_round(round, Round::Read(wanted));
-                self.settle(cx, Source::None);
+                self.queue.await_round(round, Round::Read(wanted));
+                self.began_round = true;
             }
             Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
                 let why = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
@@ -217,35 +258,27 @@ impl PartitionReplica {
         }
     }
 
-    /// Continues the request that waited for a read round. Returns a read that must start a new round.
+    /// Continues a read whose round has ended. Returns it if it must start a new round.
     pub(super) fn end_round(
         &mut self,
         cx: &mut Context<'_>,
-        round: u64,
+        wanted: PendingRead,
         outcome: ReadOutcome,
     ) -> Option<PendingRead> {
-        match (self.reads.end_round(round), outcome) {
-            (Some(Round::Read(wanted)), ReadOutcome::At(index)) => {
+        match outcome {
+            ReadOutcome::At(index) => {
                 assert!(index <= self.replica.marks().high_water, "a read round ends at the mark or below");
                 self.proven(cx, wanted, index);
             }
             // The leader has changed, possibly to this replica, so the read starts a new round.
-            (Some(Round::Read(wanted)), ReadOutcome::NotLeader) if wanted.may_wait(cx.clock.now) => {
-                return Some(wanted);
+            ReadOutcome::NotLeader if wanted.may_wait(cx.clock.now) => return Some(wanted),
+            ReadOutcome::NotLeader if wanted.until.is_some() => {
+                self.answer_late(cx, Condition::Round, 0, wanted)
             }
-            (Some(Round::Read(wanted)), ReadOutcome::NotLeader) if wanted.until.is_some() => {
-                self.answer_late(cx, Condition::Round, 0, wanted);
-            }
-            (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
-            (Some(Round::Operation(origin, awaited)), ReadOutcome::At(_)) => {
-                let response = self.outcome_of(cx.clock, awaited);
-                cx.respond(origin, response);
-            }
-            (Some(request), ReadOutcome::NotLeader) => {
+            ReadOutcome::NotLeader => {
                 let error = cx.not_leader(self.id, self.replica.leader());
-                request.fail(cx, error);
+                cx.respond_reader(wanted, Err(error));
             }
-            (None, _) => {}
         }
         None
     }
@@ -257,74 +290,79 @@ impl PartitionReplica {
             || self.applier.is_stopped() && Condition::OF_MACHINE.contains(&condition)
         {
             self.answer_late(cx, condition, number, wanted);
-        } else if self.reads.make_room(cx.clock.now) {
+        } else if self.queue.make_room(cx.clock.now) {
             cx.outbox.parked(self.id);
-            self.reads.park(condition, number, wanted);
+            self.queue.park(condition, number, wanted);
         } else {
             cx.respond_reader(wanted, Err(RequestError::busy(RETRY_AFTER)));
         }
     }
 
     /// Resumes the reads whose entries are now committed or applied.
-    pub(super) fn wake_reads(&mut self, cx: &mut Context<'_>) {
-        if self.reads.parked() == 0 {
-            return;
-        }
+    /// Returns `true` if a read has begun a round, and the call is to be repeated for the others.
+    pub(super) fn wake(&mut self, cx: &mut Context<'_>) -> bool {
         if self.replica.state().is_deleted() {
-            for wanted in self.reads.take_parked() {
+            for wanted in self.queue.take_parked() {
                 cx.respond_reader(wanted, Err(RequestError::LogDeleted));
             }
-            return;
+            return false;
         }
         if self.applier.is_stopped() {
             for condition in Condition::OF_MACHINE {
-                while let Some(wanted) = self.reads.pop(condition, u64::MAX) {
+                while let Some(wanted) = self.queue.pop(condition, u64::MAX) {
                     self.answer_late(cx, condition, 0, wanted);
                 }
             }
         }
-        let marks = self.marks();
-        while let Some(wanted) = self.reads.pop(Condition::Token, marks.high_water.0) {
+        let marks = self.applier.marks(self.replica);
+        while let Some(wanted) = self.queue.pop(Condition::Token, marks.high_water.0) {
             self.read(cx, wanted);
+            if self.began_round {
+                return true;
+            }
         }
         while !self.applier.is_away()
-            && let Some(wanted) = self.reads.pop(Condition::Applied, marks.applied.0)
+            && let Some(wanted) = self.queue.pop(Condition::Applied, marks.applied.0)
         {
             self.answer_applied(cx, wanted);
         }
         self.ask_queries(cx);
-        if self.reads.may_ask_again(cx.clock.now, marks.applied) {
+        if self.queue.may_ask_again(cx.clock.now, marks.applied) {
             let mut queries = 0;
-            while let Some(wanted) = self.reads.pop(Condition::Answer, marks.applied.0) {
+            while let Some(wanted) = self.queue.pop(Condition::Answer, marks.applied.0) {
                 self.answer_applied(cx, wanted);
                 queries += 1;
             }
-            self.reads.asked_again(cx.clock.now, queries);
+            self.queue.asked_again(cx.clock.now, queries);
         }
-        while let Some(wanted) = self.reads.pop(Condition::Durable, marks.durable.0) {
+        while let Some(wanted) = self.queue.pop(Condition::Durable, marks.durable.0) {
             self.serve(cx, wanted);
         }
-        let Bounds { end, sealed, .. } = self.bounds();
+        let Bounds { end, sealed, .. } = extent::bounds(self.replica);
         // The record that a reader of a sealed log waits for never comes.
         let reached = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
-        while let Some(wanted) = reached.and_then(|last| self.reads.pop_merged(Offset(last))) {
+        while let Some(wanted) = reached.and_then(|last| self.queue.pop_merged(Offset(last))) {
             self.serve(cx, wanted);
         }
+        false
     }
 
-    /// Answers the reads whose time is up.
-    pub(super) fn end_reads(&mut self, cx: &mut Context<'_>) {
-        while let Some(((condition, number, round), wanted)) = self.reads.pop_expired(cx.clock.now) {
-            if condition == Condition::Round {
-                self.replica.observe(cx.clock.now, Observation::ReadCancelled(round));
-            }
-            self.answer_late(cx, condition, number, wanted);
+    /// Answers a read that has [expired](ReadQueue::pop_expired) at its place.
+    pub(super) fn expire(
+        &mut self,
+        cx: &mut Context<'_>,
+        (condition, number, round): Place,
+        wanted: PendingRead,
+    ) {
+        if condition == Condition::Round {
+            self.replica.observe(cx.clock.now, Observation::ReadCancelled(round));
         }
+        self.answer_late(cx, condition, number, wanted);
     }
 
     /// Answers a read whose condition was not met in time.
     fn answer_late(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
-        let (marks, index) = (self.marks(), Index(number));
+        let (marks, index) = (self.applier.marks(self.replica), Index(number));
         let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
         let answer = match condition {
             Condition::Round => late(format!(
@@ -332,7 +370,7 @@ impl PartitionReplica {
                 self.id, marks.high_water
             )),
             _ if Condition::OF_MACHINE.contains(&condition) && self.applier.is_away() => {
-                let why = self.applier.trouble(&self.replica);
+                let why = self.applier.trouble(self.replica);
                 late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
             }
             Condition::Answer => {
@@ -354,12 +392,6 @@ impl PartitionReplica {
         cx.respond_reader(wanted, answer);
     }
 
-    /// Forgets the readers that are gone. Returns whether other reads still wait.
-    pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
-        self.reads.forget(gone);
-        self.reads.parked() > 0
-    }
-
     /// Queues a read that is ready to be answered for its share of a turn.
     fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if let Err(wanted) = cx.reads.wait(self.id, wanted) {
@@ -370,7 +402,7 @@ impl PartitionReplica {
 
     /// Returns a read with the offset from which the log has records for it. Any other read is answered, or waits.
     fn locate(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) -> Option<(PendingRead, Offset)> {
-        let (bounds, state) = (self.bounds(), self.replica.state());
+        let (bounds, state) = (extent::bounds(self.replica), self.replica.state());
         let verdict = match self.unknown_end(&wanted, bounds) {
             _ if state.is_deleted() => Verdict::Refused(RequestError::LogDeleted),
             Some(error) => Verdict::Refused(error),
@@ -405,7 +437,7 @@ impl PartitionReplica {
     /// or the content of the base. A reader would take the lower bound for the end, and miss acknowledged records. A local read gets what is intact.
     fn unknown_end(&self, wanted: &PendingRead, bounds: Bounds) -> Option<RequestError> {
         let (log, high_water) = (self.replica.log(), self.replica.marks().high_water);
-        if !self.is_damaged() && log.knows(high_water) || log.end_after(high_water).is_some() {
+        if !log.is_damaged() && log.knows(high_water) || log.end_after(high_water).is_some() {
             return None;
         }
         let has_records = match wanted.from {
@@ -415,7 +447,7 @@ impl PartitionReplica {
         };
         let is_content = wanted.level == Level::Local || wanted.to.is_some_and(|to| to <= bounds.end);
         let lost = log.damaged_from(log.index_at_or_before(bounds.end).min(high_water)).unwrap_or(high_water);
-        (!has_records || !is_content).then(|| self.repairer.damage_error(self.id, &self.replica, lost))
+        (!has_records || !is_content).then(|| self.repairer.damage_error(self.id, self.replica, lost))
     }
 
     /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
@@ -441,7 +473,7 @@ impl PartitionReplica {
         let found @ (Ok(from) | Err(from)) = cx.wal.find_cached(self.id, seek);
         if from > last && matches!(seek, Seek::Time(_)) {
             // Every committed entry is older than the time, so the read is answered now or waits.
-            wanted.least = self.bounds().end;
+            wanted.least = extent::bounds(self.replica).end;
             let located = self.locate(cx, wanted);
             assert!(located.is_none(), "no record lies behind the end");
             return Ok(0);
@@ -452,7 +484,7 @@ impl PartitionReplica {
             self.answer_read(cx, wanted, run);
             return Ok(bytes);
         }
-        wanted.search = Search { floor: cx.wal.floor(self.id, seek), end: self.bounds().end };
+        wanted.search = Search { floor: cx.wal.floor(self.id, seek), end: extent::bounds(self.replica).end };
         let read = cx.reads.start_for_client(self.id, wanted)?;
         cx.wal.read_at(cx.io, read, self.id, seek, last, bytes_max);
         Ok(bytes_max)
@@ -466,16 +498,16 @@ impl PartitionReplica {
             "nothing above the high-water mark reaches a reader"
         );
         if let Some(trim) = self.replica.log().unknown_trim_from(run.first) {
-            let error = self.repairer.damage_error(self.id, &self.replica, trim);
+            let error = self.repairer.damage_error(self.id, self.replica, trim);
             return cx.respond_reader(wanted, Err(error));
         }
         let last = self.replica.log().damaged_from(run.first).map_or(run.last, Index::prev);
         let Some(held) = extent::cut(&mut run.pieces, last, wanted.to) else {
-            let error = self.repairer.damage_error(self.id, &self.replica, run.first);
+            let error = self.repairer.damage_error(self.id, self.replica, run.first);
             return cx.respond_reader(wanted, Err(error));
         };
         if matches!(wanted.from, Start::At(_)) && held.start > wanted.least {
-            let first = held.start.max(self.bounds().start);
+            let first = held.start.max(extent::bounds(self.replica).start);
             return cx.respond_reader(wanted, Err(RequestError::Truncated { first }));
         }
         let start = held.start.max(wanted.least);
@@ -510,13 +542,13 @@ impl PartitionReplica {
                 return self.serve(cx, wanted);
             }
             // The records were removed meanwhile.
-            Err(_) if wanted.least < self.bounds().start => return self.serve(cx, wanted),
+            Err(_) if wanted.least < extent::bounds(self.replica).start => return self.serve(cx, wanted),
             // The removal or the entry is not durable here yet.
             Err(ReadError::NotHere { .. }) => RequestError::busy(RETRY_AFTER),
             Err(ReadError::Damaged { index, .. })
                 if self.replica.log().damaged_from(index) == Some(index) =>
             {
-                self.repairer.damage_error(self.id, &self.replica, index)
+                self.repairer.damage_error(self.id, self.replica, index)
             }
             Err(error) => {
                 let why = format!("the WAL could not be read: {error}");
@@ -524,5 +556,91 @@ impl PartitionReplica {
             }
         };
         cx.respond_reader(wanted, Err(error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLIENT, CLOCK, ID, Services, follower, header};
+    use crate::request::{ReadToken, WaitPolicy};
+    use tidelog_types::Era;
+
+    const WAITS: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
+
+    #[derive(Default)]
+    struct Rig {
+        services: Services,
+        queue: ReadQueue,
+    }
+
+    impl Rig {
+        /// Calls the reader of a follower that has committed the entries up to `last`.
+        fn at<T>(&mut self, last: u64, call: impl FnOnce(&mut Reader<'_>, &mut Context<'_>) -> T) -> T {
+            let mut replica = follower(|log| {
+                (11..=last).for_each(|index| log.entry(&header(index).meta()));
+                log.high_water(Index(last));
+            });
+            let (mut applier, (repairer, mut heartbeats)) =
+                (Applier::new(None, Index(last)), Default::default());
+            let mut reader =
+                Reader::new(&mut self.queue, &mut replica, &mut applier, &repairer, &mut heartbeats);
+            self.services.lend(|cx| call(&mut reader, cx))
+        }
+
+        fn read(&mut self, level: Level, from: Start, policy: WaitPolicy) {
+            let wanted = PendingRead { from, ..PendingRead::new(CLOCK.now, CLIENT, level, policy) };
+            self.at(10, |reader, cx| reader.read(cx, wanted));
+        }
+
+        fn wake(&mut self, last: u64) -> bool {
+            self.at(last, |reader, cx| reader.wake(cx))
+        }
+    }
+
+    fn after(index: u64) -> Level {
+        Level::Session(ReadToken { cluster: 0, partition: ID, position: header(index).position() })
+    }
+
+    #[test]
+    fn a_tail_waits_for_the_next_record_and_a_token_for_its_entry() {
+        let mut rig = Rig::default();
+        rig.read(Level::Local, Start::End, WAITS);
+        rig.read(after(12), Start::First, WAITS);
+        rig.read(after(12), Start::First, WaitPolicy::NONE);
+        for (last, parked, ready) in [(10, 2, 0), (11, 1, 1), (12, 0, 2)] {
+            assert!(!rig.wake(last));
+            assert_eq!((rig.queue.parked(), rig.services.reads.waiting()), (parked, ready));
+        }
+        assert!(matches!(rig.services.answers(), [Err(RequestError::Ahead { asked: Index(12), .. })]));
+    }
+
+    #[test]
+    fn a_follower_serves_a_linearizable_read_only_after_a_round() {
+        let mut rig = Rig::default();
+        for policy in [WaitPolicy::NONE, WAITS, WAITS] {
+            rig.read(Level::Linearizable, Start::First, policy);
+        }
+        let Some(Round::Read(wanted)) = rig.queue.end_round(2) else { panic!("the second read waits") };
+        let wanted = rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::NotLeader)).unwrap();
+        assert_eq!(rig.services.reads.waiting(), 0);
+        rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::At(Index(10))));
+        let (place, wanted) = rig.queue.pop_expired(CLOCK.now.after(WAITS.time)).unwrap();
+        rig.at(10, |reader, cx| reader.expire(cx, place, wanted));
+        assert_eq!(rig.services.reads.waiting(), 1);
+        assert!(matches!(
+            rig.services.answers(),
+            [Err(RequestError::NotLeader { .. }), Err(RequestError::Unavailable { .. })]
+        ));
+    }
+
+    #[test]
+    fn waking_stops_after_each_read_that_begins_a_round() {
+        let mut rig = Rig::default();
+        (0..2).for_each(|_| rig.read(after(11), At::new(Offset(5), Era(1)).into(), WAITS));
+        assert_eq!(
+            [11; 3].map(|last| (rig.wake(last), rig.queue.rounds())),
+            [(true, 1), (true, 2), (false, 2)]
+        );
     }
 }

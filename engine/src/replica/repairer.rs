@@ -158,6 +158,12 @@ impl Repairer {
         )
     }
 
+    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
+    pub(super) fn refusal(&self, replica: &Replica) -> Option<RequestError> {
+        let first = replica.log().damaged_from(Index(1)).filter(|_| replica.is_alone())?;
+        Some(self.damage_error(replica.status().partition, replica, first))
+    }
+
     /// The first entry that keeps this replica from leading, for the status.
     pub(super) fn damage_status(&self, replica: &Replica) -> Option<DamageStatus> {
         let (first, (denied, by)) = (replica.log().first_unusable()?, &self.denied);

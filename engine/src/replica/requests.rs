@@ -4,14 +4,13 @@
 use super::log_writer::Source;
 use super::queued::{Blocked, QueuedRequest};
 use super::stall::Stall;
-use super::transfer::{Transfer, WAITING_MAX, reason};
+use super::transfer::{WAITING_MAX, reason};
 use super::writes::oversized;
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response,
-    TransferReason, Until, Write,
+    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Until, Write,
 };
 use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
@@ -67,7 +66,8 @@ impl PartitionReplica {
             Request::Write(Write::Import { ref entries, .. }) => self.import(cx, origin, entries),
             Request::Read(Read::Records { from, to, bytes_max, level, wait_policy, .. }) => {
                 let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
-                self.read(cx, PendingRead { from, to, bytes_max: bytes_max as usize, ..whole });
+                let wanted = PendingRead { from, to, bytes_max: bytes_max as usize, ..whole };
+                self.with_reader(cx, |reader, cx| reader.read(cx, wanted));
             }
             Request::Read(Read::Query { level, .. })
                 if level != Level::Local
@@ -78,14 +78,9 @@ impl PartitionReplica {
             Request::Read(Read::Query { level, wait_policy, ref query, .. }) => {
                 let awaits =
                     if wait_policy.until == Until::Answered { Until::Answered } else { Until::Applied };
-                self.read(
-                    cx,
-                    PendingRead {
-                        awaits,
-                        query: Some(query.clone()),
-                        ..PendingRead::new(cx.clock.now, origin, level, wait_policy)
-                    },
-                );
+                let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
+                let wanted = PendingRead { awaits, query: Some(query.clone()), ..whole };
+                self.with_reader(cx, |reader, cx| reader.read(cx, wanted));
             }
             Request::Admin(Admin::Reconfigure { expect, ref voters, ref learners, .. }) => {
                 self.reconfigure(cx, origin, expect, voters.clone(), learners.clone());
@@ -273,15 +268,11 @@ impl PartitionReplica {
         if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
             return cx.respond(origin, Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
         }
-        if self.transfer.as_ref().is_some_and(|transfer| transfer.waiting() >= WAITING_MAX) {
+        if self.transfers.waiting() >= WAITING_MAX {
             return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
         }
         match self.begin_transfer(cx, to) {
-            Ok(()) => {
-                if let Some(transfer) = &mut self.transfer {
-                    transfer.wait(origin);
-                }
-            }
+            Ok(()) => self.transfers.wait(origin),
             Err(NoTransfer::NotLeader { .. }) => self.turn_to_leader(cx, origin),
             Err(why) => cx.respond(
                 origin,
@@ -301,12 +292,7 @@ impl PartitionReplica {
         self.heartbeats().hear(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {
-            self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");
-            let (partition, generation) = (self.id, self.replica.generation());
-            tracing::info!(%partition, %to, "the leadership is being transferred");
-            // Two stages of the transfer, and an election if the target fails.
-            let until = cx.clock.now.after(self.replica.status().election_timeout * 5);
-            self.transfer = Some(Box::new(Transfer::new(to, generation, until)));
+            self.transfers.begin(cx, &self.replica, to);
         }
         self.settle(cx, Source::None);
         Ok(())
@@ -323,34 +309,6 @@ impl PartitionReplica {
                 // A refused transfer is tried again.
                 _ = self.begin_transfer(cx, Some(to));
             }
-        }
-    }
-
-    /// Handles an aborted transfer. This replica remains the leader.
-    pub(super) fn transfer_aborted(&mut self, cx: &mut Context<'_>, why: NoTransfer) {
-        tracing::warn!(partition = %self.id, %why, "the leadership was not transferred; this node leads on");
-        self.forget_transfer(cx, reason(&why), &why.to_string());
-    }
-
-    /// Answers the waiting requests if the next leader is known, or the deadline has passed.
-    pub(super) fn poll_transfer(&mut self, cx: &mut Context<'_>) {
-        let Some(transfer) = &self.transfer else { return };
-        let (leader, generation) = (self.replica.leader(), self.replica.generation());
-        let Some(outcome) = transfer.outcome(leader, generation, cx.clock.now) else { return };
-        if let Ok(Reply::Admin(AdminReply::Transferred { leader, .. })) = &outcome {
-            tracing::info!(partition = %self.id, %leader, %generation, "the leadership is transferred");
-        }
-        self.end_transfer(cx, || outcome.clone());
-    }
-
-    /// Ends the transfer and answers the waiting requests with a failure.
-    pub(super) fn forget_transfer(&mut self, cx: &mut Context<'_>, reason: TransferReason, why: &str) {
-        self.end_transfer(cx, || Err(RequestError::NotTransferred { reason, why: why.to_owned() }));
-    }
-
-    fn end_transfer(&mut self, cx: &mut Context<'_>, outcome: impl Fn() -> Response) {
-        for origin in self.transfer.take().into_iter().flat_map(|transfer| transfer.into_waiting()) {
-            cx.respond(origin, outcome());
         }
     }
 }

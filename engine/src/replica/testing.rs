@@ -1,14 +1,27 @@
-//! Logs and records for the unit tests of a replica's parts.
+//! Logs, records and services for the unit tests of a replica's parts.
 
+use super::Context;
+use crate::mailbox::origin::Origin;
+use crate::model::address_book::AddressBook;
+use crate::model::bootstrap::Hello;
+use crate::model::error::Error;
 use crate::model::keep::RetentionOptions;
+use crate::model::openings::PeerOpenings;
+use crate::model::transport::{ClientRef, Event, PeerMessage, PeerShard, ShardHeartbeat, Transport};
+use crate::request::Response;
+use crate::services::{BatchDelay, Liveness, ReadScheduler};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, Restored};
+use tidelog_io::{Completion, Io};
 use tidelog_types::{
-    Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, RecordHeader, RecordKind, WallMs,
+    Address, Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordHeader, RecordKind, ShardId, WallMs,
 };
-use tidelog_wal::Run;
+use tidelog_wal::{Lost, Options, Replay, Run, Wal};
 
 pub(super) const ID: PartitionId = PartitionId(0);
+pub(super) const CLIENT: Origin = Origin::Client(ClientRef { connection: 1, request: 1 });
 pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
 /// The header of an entry of generation 1 with one empty record.
@@ -77,4 +90,90 @@ pub(super) fn keep(follower_bytes: u64) -> RetentionOptions {
         fetcher_bytes: 1 << 20,
         removed_age: hour,
     }
+}
+
+/// The services of a shard that has an empty WAL and no peers.
+#[derive(Default)]
+pub(super) struct Services {
+    pub(super) reads: ReadScheduler,
+    answers: Answers,
+}
+
+impl Services {
+    /// Calls `call` with a context at the time [`CLOCK`].
+    pub(super) fn lend<T>(&mut self, call: impl FnOnce(&mut Context<'_>) -> T) -> T {
+        let world = tidelog_sim::World::new(1);
+        let mut io = world.node(1);
+        let options = Options::new("/data/wal", NodeId(1), ShardId(0), Incarnation(7));
+        let options = Options { segment_bytes: 192 << 10, batch_bytes_max: 64 << 10, ..options };
+        let (mut wal, ..) = Wal::open(&mut io, options, &mut NoRecords).unwrap();
+        call(&mut Context {
+            io: &mut io,
+            wal: &mut wal,
+            transport: &mut self.answers,
+            reads: &mut self.reads,
+            returning: &mut BatchDelay::new(Duration::ZERO, 1),
+            liveness: &mut Liveness::new(Duration::from_millis(100), Duration::from_secs(1), None),
+            load: &Default::default(),
+            applying: &mut Default::default(),
+            ration: &mut Default::default(),
+            granted: &Default::default(),
+            catalog: None,
+            outbox: &mut Default::default(),
+            scratch: &mut Default::default(),
+            clock: CLOCK,
+            disk: Default::default(),
+            cluster: 0,
+            addresses: &Default::default(),
+        })
+    }
+
+    /// The answers that clients have got.
+    pub(super) fn answers(&self) -> &[Response] {
+        &self.answers.0
+    }
+}
+
+#[derive(Default)]
+struct Answers(Vec<Response>);
+
+impl Transport for Answers {
+    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, Error> {
+        Ok(None)
+    }
+    fn remember(&mut self, _: PeerOpenings) {}
+    fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn note_durable(&mut self, _: u64, _: u64) {}
+    fn excluded(&mut self, _: &mut dyn Io) {}
+    fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
+    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
+    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<Event>) {}
+    fn deadline(&self) -> Option<Monotonic> {
+        None
+    }
+    fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
+        false
+    }
+    fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
+    fn room(&self, _: NodeId, _: PartitionId) -> usize {
+        0
+    }
+    fn respond(&mut self, _: ClientRef, response: Response) {
+        self.0.push(response);
+    }
+    fn flush(&mut self, _: &mut dyn Io) {}
+}
+
+struct NoRecords;
+
+impl Replay for NoRecords {
+    fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
+    fn truncate(&mut self, _: PartitionId, _: Position) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn high_water(&mut self, _: PartitionId, _: Index) {}
+    fn damaged(&mut self, _: PartitionId, _: Lost) {}
+    fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
+    fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }

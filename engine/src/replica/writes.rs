@@ -420,7 +420,7 @@ impl PartitionReplica {
     fn error_of(&self, cx: &Context<'_>, refused: Refused, asked: Option<Offset>) -> RequestError {
         match refused {
             Refused::NotLeader { hint } => {
-                self.refused_for_damage().unwrap_or_else(|| cx.not_leader(self.id, hint))
+                self.repairer.refusal(&self.replica).unwrap_or_else(|| cx.not_leader(self.id, hint))
             }
             Refused::Busy => RequestError::busy(RETRY_AFTER),
             Refused::Transferring => TRANSFERRING,
@@ -470,12 +470,6 @@ impl PartitionReplica {
         }
         // The effects may include the entry of an operation, or the proof of an expiry.
         self.settle(cx, Source::None);
-    }
-
-    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
-    pub(super) fn refused_for_damage(&self) -> Option<RequestError> {
-        let first = self.replica.log().damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
-        Some(self.repairer.damage_error(self.id, &self.replica, first))
     }
 }
 

@@ -285,7 +285,7 @@ impl Replicas {
             _ = replica.request(cx, &mut [QueuedRequest::new(Origin::Node, core, request)]);
             self.touched.insert(core);
         } else {
-            replica.pass_command(cx, command);
+            cx.send_command(replica.replica(), command);
         }
     }
 
@@ -579,7 +579,7 @@ impl Replicas {
         }
         match what {
             Some(ReadFor::Client { partition, wanted }) => match self.partitions.get_mut(partition) {
-                Some(p) => p.read_ended(cx, wanted, result),
+                Some(p) => p.with_reader(cx, |reader, cx| reader.read_ended(cx, wanted, result)),
                 None => {
                     let why = "the partition has no replica on this node any more";
                     cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
@@ -656,7 +656,8 @@ impl Replicas {
                 cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
                 continue;
             };
-            let served_now = p.serve_now(cx, wanted);
+            #[allow(clippy::result_large_err)] // the read itself, given back
+            let served_now = p.with_reader(cx, |reader, cx| reader.serve_now(cx, wanted));
             if p.parked() > 0 {
                 self.touched.insert(id); // its deadline may have changed
             }
@@ -856,7 +857,8 @@ impl Replicas {
     pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
         if let Some(p) = self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX) {
             self.candidates.insert(id);
-            p.campaign_now(cx);
+            p.note_disk(cx.disk);
+            p.handle(cx, Input::FirstCampaign);
         }
     }
 
