@@ -2,8 +2,8 @@
 //!
 //! An admitted proposal gets the log's next index and offsets at once. This file finds retries, and [`super::rules`]
 //! judges new requests. A refusal based on the log (a gap, an expiry, a fence, a seal)
-//! depends on entries that a later leader may truncate. It is definite only once [`crate::RoundKind::LogEnd`] has
-//! answered. Admission sees only the checksum of a payload, not its bytes.
+//! depends on entries that a later leader may truncate. It is definite only after a round for the
+//! [`crate::RoundKind::LogEnd`]. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
 use super::overhead::Overhead;
