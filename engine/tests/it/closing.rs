@@ -1,18 +1,12 @@
 //! The end of a node whose disk hangs, on a simulated disk.
 
-use std::future::Future;
+use crate::turned::{NODE, Turned};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::internal::engine::commands;
-use tidelog::internal::transport::NoTransport;
-use tidelog::internal::{Node, Options, Turn};
-use tidelog::no_machines;
-use tidelog::{Appended, EngineError, Error, PartitionId, Pending};
-use tidelog_io::{Io, Wait};
-use tidelog_sim::{SimIo, World};
-
-const NODE: u64 = 1;
+use tidelog::internal::{Options, Turn};
+use tidelog::{Appended, EngineError, Error, Pending};
+use tidelog_sim::World;
 
 struct Stopped {
     /// When the append under way was answered, and how.
@@ -21,48 +15,39 @@ struct Stopped {
     ended: (Duration, Result<(), EngineError>),
 }
 
-fn turn(node: &mut Node, io: &mut SimIo) -> Result<Turn, EngineError> {
-    let soon = io.clock().now.after(Duration::from_millis(10));
-    node.turn(io, Wait::Until(soon))
-}
-
 fn poll(pending: &mut Pending<Appended>) -> Poll<Result<Appended, Error>> {
     std::pin::Pin::new(pending).poll(&mut Context::from_waker(Waker::noop()))
 }
 
 /// Stops a node with an append in flight, on a disk that hangs for `hangs`.
 fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
-    let world = World::new(5);
-    let mut io = world.node(NODE);
-    let (handing, commands) = commands(16, io.waker());
-    let options = Options::from(&Config::single("data"));
     let mut node =
-        Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines()).expect("it opens");
-    let log = handing.handles().replica(PartitionId(0));
+        Turned::begin(World::new(5), Options::from(&Config::single("data")), tidelog::no_machines());
+    let log = node.log();
     // Refused until the node leads.
     let mut first = log.append("a");
     loop {
-        turn(&mut node, &mut io).expect("the disk works");
+        node.short_turn().expect("the disk works");
         match poll(&mut first) {
             Poll::Ready(Ok(_)) => break,
             Poll::Ready(Err(_)) => first = log.append("a"),
             Poll::Pending => {}
         }
     }
-    world.hang_disk(NODE, hangs);
+    node.world.hang_disk(NODE, hangs);
     let mut second = log.append("b");
     for _ in 0..10 {
-        turn(&mut node, &mut io).expect("the disk only hangs");
+        node.short_turn().expect("the disk only hangs");
     }
-    let began = io.clock().now;
-    node.stop();
+    let began = node.now();
+    node.node.stop();
     let mut answered = None;
     let outcome = loop {
-        let turned = turn(&mut node, &mut io);
+        let turned = node.short_turn();
         if answered.is_none()
             && let Poll::Ready(answer) = poll(&mut second)
         {
-            answered = Some((io.clock().now.since(began), answer));
+            answered = Some((node.now().since(began), answer));
         }
         match turned {
             Ok(Turn::Until(_)) => {}
@@ -70,7 +55,7 @@ fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
             Err(error) => break Err(error),
         }
     };
-    Stopped { answered: answered.expect("an answer"), ended: (io.clock().now.since(began), outcome) }
+    Stopped { answered: answered.expect("an answer"), ended: (node.now().since(began), outcome) }
 }
 
 #[test]

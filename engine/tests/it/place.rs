@@ -1,7 +1,7 @@
 //! A data directory that was copied or restored is refused. One that is in its recorded place is not.
 
+use crate::turned::{NODE, options};
 use std::path::Path;
-use tidelog::config::Config;
 use tidelog::internal::adoption::adopt;
 use tidelog::internal::identity::{Identity, LoadedIdentity};
 use tidelog::internal::transport::NoTransport;
@@ -10,14 +10,7 @@ use tidelog::no_machines;
 use tidelog_io::{Foreground, Op, OpenMode};
 use tidelog_sim::{DiskFault, World};
 
-const NODE: u64 = 1;
 const DIR: &str = "/data/n";
-
-fn options() -> Options {
-    let mut options = Options::from(&Config::single(DIR));
-    (options.wal.segment_size, options.scrub.rate) = (8192 + (10 << 20), 0);
-    options
-}
 
 /// Opens the node and crashes it. Returns the message if the opening was refused.
 fn start(world: &World, options: Options) -> Result<(), String> {

@@ -26,7 +26,7 @@ pub(crate) struct Turned {
     pub(crate) world: World,
     pub(crate) handles: Handles,
     io: WorkingIo,
-    node: Node,
+    pub(crate) node: Node,
     wait: Wait,
 }
 
@@ -104,6 +104,12 @@ impl Turned {
             Turn::Until(at) => self.wait = Wait::Until(at),
             Turn::Stopped => panic!("nobody stopped it"),
         }
+    }
+
+    /// A turn that waits at most 10 ms, and may end the node.
+    pub(crate) fn short_turn(&mut self) -> Result<Turn, tidelog::EngineError> {
+        let soon = self.now().after(Duration::from_millis(10));
+        self.node.turn(&mut self.io, Wait::Until(soon))
     }
 
     /// A turn that waits for nothing.
