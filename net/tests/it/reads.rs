@@ -12,27 +12,34 @@ use tidelog_protocol::{
 };
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
+/// Each strict level gets a record of its own, because one read would bring the replica up to date for the next.
 #[test]
-fn every_replica_reflects_what_was_acknowledged_before() {
+fn a_bound_on_the_staleness_is_kept() {
     let nodes = Nodes::start(3);
     let client = nodes.client();
-    for round in 0..40 {
+    let log = client.partition_by_id(P);
+    // With a staleness bound of zero, the node has to ask the leader, as for a linearizable read.
+    for (round, level) in
+        [Level::Linearizable, Level::Stale(Duration::ZERO)].repeat(40).into_iter().enumerate()
+    {
         let payload = format!("record {round}");
-        let at = client.partition_by_id(P).append(payload.clone()).wait().unwrap();
+        let at = log.append(payload.clone()).wait().unwrap();
         for id in 1..=3 {
-            let read = client
-                .partition_by_id(P)
-                .at(Target::Node(NodeId(id)))
-                .read_page(at.offsets.start.., Level::Linearizable)
-                .wait();
-            assert_eq!(read.unwrap().records[0].payload, payload, "node {id}");
-            let applied = nodes.partition(id).read_barrier(Own::Linearizable).wait().unwrap();
-            assert!(applied >= at.offsets.end, "node {id}: {applied}");
+            let replica = client.partition_by_id(P).at(Target::Node(NodeId(id)));
+            let read = replica.read_page(at.offsets.start.., level).wait().unwrap();
+            assert!(read.records[0].index == at.index && read.records[0].payload == payload, "node {id}");
+            if level == Level::Linearizable {
+                let applied = nodes.partition(id).read_barrier(Own::Linearizable).wait().unwrap();
+                assert!(applied >= at.offsets.end, "node {id}: {applied}");
+            } else {
+                let most = Duration::from_secs(5);
+                let read = replica.read_page(.., Level::Stale(most)).wait().unwrap();
+                assert!(read.staleness.is_some_and(|staleness| staleness <= most), "{:?}", read.staleness);
+            }
         }
     }
     // A read that targets the leader still finds it.
-    let read = client.partition_by_id(P).read_page(.., Level::Linearizable).wait().unwrap();
-    assert_eq!(read.records[0].payload, "record 0");
+    assert_eq!(log.read_page(.., Level::Linearizable).wait().unwrap().records[0].payload, "record 0");
     nodes.close();
 }
 
@@ -115,32 +122,6 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
         matches!(late, Error::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
         "{late:?}"
     );
-    nodes.close();
-}
-
-#[test]
-fn a_bound_on_the_staleness_is_kept() {
-    let nodes = Nodes::start(3);
-    let client = nodes.client();
-    for round in 0..40 {
-        let at = client.partition_by_id(P).append(format!("{round}")).wait().unwrap();
-        for id in 1..=3 {
-            // With a staleness bound of zero, the node has to ask the leader.
-            let strict = client
-                .partition_by_id(P)
-                .at(Target::Node(NodeId(id)))
-                .read_page(at.offsets.start.., Level::Stale(Duration::ZERO));
-            assert_eq!(strict.wait().unwrap().records[0].index, at.index, "node {id}");
-            let most = Duration::from_secs(5);
-            let read = client
-                .partition_by_id(P)
-                .at(Target::Node(NodeId(id)))
-                .read_page(.., Level::Stale(most))
-                .wait()
-                .unwrap();
-            assert!(read.staleness.is_some_and(|staleness| staleness <= most), "{:?}", read.staleness);
-        }
-    }
     nodes.close();
 }
 
