@@ -14,16 +14,16 @@ use tidelog::internal::engine::commands;
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
 use tidelog::{AlignedBuf, Appended, Batch, BufferPool, Partition, PartitionId, Pending, no_machines};
-use tidelog_io::{Completion, Io, Wait};
-use tidelog_net::client::wire::Done;
-use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
+use tidelog_io::{Io, Wait};
+use tidelog_net::{ClientOptions, ClientRequest};
+use tidelog_testing::internal::BareClient;
 use tidelog_types::Monotonic;
 
 /// The longest wait for a node to open, or for a cluster to elect its leaders.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// One turn of a node. Returns the time of its next one.
-pub(crate) fn turn(node: &mut Node, io: &mut dyn Io, wait: Wait) -> Monotonic {
+fn turn(node: &mut Node, io: &mut dyn Io, wait: Wait) -> Monotonic {
     match product(|| node.turn(io, wait)).expect("the node runs without faults") {
         Turn::Until(deadline) => deadline,
         Turn::Stopped => unreachable!("the benchmark does not stop a node"),
@@ -107,27 +107,19 @@ impl<I: Io> Embedded<I> {
 }
 
 /// A client whose writers take its connections in turn. Its work is not counted.
-pub(crate) struct Remote<I> {
-    core: ClientCore,
-    io: I,
+pub(crate) struct Remote {
+    client: BareClient,
     records: Records,
     connections: u32,
-    completions: Vec<Completion>,
-    done: Vec<Done>,
 }
 
-impl<I: Io> Remote<I> {
-    pub(crate) fn new(cell: Cell, io: I, addresses: Vec<SocketAddr>) -> Remote<I> {
-        let core = ClientCore::new(
-            ClientOptions::new(addresses).timeout(PATIENCE).connections_per_node(cell.connections),
-        );
+impl Remote {
+    pub(crate) fn new(cell: Cell, io: Box<dyn Io>, addresses: Vec<SocketAddr>) -> Remote {
+        let options = ClientOptions::new(addresses).timeout(PATIENCE).connections_per_node(cell.connections);
         Remote {
-            core,
-            io,
+            client: BareClient::new(io, options),
             records: Records::new(cell),
             connections: cell.connections,
-            completions: Vec::new(),
-            done: Vec::new(),
         }
     }
 
@@ -136,27 +128,20 @@ impl<I: Io> Remote<I> {
         for tag in 0..records {
             let (partition, payload) = self.records.next();
             let request = ClientRequest::append(partition, payload).on_lane(tag as u32 % self.connections);
-            let taken = self.core.submit(&mut self.io, request, tag);
-            assert!(taken.is_ok(), "the client has room for a round");
+            assert!(self.client.submit(request, tag), "the client has room for a round");
         }
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
-        self.core.in_flight() > 0
+        self.client.core.in_flight() > 0
     }
 
     /// One turn of the client. Returns the time of its next one.
     pub(crate) fn turn(&mut self, wait: Wait) -> Option<Monotonic> {
-        self.io.poll(wait, &mut self.completions);
-        for completion in self.completions.drain(..) {
-            self.core.complete(&mut self.io, completion);
-        }
-        self.core.tick(&mut self.io);
-        self.core.flush(&mut self.io);
-        self.core.drain(&mut self.done);
-        for done in self.done.drain(..) {
+        let next = self.client.turn(wait);
+        for done in self.client.done.drain(..) {
             done.result.expect("every record is acknowledged");
         }
-        self.core.deadline()
+        next
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn run(cell: Cell, dir: &Path) {
         let open = |id| tidelog_net::open(config(id)).unwrap_or_else(|error| panic!("{error}"));
         let nodes: Vec<_> = (1..=cell.nodes).map(open).collect();
         let io = BlockingIo::open(&IoOptions::small()).unwrap_or_else(|error| panic!("{error}"));
-        let mut client = Remote::new(cell, io, addresses.clone());
+        let mut client = Remote::new(cell, Box::new(io), addresses.clone());
         mark_rounds(cell, |records| {
             client.begin_round(records);
             let mut wait = Wait::No;

@@ -1,15 +1,15 @@
 //! A cell in the simulated world. This is the process that valgrind watches.
 
 use crate::cell::{Cell, options};
-use crate::load::{Embedded, Remote, turn};
+use crate::load::{Embedded, Remote};
 use crate::meter::{self, Uncounted};
 use std::net::SocketAddr;
 use std::path::Path;
-use tidelog::internal::{Commands, Node, Options};
-use tidelog::no_machines;
+use tidelog::EngineError;
+use tidelog::internal::{Node, Options, Turn};
 use tidelog_io::Wait;
-use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_sim::{SimEvent, SimIo, World, WorldConfig};
+use tidelog_sim::{SimIo, World, WorldConfig};
+use tidelog_testing::internal::{ShardIo, SimNodes, SimProcess, net_options};
 
 const SEED: u64 = 1;
 /// The client's machine. The nodes have the numbers from 1.
@@ -45,9 +45,27 @@ pub(crate) fn run(cell: Cell, run: Run) {
         let mut node = Embedded::open(cell, Uncounted(world.node(1)), options(1));
         Box::new(move |records| node.round(records))
     } else {
-        let client = Remote::new(cell, world.node(CLIENT), addresses.clone());
-        let mut cluster = Cluster::open(&world, (1..=cell.nodes).map(options), client, run);
-        Box::new(move |records| cluster.round(records))
+        let mut client = Remote::new(cell, Box::new(world.node(CLIENT)), addresses.clone());
+        let mut nodes = SimNodes::new(&world);
+        for id in 1..=cell.nodes {
+            let (io, options) = (Box::new(Uncounted(world.node(id))), options(id));
+            let process = SimProcess::server(io, options.clone(), net_options(&options));
+            nodes.running.insert(id, process.expect("the node opens in an empty directory"));
+        }
+        let mut step = move |limit_ns, client: &mut Remote| {
+            nodes.step(limit_ns, &mut |_| client.turn(Wait::No)).expect("the nodes run without faults")
+        };
+        // With slow disks, a thousand elections share few batches. That saves valgrind most of the set-up.
+        (1..=cell.nodes).for_each(|id| world.slow_disk(id, if run == Run::Short { 25 } else { 1 }));
+        while step(SET_UP_NS, &mut client) {}
+        (1..=cell.nodes).for_each(|id| world.slow_disk(id, 1));
+        Box::new(move |records| {
+            client.begin_round(records);
+            world.wake(CLIENT);
+            while client.is_waiting() {
+                assert!(step(u64::MAX, &mut client), "the nodes have timers");
+            }
+        })
     };
     cell.warm_up().for_each(&mut round);
     let mut counted = cell.rounds();
@@ -77,55 +95,9 @@ fn steady() -> WorldConfig {
     }
 }
 
-/// Nodes on the product's transport, and a client.
-struct Cluster {
-    world: World,
-    nodes: Vec<(Node, Uncounted<SimIo>)>,
-    client: Remote<SimIo>,
-}
-
-impl Cluster {
-    fn open(world: &World, nodes: impl Iterator<Item = Options>, client: Remote<SimIo>, run: Run) -> Cluster {
-        let open = |options: Options| {
-            let mut io = Uncounted(world.node(options.node.0));
-            world.wake(options.node.0);
-            let net = NetTransport::new(NetOptions::new(
-                options.node,
-                options.nodes.clone(),
-                options.replication.heartbeat,
-            ));
-            let node = Node::open(&mut io, options, Box::new(net), Commands::none(), no_machines());
-            (node.expect("the node opens in an empty directory"), io)
-        };
-        let mut cluster = Cluster { world: world.clone(), nodes: nodes.map(open).collect(), client };
-        // With slow disks, a thousand elections share few batches. That saves valgrind most of the set-up.
-        let ids = 1..=cluster.nodes.len() as u64;
-        ids.clone().for_each(|id| world.slow_disk(id, if run == Run::Short { 25 } else { 1 }));
-        while let Some(step) = world.step_until(SET_UP_NS) {
-            cluster.take(step);
-        }
-        ids.for_each(|id| world.slow_disk(id, 1));
-        cluster
-    }
-
-    fn round(&mut self, records: u64) {
-        self.client.begin_round(records);
-        self.world.wake(CLIENT);
-        while self.client.is_waiting() {
-            self.take(self.world.step().expect("the nodes have timers"));
-        }
-    }
-
-    fn take(&mut self, step: SimEvent) {
-        let SimEvent::Node(id) = step else {
-            unreachable!("the world has no faults and no alarms: {step:?}")
-        };
-        let next = if id == CLIENT {
-            self.client.turn(Wait::No)
-        } else {
-            let (node, io) = &mut self.nodes[id as usize - 1];
-            Some(turn(node, io, Wait::No))
-        };
-        self.world.sleep_until(id, next);
+/// Only the turn of the node is counted, and nothing of the driver around it.
+impl ShardIo for Uncounted<SimIo> {
+    fn turn(&mut self, node: &mut Node) -> Result<Turn, EngineError> {
+        meter::product(|| node.turn(self, Wait::No))
     }
 }

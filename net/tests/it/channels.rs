@@ -170,25 +170,9 @@ fn two_nodes_under_one_id_are_told_apart() {
     let mut cluster = Cluster::of_three(8);
     assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
     // A fourth process claims to be node 2, with another directory.
-    let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
-    let mut options = tidelog_net::internal::NetOptions::new(NodeId(2), nodes, HEARTBEAT);
-    options.listen = cluster.world.address(4, PORT).into();
-    let impostor = tidelog::internal::bootstrap::Hello { incarnation: Incarnation(55), ..hello(2) };
-    let mut io = cluster.world.node(4);
-    let mut net = tidelog_net::internal::NetTransport::new(options);
-    net.start(&mut io, impostor).unwrap();
-    for _ in 0..2000 {
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
-        tidelog_io::Io::poll(&mut io, tidelog_io::Wait::No, &mut completions);
-        for completion in completions {
-            net.complete(&mut io, completion, &mut events);
-        }
-        net.tick(&mut io, &mut events);
-        net.flush(&mut io);
-        events.retain(|event| !matches!(event, tidelog::internal::transport::Event::Refused { .. }));
-        assert!(events.is_empty(), "{events:?}");
-        cluster.run(MS);
-    }
+    let impostor = Hello { incarnation: Incarnation(55), ..hello(2) };
+    let (_, heard) = Double::start(&cluster, 4, &[1, 2, 3], impostor).run(&mut cluster, 2000);
+    assert!(heard.is_empty(), "{heard:?}");
     assert!(cluster.all_up());
     assert!(cluster.nodes.values().all(|n| n.downs == n.ups - 2 && n.downs <= 2));
 }
@@ -199,33 +183,10 @@ fn two_nodes_under_one_id_are_told_apart() {
 fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive() {
     let mut cluster = Cluster::of_three(9);
     assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
-    let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
-    let mut options = tidelog_net::internal::NetOptions::new(NodeId(2), nodes, HEARTBEAT);
-    options.listen = cluster.world.address(4, PORT).into();
-    let mut io = cluster.world.node(4);
-    let mut net = tidelog_net::internal::NetTransport::new(options);
-    net.start(&mut io, tidelog::internal::bootstrap::Hello { process: 4242, ..hello(2) }).unwrap();
-    let (ups, mut heard) = (cluster.nodes[&1].ups, 0);
-    let mut reasons = Vec::new();
-    for _ in 0..3000 {
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
-        tidelog_io::Io::poll(&mut io, tidelog_io::Wait::No, &mut completions);
-        for completion in completions {
-            net.complete(&mut io, completion, &mut events);
-        }
-        net.tick(&mut io, &mut events);
-        net.flush(&mut io);
-        for event in events {
-            match event {
-                tidelog::internal::transport::Event::Refused { node, reason, .. } => {
-                    reasons.push((node.0, reason));
-                }
-                _ => heard += 1,
-            }
-        }
-        cluster.run(MS);
-    }
-    assert!(heard == 0 && cluster.all_up(), "the second one never has a channel");
+    let mut second = Double::start(&cluster, 4, &[1, 2, 3], Hello { process: 4242, ..hello(2) });
+    let ups = cluster.nodes[&1].ups;
+    let (reasons, heard) = second.run(&mut cluster, 3000);
+    assert!(heard.is_empty() && cluster.all_up(), "the second one never has a channel");
     for peer in [1, 3] {
         let told = reasons.iter().find(|(node, _)| *node == peer).expect("each peer says why it refuses");
         for part in ["a working connection to another process of node 2", "stop one of them"] {
@@ -235,19 +196,8 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
     assert_eq!(cluster.nodes[&1].ups, ups, "the first one's does not flap");
     // The first process ends, so the second one is accepted.
     cluster.kill(2);
-    for _ in 0..5000 {
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
-        tidelog_io::Io::poll(&mut io, tidelog_io::Wait::No, &mut completions);
-        for completion in completions {
-            net.complete(&mut io, completion, &mut events);
-        }
-        net.tick(&mut io, &mut events);
-        net.flush(&mut io);
-        events.retain(|event| !matches!(event, tidelog::internal::transport::Event::Refused { .. }));
-        heard += events.len();
-        cluster.run(MS);
-    }
-    assert!(heard > 0 && cluster.nodes[&1].up.contains(&2) && cluster.nodes[&3].up.contains(&2));
+    let (_, heard) = second.run(&mut cluster, 5000);
+    assert!(!heard.is_empty() && cluster.nodes[&1].up.contains(&2) && cluster.nodes[&3].up.contains(&2));
 }
 
 /// A machine that lost power cannot close its connections. Its next process is accepted soon after the old channel has

@@ -475,7 +475,7 @@ fn lanes_have_connections_of_their_own_and_the_client_its_bounds() {
         cluster.ask(20, lane, ClientRequest::append(P, payload(lane)).on_lane(lane as u32));
     }
     let asker = cluster.clients.get_mut(&20).unwrap();
-    assert!(asker.core.submit(&mut asker.io, ClientRequest::append(P, payload(1)), 1).is_err(), "full");
+    assert!(!asker.submit(ClientRequest::append(P, payload(1)), 1), "full");
     assert!(cluster.run_until(2 * SECOND, |c| c.done(20).len() == 100));
     assert!(cluster.done(20).iter().all(|d| d.result.is_ok()));
     assert_eq!(cluster.nodes[&1].net.connections(), 2 + 100);

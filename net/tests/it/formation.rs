@@ -1,5 +1,6 @@
 //! The bootstrap of a cluster over loopback, and the nodes that take part in it.
 
+use crate::common::strangers::said_to;
 use crate::loopback;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -58,24 +59,10 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
         conn.set_read_timeout(Some(PATIENCE)).unwrap();
         let hello =
             Hello { node: NodeId(node), incarnation: Incarnation(666), process: 666, ..known.clone() };
-        let say = |conn: &mut TcpStream, to_process: u64| {
-            let mut bytes = Vec::new();
-            PeerHello {
-                hello: hello.clone(),
-                attempt: 1,
-                to_shard: 0,
-                to_process,
-                admitted: false,
-                introduces: false,
-                ..PeerHello::default()
-            }
-            .put(&mut bytes);
-            conn.write_all(&bytes).unwrap();
-        };
-        say(&mut conn, 0);
+        conn.write_all(&said_to(0, hello.clone())).unwrap();
         let heard = hear(&mut conn);
         assert!(heard.hello.bootstrapped.is_none());
-        say(&mut conn, heard.hello.process);
+        conn.write_all(&said_to(heard.hello.process, hello)).unwrap();
         strangers.push(conn);
     }
 

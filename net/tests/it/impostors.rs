@@ -9,7 +9,7 @@ use tidelog::config::Config;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::transport::Transport;
-use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, RefusalCode};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, RefusalCode};
 use tidelog_protocol::{Read, Request};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
@@ -71,11 +71,7 @@ fn a_member_that_sends_an_impossible_message_is_told_so_and_loses_its_channel() 
     assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
     for _ in 0..2 {
         // The second hello names the process of node 1 that answered the first one.
-        let heard = &cluster.strangers[&STRANGER].conns[&1].1;
-        let to_process = FrameHeader::decode(heard).unwrap().map_or(0, |header| {
-            let meta = &heard[64..64 + header.meta_len as usize];
-            PeerHello::decode(&header, meta).unwrap().hello.process
-        });
+        let to_process = told(&cluster, 1).first().map_or(0, |said| said.hello.process);
         let hello = said_to(to_process, Hello { process: 5, ..hello(3) });
         cluster.stranger_mut(STRANGER).say(1, &hello);
         cluster.run(100 * MS);

@@ -1,17 +1,16 @@
 //! Nodes that join later: how a leader finds one, which ones the others accept, and what a stranger can learn.
 
+use crate::common::strangers::{STRANGER, encoded, frames, told};
 use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Event, Learned, PeerMessage, ReplicaPair, Transport};
-use tidelog_io::{Io, Wait};
+use tidelog::internal::transport::{Learned, PeerMessage, ReplicaPair, Transport};
 use tidelog_metadata::{Command, Core, Stated, Statement};
-use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello, Refusal, RefusalCode};
-use tidelog_net::internal::{NetOptions, NetTransport};
+use tidelog_net::internal::NetOptions;
+use tidelog_net::internal::wire::{FrameKind, PeerHello, Refusal, RefusalCode};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
 
-const STRANGER: u64 = 9;
 /// The data directory of node 4.
 const DIRECTORY: Incarnation = directory(4);
 
@@ -69,20 +68,10 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
     }
 
     // A second process of node 2 listens at the address that it advertises, while the first one has its channel.
-    let nodes = vec![(NodeId(1), cluster.address(1)), (NodeId(2), cluster.address(STRANGER))];
-    let (mut io, mut net) =
-        (cluster.world.node(STRANGER), NetTransport::new(NetOptions::new(NodeId(2), nodes, HEARTBEAT)));
-    net.start(&mut io, Hello { statement: Some(statement(&cluster, STRANGER, 9)), ..hello(2) }).unwrap();
-    let mut events = Vec::new();
-    for _ in 0..2000 {
-        let mut completions = Vec::new();
-        io.poll(Wait::No, &mut completions);
-        completions.into_iter().for_each(|completion| net.complete(&mut io, completion, &mut events));
-        net.tick(&mut io, &mut events);
-        net.flush(&mut io);
-        cluster.run(MS);
-    }
-    assert!(events.iter().any(|event| matches!(event, Event::Refused { node: NodeId(1), .. })), "{events:?}");
+    let claim = Hello { statement: Some(statement(&cluster, STRANGER, 9)), ..hello(2) };
+    let mut second = Double::start(&cluster, STRANGER, &[1], claim);
+    let (refusals, _) = second.run(&mut cluster, 2000);
+    assert!(refusals.iter().any(|(node, _)| *node == 1), "{refusals:?}");
     assert_eq!(adopted(&mut cluster), None);
 
     cluster.world.name("two", Some(2));
@@ -193,30 +182,17 @@ fn strangers_are_no_newcomers() {
     cluster.stranger(STRANGER, cases.len() as u64);
     for (n, (hello, code)) in (1..).zip(cases) {
         let introduces = hello.process == 0;
-        let hello = PeerHello {
-            hello,
-            attempt: 1,
-            to_shard: 0,
-            to_process: 0,
-            admitted: true,
-            introduces,
-            ..PeerHello::default()
-        };
-        let mut bytes = Vec::new();
-        hello.put(&mut bytes);
-        cluster.stranger_mut(STRANGER).say(n, &bytes);
+        let hello = PeerHello { hello, attempt: 1, admitted: true, introduces, ..PeerHello::default() };
+        cluster.stranger_mut(STRANGER).say(n, &encoded(&hello));
         assert!(cluster.run_until(2 * SECOND, |c| c.ended(STRANGER, n)), "connection {n}");
-        let said = &cluster.strangers[&STRANGER].conns[&n].1;
-        let (mut rest, mut refusal) = (&said[..], None);
-        while let Some(header) = FrameHeader::decode(rest).unwrap() {
-            let meta = &rest[64..64 + header.meta_len as usize];
+        let mut refusal = None;
+        for (header, meta) in frames(&cluster, n) {
             if header.kind == FrameKind::Refused {
                 refusal = Refusal::decode(&header, meta).unwrap().code;
             } else {
                 let hello = PeerHello::decode(&header, meta).unwrap().hello;
                 assert_eq!((hello.incarnation, hello.process, hello.bootstrapped), (Incarnation(0), 0, None));
             }
-            rest = &rest[header.frame_bytes()..];
         }
         assert_eq!(refusal, code, "connection {n}");
     }
@@ -240,19 +216,6 @@ fn searches_are_bounded() {
     assert_eq!((said("too many"), said("node 4 answers there")), (14, 16));
 }
 
-/// The hellos that a stranger was told.
-fn told(cluster: &Cluster, n: u64) -> Vec<PeerHello> {
-    let mut rest = &cluster.strangers[&STRANGER].conns[&n].1[..];
-    let mut hellos = Vec::new();
-    while let Some(header) = FrameHeader::decode(rest).unwrap() {
-        if header.kind == FrameKind::Hello {
-            hellos.push(PeerHello::decode(&header, &rest[64..64 + header.meta_len as usize]).unwrap());
-        }
-        rest = &rest[header.frame_bytes()..];
-    }
-    hellos
-}
-
 /// A node that was suspended reconnects before its old connection is known to be dead. Regression: if no configuration
 /// named the node yet, its state was dropped with the old connection, and the answer named no process: "node id,
 /// incarnation or process out of bounds".
@@ -264,18 +227,8 @@ fn a_node_that_is_known_by_its_connection_alone_may_replace_it() {
     let mut processes = Vec::new();
     for n in 1..=2 {
         let hello = hello.clone();
-        let hello = PeerHello {
-            hello,
-            attempt: n,
-            to_shard: 0,
-            to_process: 0,
-            admitted: true,
-            introduces: false,
-            ..PeerHello::default()
-        };
-        let mut bytes = Vec::new();
-        hello.put(&mut bytes);
-        cluster.stranger_mut(STRANGER).say(n, &bytes);
+        let hello = PeerHello { hello, attempt: n, admitted: true, ..PeerHello::default() };
+        cluster.stranger_mut(STRANGER).say(n, &encoded(&hello));
         cluster.run(SECOND / 5);
         processes.extend(told(&cluster, n).iter().map(|hello| hello.hello.process));
     }

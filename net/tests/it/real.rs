@@ -1,6 +1,7 @@
 //! The same code over the real back-ends, on loopback: a node with a stand-in for a
 //! shard, and clients on threads.
 
+use crate::common::{appended, bootstrapped, hello};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,14 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{Client, ClientOptions, Error, Target};
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_protocol::{Admin, InvalidReason, NodeStatus, Read, Reply, Request, RequestError, Write};
-use tidelog_types::{ClusterId, Incarnation, Index, NodeId, PartitionId, filled};
+use tidelog_protocol::{InvalidReason, NodeStatus, Read, Reply, Request, RequestError, Write};
+use tidelog_testing::internal::poll_transport;
+use tidelog_types::{Index, NodeId, PartitionId, filled};
 
 const P: PartitionId = PartitionId(0);
 
@@ -39,53 +41,24 @@ impl Server {
             let net_options =
                 NetOptions::new(NodeId(1), vec![(NodeId(1), listen)], Duration::from_millis(50));
             let mut net = NetTransport::new(net_options);
-            let hello = Hello {
-                cluster_name: "real".into(),
-                node: NodeId(1),
-                incarnation: Incarnation(1),
-                process: io.random(),
-                shard_count: 1,
-                key_hash: 1,
-                payload_bytes_max: 2 << 20,
-                feature_level: 1,
-                heartbeat_ms: 50,
-                bootstrapped: Some(Bootstrapped {
-                    cluster: ClusterId(7),
-                    members: vec![Member { node: NodeId(1), incarnation: Incarnation(1) }],
-                }),
-                ..Hello::default()
-            };
+            let hello = Hello { process: io.random(), bootstrapped: Some(bootstrapped(&[1])), ..hello(1) };
             let address = net.start(io.as_mut(), hello).unwrap().unwrap();
             ready.send((address, io.waker())).unwrap();
-            let (mut completions, mut events, mut index) = (Vec::new(), Vec::new(), 0);
+            let mut index = 0;
             while !stopped.load(Ordering::Acquire) {
                 net.flush(io.as_mut());
                 let wait = net.deadline().map_or(Wait::Forever, Wait::Until);
-                io.poll(wait, &mut completions);
-                for completion in completions.drain(..) {
-                    net.complete(io.as_mut(), completion, &mut events);
-                }
-                net.tick(io.as_mut(), &mut events);
-                for event in events.drain(..) {
+                for event in poll_transport(&mut net, io.as_mut(), wait) {
                     if let Event::Request { client, request } = event {
                         let response = match request {
                             Request::Write(Write::Append { batch, payload_crc, .. }) => {
                                 if crc32c::crc32c(batch.payload()) == payload_crc {
                                     index += 1;
-                                    Ok(crate::common::appended(index - 1))
+                                    Ok(appended(index - 1))
                                 } else {
                                     Err(RequestError::Checksum)
                                 }
                             }
-                            Request::Admin(Admin::Snapshot { .. })
-                            | Request::Read(Read::Export { .. })
-                            | Request::Write(Write::Import { .. })
-                            | Request::Admin(
-                                Admin::Transfer { .. }
-                                | Admin::Forget { .. }
-                                | Admin::AcceptTime
-                                | Admin::Drain { .. },
-                            ) => Err(RequestError::invalid(InvalidReason::Other, "a plain log")),
                             Request::Read(Read::Status { .. }) => {
                                 Ok(Reply::Status(Box::new(filled!(NodeStatus { node: NodeId(1) }))))
                             }
@@ -235,19 +208,7 @@ fn an_address_in_use_is_said() {
     let server = Server::start(BackEnd::Blocking);
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
     let options = NetOptions::new(NodeId(1), vec![(NodeId(1), server.address)], Duration::from_millis(50));
-    let hello = Hello {
-        cluster_name: "real".into(),
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-        process: 1,
-        shard_count: 1,
-        key_hash: 1,
-        payload_bytes_max: 2 << 20,
-        feature_level: 1,
-        heartbeat_ms: 50,
-        ..Hello::default()
-    };
-    let error = NetTransport::new(options).start(io.as_mut(), hello).unwrap_err().to_string();
+    let error = NetTransport::new(options).start(io.as_mut(), hello(1)).unwrap_err().to_string();
     assert!(error.contains(&server.address.to_string()) && error.contains("in use"), "{error}");
     server.stop();
 }

@@ -6,15 +6,16 @@ use crate::tls::PARTIES;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
+use tidelog::internal::Options;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::request::{Read, Request, RequestError};
 use tidelog::internal::transport::{Event, Transport};
-use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog_connection::{ByteLayer, LayerFactory};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, RecvBuffer, Wait};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
 use tidelog_net::internal::{NetOptions, NetTransport, Tls};
 use tidelog_sim::{SimEvent, SimIo, World};
+use tidelog_testing::internal::{SimProcess, net_options, poll_transport};
 use tidelog_types::{ClusterId, Incarnation, Monotonic, NodeId, PartitionId};
 
 const PORT: u16 = 7101;
@@ -117,17 +118,12 @@ pub fn client_connection(data: &[u8]) {
     // Each input starts a node, so its segments are small.
     let mut options = Options { shards: 1, ..Options::from(&config) };
     (options.wal.segment_size, options.wal.batch_max) = (160 << 10, 64 << 10);
-    let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
+    let mut net = net_options(&options);
     let (data_dir, dials, is_required, admins, vouch_for) = Default::default();
     net.security.tls =
         Some(Tls { layers: PARTIES[0].0.clone(), data_dir, dials, is_required, admins, vouch_for });
-    let (mut io, net) = (world.node(1), Box::new(NetTransport::new(net)));
-    let mut node =
-        Node::open(&mut io, options, net, Commands::none(), tidelog::no_machines()).expect("a node");
-    let mut turn = || match node.turn(&mut io, Wait::No).expect("the node does not fail") {
-        Turn::Until(deadline) => Some(if node.has_news() { io.clock().now } else { deadline }),
-        _ => panic!("the node has stopped"),
-    };
+    let mut node = SimProcess::server(Box::new(world.node(1)), options, net).expect("a node");
+    let mut turn = || Some(node.turn().expect("the node does not fail").expect("the node does not stop"));
     let mut rig = Rig::dial(world.node(8), &mut turn, has_tls.then(|| PARTIES[2].0.dialled()));
     rig.greet();
     for (header, meta) in rig.say(&mend_frames(bytes), cut) {
@@ -171,11 +167,7 @@ pub fn peer_connection(data: &[u8]) {
     let (mut io, mut up, mut was_up) = (world.node(1), None, false);
     net.start(&mut io, peer_hello(1).hello).expect("it listens");
     let mut turn = || {
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
-        io.poll(Wait::No, &mut completions);
-        completions.into_iter().for_each(|completion| net.complete(&mut io, completion, &mut events));
-        net.tick(&mut io, &mut events);
-        for event in events {
+        for event in poll_transport(&mut net, &mut io, Wait::No) {
             match event {
                 Event::Up(peer) => (up, was_up) = (Some(peer.node), true),
                 Event::Down(_) => up = None,

@@ -13,10 +13,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{AdminReply, Appended, Reply, RequestError};
-use tidelog_io::{Completion, Io, Wait};
+use tidelog_io::Wait;
 use tidelog_net::client::wire::Done;
-use tidelog_net::{ClientCore, ClientOptions, ClientRequest, Error, Target};
-use tidelog_sim::{Random, SimIo, World};
+use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
+use tidelog_sim::{Random, World};
+use tidelog_testing::internal::BareClient;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// The number of a session's acknowledged appends that are kept for repeats.
@@ -51,8 +52,7 @@ enum Asked {
 
 pub(crate) struct Client {
     id: u64,
-    io: SimIo,
-    core: ClientCore,
+    net: BareClient,
     random: Random,
     /// Mean time between two operations.
     interval_ns: u64,
@@ -77,8 +77,6 @@ pub(crate) struct Client {
     tag: u64,
     asked: BTreeMap<u64, Asked>,
     sessions: BTreeMap<u64, Session>,
-    completions: Vec<Completion>,
-    results: Vec<Done>,
 }
 
 impl Client {
@@ -86,8 +84,7 @@ impl Client {
         let options = ClientOptions::new(known).cluster("simulated");
         Client {
             id,
-            io: world.node(id),
-            core: ClientCore::new(options),
+            net: BareClient::new(Box::new(world.node(id)), options),
             interval_ns: 0,
             in_flight_max: 0,
             only_appends: false,
@@ -105,8 +102,6 @@ impl Client {
             asked: BTreeMap::new(),
 
             sessions: BTreeMap::new(),
-            completions: Vec::new(),
-            results: Vec::new(),
             random,
         }
     }
@@ -136,7 +131,7 @@ impl Client {
         random: &mut Random,
     ) -> Client {
         let client = Client::new(id, world, vec![known], Random::new(random.bits()));
-        let next_at = client.io.clock().now;
+        let next_at = client.net.io.clock().now;
         let in_flight_max = usize::try_from(4 * partitions).unwrap_or(4);
         let interval_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX) / (4 * partitions);
         Client { in_flight_max, interval_ns, only_appends: true, timeout, next_at, ..client }
@@ -167,7 +162,7 @@ impl Client {
 
     /// Whether the client may submit one more request.
     pub(crate) fn has_place(&self) -> bool {
-        self.core.in_flight() < self.in_flight_max
+        self.net.core.in_flight() < self.in_flight_max
     }
 
     /// Returns the partition, id and next sequence of each session.
@@ -198,19 +193,13 @@ impl Client {
         expiry_ms: u64,
         refusals: &mut [u64; 5],
     ) -> Result<Vec<u64>, Violation> {
-        self.io.poll(Wait::No, &mut self.completions);
-        for completion in std::mem::take(&mut self.completions) {
-            self.core.complete(&mut self.io, completion);
-        }
-        self.core.tick(&mut self.io);
-        self.core.flush(&mut self.io);
-        self.core.drain(&mut self.results);
+        self.net.turn(Wait::No);
         let mut acknowledged = Vec::new();
-        for done in std::mem::take(&mut self.results) {
+        for done in std::mem::take(&mut self.net.done) {
             acknowledged.extend(self.done(done, checkers, expiry_ms, refusals)?);
         }
 
-        let now = self.io.clock().now;
+        let now = self.net.io.clock().now;
         if now >= self.parked_until {
             self.resume(now);
         }
@@ -219,7 +208,7 @@ impl Client {
 
     /// Returns whether the next request is due. If so, schedules the one after it.
     pub(crate) fn is_due(&mut self) -> bool {
-        let now = self.io.clock().now;
+        let now = self.net.io.clock().now;
         let due = now >= self.next_at;
         if due {
             let pause = Duration::from_nanos(self.random.between((0, 2 * self.interval_ns)));
@@ -231,15 +220,15 @@ impl Client {
     /// Sends the submitted requests and returns the time of the next turn. `asks` says whether new requests will
     /// follow.
     pub(crate) fn end_turn(&mut self, asks: bool) -> Option<Monotonic> {
-        self.core.flush(&mut self.io);
+        let deadline = self.net.flush();
         let own = asks.then_some(self.next_at);
         let parked = self.sessions.values().any(|s| !s.parked.is_empty()).then_some(self.parked_until);
-        [own, parked, self.core.deadline()].into_iter().flatten().min()
+        [own, parked, deadline].into_iter().flatten().min()
     }
 
     fn submit(&mut self, request: ClientRequest, asked: Asked) -> bool {
         self.tag += 1;
-        let taken = self.core.submit(&mut self.io, request.within(self.timeout), self.tag).is_ok();
+        let taken = self.net.submit(request.within(self.timeout), self.tag);
         if taken {
             self.asked.insert(self.tag, asked);
         }

@@ -12,6 +12,7 @@ use crate::shared_io::SharedIo;
 use crate::statements::Statements;
 use crate::tap::{Sent, TapIo, TapTransport};
 use crate::undecided::undecided;
+use std::any::Any;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,13 +22,14 @@ use tidelog::internal::engine::connect_shards;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::request::PartitionStatus;
 use tidelog::internal::transport::{PeerMessage, owner};
-use tidelog::internal::{Commands, Options, Shard, Turn};
+use tidelog::internal::{Commands, Options, Shard};
 use tidelog_consensus::Replica;
-use tidelog_io::{Io, Wait};
+use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::{Moment, Random, World};
+use tidelog_testing::internal::{SimProcess, SimShard, net_options};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Index, Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_types::{Index, NodeId, PartitionId, ShardId};
 
 /// The way in which a node's process ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,17 +44,9 @@ pub(crate) enum End {
     Misjudged(String),
 }
 
-/// A shard with its I/O.
-struct Hosted {
-    io: TapIo,
-    node: tidelog::internal::Node,
-    stopped: bool,
-}
-
 /// A process.
 pub(crate) struct Process {
-    /// All shards, in their order.
-    hosted: Vec<Hosted>,
+    inner: SimProcess,
     /// The embedding program, if the node has an active one.
     pub(crate) embedder: Option<Embedder>,
     /// The number of consecutive turns after which the node requested an immediate next turn.
@@ -62,12 +56,12 @@ pub(crate) struct Process {
 impl Process {
     /// The node on shard 0.
     pub(crate) fn node(&self) -> &tidelog::internal::Node {
-        &self.hosted[0].node
+        self.inner.node()
     }
 
     /// The I/O of shard 0.
     pub(crate) fn io(&self) -> &TapIo {
-        &self.hosted[0].io
+        tap(&self.inner.shards[0])
     }
 
     /// Shard 0.
@@ -77,7 +71,7 @@ impl Process {
 
     /// All shards, in their order.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        self.hosted.iter().map(|hosted| hosted.node.shard())
+        self.inner.shards.iter().map(|hosted| hosted.node.shard())
     }
 
     /// A shard by its number.
@@ -87,7 +81,7 @@ impl Process {
 
     /// The number of the shard that holds a partition.
     pub(crate) fn holder(&self, partition: PartitionId) -> u32 {
-        owner(partition, self.hosted.len() as u32).get()
+        owner(partition, self.inner.shards.len() as u32).get()
     }
 
     /// The replica of a partition.
@@ -107,45 +101,23 @@ impl Process {
     }
 
     pub(crate) fn io_of(&mut self, shard: u32) -> &mut TapIo {
-        &mut self.hosted[shard as usize].io
+        <dyn Any>::downcast_mut(&mut *self.inner.shards[shard as usize].io).expect("each shard has a tap")
     }
 
     /// Returns the number of operations and bytes in flight.
     pub(crate) fn load(&self) -> (usize, u64) {
-        let loads = self.hosted.iter().map(|hosted| hosted.io.load());
+        let loads = self.inner.shards.iter().map(|hosted| tap(hosted).load());
         loads.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
     }
 
     /// Whether `message` quotes an error that the device gave to one of its shards.
     pub(crate) fn explains(&self, message: &str) -> bool {
-        self.hosted.iter().any(|hosted| hosted.io.explains(message))
+        self.inner.shards.iter().any(|hosted| tap(hosted).explains(message))
     }
 
     /// Returns the status of the replicas of all shards.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
-        self.hosted.iter().flat_map(|hosted| hosted.node.status().partitions).collect()
-    }
-
-    /// Gives each shard a turn. Returns the next deadline, or `None` if all have stopped.
-    fn turn(&mut self) -> Result<Option<Monotonic>, tidelog::EngineError> {
-        let mut wanted = Monotonic(u64::MAX);
-        let mut mail = Vec::new();
-        for hosted in &mut self.hosted {
-            if !hosted.stopped {
-                match hosted.node.turn(&mut hosted.io, Wait::No)? {
-                    Turn::Until(deadline) => wanted = wanted.min(deadline),
-                    Turn::Stopped => hosted.stopped = true,
-                }
-            }
-            mail.push(hosted.node.shard().mail());
-        }
-        if self.hosted.iter().all(|hosted| hosted.stopped) {
-            return Ok(None);
-        }
-        // Threads do not wake each other here, and a shard may have a message for one that already had its turn.
-        let more = self.shards().zip(&mail).any(|(shard, before)| shard.mail() > *before);
-        let news = self.hosted.iter().any(|s| !s.stopped && (s.node.has_news() || s.io.has_completions()));
-        Ok(Some(if more || news { io_now(self.io()) } else { wanted }))
+        self.inner.shards.iter().flat_map(|hosted| hosted.node.status().partitions).collect()
     }
 }
 
@@ -271,7 +243,7 @@ impl Cluster {
             } else {
                 Default::default()
             },
-            ..NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat)
+            ..net_options(options)
         };
         node.sent.borrow_mut().clear();
         node.journal.restart();
@@ -281,7 +253,8 @@ impl Cluster {
             let inner = Box::new(NetTransport::new(net(options)));
             Box::new(TapTransport::new(inner, sent.clone(), late.clone(), deaf_to.clone()))
         };
-        let mut io = TapIo::new(SharedIo::new(self.world.node(id)));
+        let shared = SharedIo::new(self.world.node(id));
+        let mut io = TapIo::new(shared.of(0));
         if let Some((operation, moment)) = crash {
             self.world.crash_at(id, operation, moment);
         }
@@ -323,74 +296,57 @@ impl Cluster {
         let mut ends = ends.into_iter();
         let (handing, commands) =
             ends.next().map_or((None, Commands::none()), |(handing, commands)| (Some(handing), commands));
-        let own_transport = transport(&options);
+        let mut inner = SimProcess::default();
         let opened =
-            tidelog::internal::Node::open(&mut io, options.clone(), own_transport, commands, factory());
+            inner.open_shard(Box::new(io), options.clone(), transport(&options), commands, factory());
+        let opened = opened.map(|()| inner.node());
         let disagreement = if errors(&self.world) == before { said.disagrees(&opened) } else { None };
-        if let Some(what) = disagreement.filter(|_| io.is_alive()) {
+        if let Some(what) = disagreement.filter(|_| shared.is_alive()) {
             return Some(End::Misjudged(what));
         }
-        match opened {
-            Ok(engine) => {
-                let deadline = io_now(&io);
-                let (boots, partitions) = (node.boots, self.profile.partitions);
-                let (mut hosted, mut handings) =
-                    (vec![Hosted { io, node: engine, stopped: false }], Vec::new());
-                for (shard, (handing, commands)) in (1..).zip(ends) {
-                    let options = options.of_shard(ShardId(shard), node.shards);
-                    let (mut io, own_transport) = (hosted[0].io.of(shard), transport(&options));
-                    let opened =
-                        tidelog::internal::Node::open(&mut io, options, own_transport, commands, factory());
-                    hosted.push(Hosted { io, node: opened.expect("it opens nothing yet"), stopped: false });
-                    handings.push(handing);
-                }
-                let embedder = handing.filter(|_| self.profile.embedded).map(|handing| {
-                    let random = Random::new(self.world.trace_hash() ^ id ^ (boots << 32));
-                    Embedder::new(
-                        id,
-                        boots,
-                        partitions,
-                        self.profile.states.loser == Some(id) || self.profile.states.is_plain(id),
-                        handing.handles_with(handings).seeded(id << 32 | boots),
-                        random,
-                    )
-                });
-                node.process = Some(Process { hosted, embedder, hurried: 0 });
-                self.world.sleep_until(id, Some(deadline));
-                None
-            }
-            Err(_) if !io.is_alive() => Some(End::Crashed),
-            Err(error) => Some(End::Failed(error.to_string())),
+        if let Err(error) = opened {
+            return Some(if shared.is_alive() { End::Failed(error.to_string()) } else { End::Crashed });
         }
+        self.world.sleep_until(id, Some(inner.now()));
+        let (boots, partitions, mut handings) = (node.boots, self.profile.partitions, Vec::new());
+        for (shard, (handing, commands)) in (1..).zip(ends) {
+            let options = options.of_shard(ShardId(shard), node.shards);
+            let (io, transport) = (Box::new(TapIo::new(shared.of(shard))), transport(&options));
+            inner.open_shard(io, options, transport, commands, factory()).expect("it opens nothing yet");
+            handings.push(handing);
+        }
+        let embedder = handing.filter(|_| self.profile.embedded).map(|handing| {
+            let random = Random::new(self.world.trace_hash() ^ id ^ (boots << 32));
+            Embedder::new(
+                id,
+                boots,
+                partitions,
+                self.profile.states.loser == Some(id) || self.profile.states.is_plain(id),
+                handing.handles_with(handings).seeded(id << 32 | boots),
+                random,
+            )
+        });
+        node.process = Some(Process { inner, embedder, hurried: 0 });
+        None
     }
 
     /// Starts a second process of the node on another machine, whose disk is a copy. Returns how it ended, if it did.
     pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<End> {
         let options = self.profile.options(id, &self.world);
-        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
+        let mut net = net_options(&options);
         net.listen = self.world.address(machine, net.listen.port()).into();
-        let mut io = self.world.node(machine);
-        let none = tidelog::no_machines();
-        let opened = tidelog::internal::Node::open(
-            &mut io,
-            options,
-            Box::new(NetTransport::new(net)),
-            Commands::none(),
-            none,
-        );
-        let end = opened.map(drop).map_err(|error| End::Failed(error.to_string())).err();
-        drop(io);
+        let error = SimProcess::server(Box::new(self.world.node(machine)), options, net).err();
         self.world.kill(machine);
-        end
+        error.map(|error| End::Failed(error.to_string()))
     }
 
     /// Gives a node a turn. Returns how its process ended, if it did.
     pub(crate) fn turn(&mut self, id: u64) -> Option<End> {
         let node = self.nodes.get_mut(&id)?;
         let process = node.process.as_mut()?;
-        let end = match process.turn() {
+        let end = match process.inner.turn() {
             Ok(Some(deadline)) => {
-                let at_once = deadline <= process.io().clock().now;
+                let at_once = deadline <= process.inner.now();
                 process.hurried = if at_once { process.hurried + 1 } else { 0 };
                 self.world.sleep_until(id, Some(deadline));
                 return None;
@@ -409,19 +365,13 @@ impl Cluster {
 
     /// Gives the embedder a turn after its node's turn.
     pub(crate) fn embed(&mut self, id: u64, asks: bool, holds: bool, checkers: &mut Checkers) -> Verdict {
-        let Some(Process { hosted, embedder: Some(embedder), .. }) =
+        let Some(Process { inner, embedder: Some(embedder), .. }) =
             self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
         else {
             return Ok(());
         };
-        let replicas = Replicas(hosted.iter().map(|hosted| hosted.node.shard()).collect());
-        embedder.turn(
-            io_now(&hosted[0].io),
-            asks,
-            holds && self.profile.disk_bytes.is_none(),
-            &replicas,
-            checkers,
-        )
+        let replicas = Replicas(inner.shards.iter().map(|hosted| hosted.node.shard()).collect());
+        embedder.turn(inner.now(), asks, holds && self.profile.disk_bytes.is_none(), &replicas, checkers)
     }
 
     /// Returns the totals of all embedders.
@@ -466,7 +416,7 @@ impl Cluster {
     /// Begins a clean stop.
     pub(crate) fn stop(&mut self, id: u64) {
         if let Some(process) = self.nodes.get_mut(&id).and_then(|n| n.process.as_mut()) {
-            process.hosted.iter_mut().for_each(|hosted| hosted.node.stop());
+            process.inner.shards.iter_mut().for_each(|hosted| hosted.node.stop());
             self.world.wake(id);
         }
     }
@@ -534,7 +484,7 @@ impl Cluster {
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
         let process = self.nodes.get(&id)?.process.as_ref()?;
         let mut all = process.node().status();
-        for part in process.hosted[1..].iter().map(|hosted| hosted.node.status()) {
+        for part in process.inner.shards[1..].iter().map(|hosted| hosted.node.status()) {
             all.partitions.extend(part.partitions);
             all.scrub.extend(part.scrub);
             all.waits.extend(part.waits);
@@ -676,6 +626,6 @@ p.durable,
     }
 }
 
-fn io_now(io: &TapIo) -> tidelog_types::Monotonic {
-    tidelog_io::Io::clock(io).now
+fn tap(shard: &SimShard) -> &TapIo {
+    <dyn Any>::downcast_ref(&*shard.io).expect("each shard has a tap")
 }

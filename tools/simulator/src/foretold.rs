@@ -34,7 +34,7 @@ impl Foretold {
     }
 
     /// Describes how the opening differed from the prediction. Returns `None` if it did not, or never reached the WAL.
-    pub(crate) fn disagrees(&self, opened: &Result<Node, EngineError>) -> Option<String> {
+    pub(crate) fn disagrees(&self, opened: &Result<&Node, EngineError>) -> Option<String> {
         match (self, opened) {
             (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
                 Some(format!("the WAL was opened, and the tools say: {why}"))

@@ -13,10 +13,11 @@ use owner::Owner;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{Level, Reply};
-use tidelog_io::{Io, Wait};
+use tidelog_io::Wait;
 use tidelog_metadata::{Answer, Command, Outcome, Query};
-use tidelog_net::{ClientCore, ClientOptions, ClientRequest, Error, Target};
-use tidelog_sim::{Random, SimIo, World};
+use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
+use tidelog_sim::{Random, World};
+use tidelog_testing::internal::BareClient;
 use tidelog_types::{Generation, Monotonic, NodeId, PartitionId};
 use watcher::Watcher;
 
@@ -82,8 +83,7 @@ const GROUP: usize = 4;
 
 /// One program, with its client and its parts.
 pub(crate) struct Program {
-    io: SimIo,
-    core: ClientCore,
+    net: BareClient,
     nodes: Vec<u64>,
     random: Random,
     timeout: Duration,
@@ -108,8 +108,10 @@ impl Program {
         let (id, mut random) = (PROGRAMS_FROM + number, Random::new(random.bits()));
         let addresses = nodes.iter().map(|(_, address)| *address).collect();
         let program = Program {
-            io: world.node(id),
-            core: ClientCore::new(ClientOptions::new(addresses).cluster("simulated")),
+            net: BareClient::new(
+                Box::new(world.node(id)),
+                ClientOptions::new(addresses).cluster("simulated"),
+            ),
             nodes: nodes.iter().map(|(node, _)| node.0).collect(),
             timeout: Duration::from_millis(random.between((300, 2_000))),
             next_at: Monotonic(0),
@@ -134,15 +136,10 @@ impl Program {
         asks: bool,
         checkers: &mut Checkers,
     ) -> Result<Option<Monotonic>, Violation> {
-        let (mut completions, mut results) = (Vec::new(), Vec::new());
-        self.io.poll(Wait::No, &mut completions);
-        completions.into_iter().for_each(|completion| self.core.complete(&mut self.io, completion));
-        self.core.tick(&mut self.io);
-        self.core.flush(&mut self.io);
-        self.core.drain(&mut results);
+        self.net.turn(Wait::No);
         // Answers mean nothing once a member sends false messages.
         let believes = checkers.believes_clients();
-        for done in results {
+        for done in std::mem::take(&mut self.net.done) {
             let part = done.tag as usize;
             let Some((ask, sent)) = self.asked[part].take() else {
                 return broken(17, "a program got a second answer to a request");
@@ -151,7 +148,7 @@ impl Program {
                 self.hear(part, ask, sent, Told::of(done.result)?, checkers)?;
             }
         }
-        let (now, asks) = (self.io.clock().now, asks && believes);
+        let (now, asks) = (self.net.io.clock().now, asks && believes);
         if asks && now >= self.next_at {
             self.next_at = now.after(Duration::from_nanos(self.random.between(PAUSE_NS)));
             (0..self.asked.len()).for_each(|part| self.ask(part, checkers));
@@ -162,8 +159,8 @@ impl Program {
         if asks && self.holder.has_news() {
             self.ask(GROUP, checkers);
         }
-        self.core.flush(&mut self.io);
-        Ok(asks.then_some(self.next_at).into_iter().chain(self.core.deadline()).min())
+        let deadline = self.net.flush();
+        Ok(asks.then_some(self.next_at).into_iter().chain(deadline).min())
     }
 
     fn hear(&mut self, part: usize, ask: Ask, sent: u64, told: Told, checkers: &mut Checkers) -> Verdict {
@@ -204,7 +201,7 @@ impl Program {
         {
             request = request.at(Target::Node(NodeId(*node)));
         }
-        if self.core.submit(&mut self.io, request, part as u64).is_ok() {
+        if self.net.submit(request, part as u64) {
             self.asked[part] = Some((ask, checkers.history.now));
         }
     }

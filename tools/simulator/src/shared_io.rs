@@ -37,7 +37,7 @@ impl SharedIo {
         SharedIo { hub: Rc::new(RefCell::new(hub)), shard: 0 }
     }
 
-    /// Returns the I/O of another shard of the same process.
+    /// Returns the I/O of a shard of the same process.
     pub(crate) fn of(&self, shard: u32) -> SharedIo {
         SharedIo { hub: Rc::clone(&self.hub), shard }
     }

@@ -14,8 +14,10 @@ use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
     ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
 };
+use tidelog::internal::{Node, Turn};
 use tidelog_consensus::{Asserting, Free, Message};
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoClass, IoErrorKind, IoTag, Op, Wait, Waker};
+use tidelog_testing::internal::ShardIo;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// An `Io` wrapper that tracks operations in flight and failures of batches.
@@ -59,16 +61,6 @@ impl TapIo {
     /// Whether the process still runs.
     pub(crate) fn is_alive(&self) -> bool {
         self.inner.is_alive()
-    }
-
-    /// Returns the tap of another shard of the same process.
-    pub(crate) fn of(&self, shard: u32) -> TapIo {
-        TapIo::new(self.inner.of(shard))
-    }
-
-    /// Whether another shard's poll has queued completions for this shard.
-    pub(crate) fn has_completions(&self) -> bool {
-        self.inner.has_completions()
     }
 
     /// Returns the number of operations and bytes in flight.
@@ -115,6 +107,16 @@ impl TapIo {
         if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, batch, reads }) {
             self.bytes_in_flight -= old.bytes;
         }
+    }
+}
+
+impl ShardIo for TapIo {
+    fn turn(&mut self, node: &mut Node) -> Result<Turn, tidelog::EngineError> {
+        node.turn(self, Wait::No)
+    }
+
+    fn has_completions(&self) -> bool {
+        self.inner.has_completions()
     }
 }
 

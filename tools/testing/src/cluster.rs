@@ -1,17 +1,18 @@
 //! [`TestCluster`]: nodes and a client in one simulated world, on the caller's thread.
 
+use crate::internal::{NodeExit, SimNodes, SimProcess, net_options};
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::internal::engine::{Handles, commands};
-use tidelog::internal::{Node, Options, Turn};
+use tidelog::internal::Options;
+use tidelog::internal::engine::commands;
 use tidelog::{EngineError, LocalReplica, MachineFactory, NodeId, PartitionId, Role};
 use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
-use tidelog_io::{Io, Wait};
+use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_sim::{SimEvent, SimIo, World};
+use tidelog_sim::World;
 
 const PORT: u16 = 7100;
 /// The client's machine in the world.
@@ -38,19 +39,11 @@ pub struct TestCluster {
     pub(crate) world: World,
     /// The configuration of each node.
     configs: BTreeMap<u64, Config>,
-    processes: BTreeMap<u64, Process>,
+    nodes: SimNodes,
     /// The errors with which nodes have ended or failed to start.
     failures: BTreeMap<u64, EngineError>,
     machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
     client: Driver,
-}
-
-struct Process {
-    node: Node,
-    io: SimIo,
-    handles: Handles,
-    /// The requests that waited after the last turn.
-    mail: usize,
 }
 
 impl TestCluster {
@@ -82,10 +75,10 @@ impl TestCluster {
         };
         let configs = (1..=nodes).map(config).collect();
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());
-        let (client, (processes, failures)) =
-            (Driver::new(Box::new(world.node(CLIENT)), options), Default::default());
+        let client = Driver::new(Box::new(world.node(CLIENT)), options);
+        let (failures, machines) = (BTreeMap::new(), Box::new(machines));
         let mut cluster =
-            TestCluster { world, configs, processes, failures, machines: Box::new(machines), client };
+            TestCluster { nodes: SimNodes::new(&world), world, configs, failures, machines, client };
         (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
         cluster
     }
@@ -100,16 +93,13 @@ impl TestCluster {
     /// # Panics
     /// If the node is down.
     pub fn replica(&self, node: NodeId, partition: PartitionId) -> LocalReplica {
-        self.processes
-            .get(&node.0)
-            .unwrap_or_else(|| panic!("node {node} is down"))
-            .handles
-            .replica(partition)
+        let handles = self.nodes.running.get(&node.0).and_then(|process| process.handles.as_ref());
+        handles.unwrap_or_else(|| panic!("node {node} is down")).replica(partition)
     }
 
     /// Whether a node runs.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.processes.contains_key(&node.0)
+        self.nodes.running.contains_key(&node.0)
     }
 
     /// Returns the error with which a node has ended or failed to start, until it is started again.
@@ -120,8 +110,11 @@ impl TestCluster {
     /// Runs the cluster until a node leads the partition, and returns the newest such node.
     pub fn leader(&mut self, partition: PartitionId) -> NodeId {
         self.until(|cluster| {
-            let known =
-                cluster.processes.values().filter_map(|it| it.handles.replica(partition).leadership());
+            let known = cluster
+                .nodes
+                .running
+                .keys()
+                .filter_map(|id| cluster.replica(NodeId(*id), partition).leadership());
             known.filter(|it| it.role == Role::Leader).max_by_key(|it| it.generation)?.leader
         })
     }
@@ -161,14 +154,12 @@ impl TestCluster {
 
     /// Kills the process of a node. Its state machines are dropped.
     pub fn kill(&mut self, node: NodeId) {
-        self.world.kill(node.0);
-        self.processes.remove(&node.0);
+        self.nodes.kill(node.0);
     }
 
     /// Cuts the power of a node. Its disk keeps any part of the writes that were not synced.
     pub fn cut_power(&mut self, node: NodeId) {
-        self.world.crash(node.0);
-        self.processes.remove(&node.0);
+        self.nodes.cut_power(node.0);
     }
 
     /// Starts a node, unless it runs. [`Self::failure`] says if it has refused.
@@ -177,20 +168,16 @@ impl TestCluster {
             return;
         }
         let (mut io, options) = (self.world.node(node.0), Options::from(&self.configs[&node.0]));
-        let net = NetOptions::new(node, options.nodes.clone(), options.replication.heartbeat);
-        let transport = Box::new(NetTransport::new(NetOptions {
-            election_timeout: options.replication.election_timeout,
-            ..net
-        }));
+        let net =
+            NetOptions { election_timeout: options.replication.election_timeout, ..net_options(&options) };
         let (sender, commands) = commands(options.limits.inbox, io.waker());
         let (handles, machines) = (sender.handles().seeded(io.random()), (self.machines)(node));
         self.failures.remove(&node.0);
-        match Node::open(&mut io, options, transport, commands, machines) {
-            Ok(opened) => {
-                self.processes.insert(node.0, Process { node: opened, io, handles, mail: 0 });
-                self.world.wake(node.0);
-            }
-            Err(error) => self.fail(node, error),
+        let mut process = SimProcess { shards: Vec::new(), handles: Some(handles) };
+        match process.open_shard(Box::new(io), options, Box::new(NetTransport::new(net)), commands, machines)
+        {
+            Ok(()) => drop(self.nodes.running.insert(node.0, process)),
+            Err(error) => drop(self.failures.insert(node.0, error)),
         }
     }
 
@@ -240,37 +227,16 @@ impl TestCluster {
 
     /// Gives a node or the client one turn. Returns `false` if the time `limit` has come instead.
     pub(crate) fn step(&mut self, limit: u64) -> bool {
-        let asked = self.processes.iter().filter(|(_, process)| process.node.shard().mail() > process.mail);
-        asked
-            .map(|(id, _)| *id)
-            .chain(self.client.has_work().then_some(CLIENT))
-            .for_each(|id| self.world.wake(id));
-        match self.world.step_until(limit) {
-            None => return false,
-            Some(SimEvent::Node(CLIENT)) => self.world.sleep_until(CLIENT, self.client.turn()),
-            Some(SimEvent::Node(id)) => self.turn(NodeId(id)),
-            Some(SimEvent::Down(_) | SimEvent::Alarm(_)) => {}
+        if self.client.has_work() {
+            self.world.wake(CLIENT);
+        }
+        match self.nodes.step(limit, &mut |_| self.client.turn()) {
+            Ok(false) => return false,
+            Ok(true) => {}
+            Err(NodeExit { node, error }) => self.failures.extend(error.map(|error| (node, error))),
         }
         self.client.set_time(self.world.clock(CLIENT).now);
         true
-    }
-
-    fn turn(&mut self, id: NodeId) {
-        let Some(Process { node, io, handles, mail }) = self.processes.get_mut(&id.0) else { return };
-        match node.turn(io, Wait::No) {
-            Ok(Turn::Until(next)) => {
-                *mail = node.shard().mail();
-                let timer = handles.set_time(io.clock().now);
-                self.world.sleep_until(id.0, Some(timer.map_or(next, |timer| timer.min(next))));
-            }
-            Ok(Turn::Stopped) => self.kill(id),
-            Err(error) => self.fail(id, error),
-        }
-    }
-
-    fn fail(&mut self, node: NodeId, error: EngineError) {
-        self.kill(node);
-        self.failures.insert(node.0, error);
     }
 }
 

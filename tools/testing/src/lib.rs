@@ -7,10 +7,16 @@
 //! Both run the code of a real node, on simulated disks, networks and clocks.
 
 mod cluster;
+#[cfg(feature = "simulate")]
 mod files;
+#[doc(hidden)]
+pub mod internal;
+#[cfg(feature = "simulate")]
 mod ledger;
+#[cfg(feature = "simulate")]
 mod simulation;
 
 pub use cluster::TestCluster;
+#[cfg(feature = "simulate")]
 pub use simulation::{Failure, Report, Subject, simulate};
 pub use tidelog_sim::Random;

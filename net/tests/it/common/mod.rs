@@ -1,5 +1,4 @@
 //! A simulated cluster: nodes with the real transport and a stub shard, and clients with the real core.
-#![allow(dead_code)] // each test file uses its own part of it
 
 pub(crate) mod strangers;
 
@@ -12,23 +11,19 @@ use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
     Admin, BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
-use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, PeerShard, Transport};
+use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, Transport};
 use tidelog_consensus::{Append, Free, Message};
-use tidelog_io::{ConnId, Io, IoClass, IoTag, Op, Output, Wait};
+use tidelog_io::{ConnId, Io, IoTag, Op, Output, Wait};
 use tidelog_net::client::ClientOptions;
-use tidelog_net::client::wire::{ClientCore, ClientRequest, Done};
+use tidelog_net::client::wire::{ClientRequest, Done};
 use tidelog_net::internal::{Limits, NetOptions, NetTransport};
 use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
+use tidelog_testing::internal::{BareClient, poll_transport};
 use tidelog_types::{
     At, ClusterId, Generation, Incarnation, Index, NodeId, Offset, Offsets, PartitionId, Position, SessionId,
-    SessionRef, ShardId, filled,
+    SessionRef, filled,
 };
-
-/// The shard of a node that its peers reach.
-pub(crate) fn shard(node: u64) -> PeerShard {
-    PeerShard { node: NodeId(node), shard: ShardId(0), shards: 1 }
-}
 
 pub(crate) const SECOND: u64 = 1_000_000_000;
 pub(crate) const MS: u64 = 1_000_000;
@@ -89,23 +84,38 @@ pub(crate) struct Node {
     address: SocketAddr,
 }
 
-pub(crate) struct Asker {
-    pub(crate) io: SimIo,
-    pub(crate) core: ClientCore,
-    pub(crate) done: Vec<Done>,
+/// A further process that claims to be a node. It has turns only within [`Self::run`].
+pub(crate) struct Double {
+    io: SimIo,
+    net: NetTransport,
 }
 
-impl Asker {
-    pub(crate) fn turn(&mut self, id: u64) {
-        let mut completions = Vec::new();
-        self.io.poll(Wait::No, &mut completions);
-        for completion in completions {
-            self.core.complete(&mut self.io, completion);
+impl Double {
+    /// Starts it on a machine of its own. Its configuration lists `peers` at their usual addresses.
+    pub(crate) fn start(cluster: &Cluster, machine: u64, peers: &[u64], hello: Hello) -> Double {
+        let mut nodes = BTreeMap::from_iter(peers.iter().map(|peer| (NodeId(*peer), cluster.address(*peer))));
+        nodes.entry(hello.node).or_insert(cluster.address(machine));
+        let mut options = NetOptions::new(hello.node, Vec::from_iter(nodes), HEARTBEAT);
+        options.listen = cluster.address(machine).into();
+        let (mut io, mut net) = (cluster.world.node(machine), NetTransport::new(options));
+        net.start(&mut io, hello).unwrap();
+        Double { io, net }
+    }
+
+    /// Runs it beside the cluster. Returns the refusals with their senders, and all other events.
+    pub(crate) fn run(&mut self, cluster: &mut Cluster, ms: u64) -> (Vec<(u64, String)>, Vec<Event>) {
+        let (mut refusals, mut others) = (Vec::new(), Vec::new());
+        for _ in 0..ms {
+            for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
+                match event {
+                    Event::Refused { node, reason, .. } => refusals.push((node.0, reason)),
+                    other => others.push(other),
+                }
+            }
+            self.net.flush(&mut self.io);
+            cluster.run(MS);
         }
-        self.core.tick(&mut self.io);
-        self.core.flush(&mut self.io);
-        self.core.drain(&mut self.done);
-        self.io.world().sleep_until(id, self.core.deadline());
+        (refusals, others)
     }
 }
 
@@ -188,7 +198,7 @@ impl Stranger {
 pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) nodes: BTreeMap<u64, Node>,
-    pub(crate) clients: BTreeMap<u64, Asker>,
+    pub(crate) clients: BTreeMap<u64, BareClient>,
     pub(crate) strangers: BTreeMap<u64, Stranger>,
     pub(crate) limits: Limits,
     pub(crate) channel_timeout: Duration,
@@ -331,8 +341,7 @@ impl Cluster {
     }
 
     pub(crate) fn client(&mut self, id: u64, options: ClientOptions) {
-        let io = self.world.node(id);
-        self.clients.insert(id, Asker { io, core: ClientCore::new(options), done: vec![] });
+        self.clients.insert(id, BareClient::new(Box::new(self.world.node(id)), options));
     }
 
     /// A client that knows the first node only.
@@ -362,8 +371,8 @@ impl Cluster {
 
     pub(crate) fn ask(&mut self, client: u64, tag: u64, request: ClientRequest) {
         let asker = self.clients.get_mut(&client).expect("a client");
-        asker.core.submit(&mut asker.io, request, tag).expect("room");
-        asker.core.flush(&mut asker.io);
+        assert!(asker.submit(request, tag), "room");
+        asker.flush();
         asker.core.drain(&mut asker.done);
         self.world.sleep_until(client, asker.core.deadline());
     }
@@ -403,7 +412,7 @@ impl Cluster {
             stranger.turn();
         }
         if let Some(asker) = self.clients.get_mut(&id) {
-            asker.turn(id);
+            self.world.sleep_until(id, asker.turn(Wait::No));
         }
     }
 
@@ -441,14 +450,7 @@ pub(crate) const READ: Request = Request::Read(Read::Records {
 
 impl Node {
     fn turn(&mut self) {
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
-        self.io.poll(Wait::No, &mut completions);
-        for completion in completions {
-            assert_eq!(completion.tag.class, IoClass::Net);
-            self.net.complete(&mut self.io, completion, &mut events);
-        }
-        self.net.tick(&mut self.io, &mut events);
-        for event in events {
+        for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
                 Event::Hello { hello, .. } => self.hellos.push(*hello),
                 Event::Sought { node, found } => self.sought.push((node.0, found.map(|found| found.waits))),
@@ -527,7 +529,7 @@ impl Node {
                 Admin::Transfer { .. } | Admin::Forget { .. } | Admin::AcceptTime | Admin::Drain { .. },
             ) => Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log")),
             Request::Read(Read::Status { .. }) => Ok(Reply::Status(Box::new(filled!(NodeStatus {
-                node: NodeId(self.net_node()),
+                node: NodeId(self.io.node()),
                 address: self.address.to_string()
             })))),
             Request::Read(Read::Records { level: Level::Linearizable, .. })
@@ -570,16 +572,12 @@ impl Node {
         RequestError::NotLeader { hint: hint.map(NodeId), address }
     }
 
-    fn net_node(&self) -> u64 {
-        self.io.node()
-    }
-
     /// Appends like a leader: sequences are dense, and each is appended at most once.
     fn append(&mut self, request: &Request) -> Response {
         match request {
             Request::Write(Write::Append { session, batch, payload_crc, .. }) => {
                 let payload = batch.payload();
-                assert_eq!(tidelog_crc(payload), *payload_crc);
+                assert_eq!(crc32c::crc32c(payload), *payload_crc);
                 if let Some(s) = session {
                     if let Some(i) = self.log.iter().position(|(known, _)| *known == Some(*s)) {
                         return Ok(appended(i as u64));
@@ -625,10 +623,6 @@ impl Node {
 pub(crate) fn appended(offset: u64) -> Reply {
     let position = Position::new(Index(offset + 1), Generation(1));
     Reply::Appended { offsets: Offsets::new(Offset(offset), 1), position, result: None }
-}
-
-fn tidelog_crc(bytes: &[u8]) -> u32 {
-    crc32c::crc32c(bytes)
 }
 
 /// Whether received records that the WAL may borrow begin on a page.

@@ -36,17 +36,12 @@ pub(crate) fn client_hello() -> Vec<u8> {
 
 /// Encodes a hello addressed to the process `to_process`; 0 names no process.
 pub(crate) fn said_to(to_process: u64, hello: Hello) -> Vec<u8> {
+    encoded(&PeerHello { hello, attempt: 1, to_process, ..PeerHello::default() })
+}
+
+pub(crate) fn encoded(hello: &PeerHello) -> Vec<u8> {
     let mut bytes = Vec::new();
-    PeerHello {
-        hello,
-        attempt: 1,
-        to_shard: 0,
-        to_process,
-        admitted: false,
-        introduces: false,
-        ..PeerHello::default()
-    }
-    .put(&mut bytes);
+    hello.put(&mut bytes);
     bytes
 }
 
@@ -60,14 +55,24 @@ pub(crate) fn forged(kind: FrameKind, meta_len: u32, payload_len: u32) -> Vec<u8
     header.to_vec()
 }
 
-/// Returns the last frame that a connection received, if that was a refusal.
-pub(crate) fn refusal(cluster: &Cluster, n: u64) -> Option<Refusal> {
-    let mut rest = &cluster.strangers[&STRANGER].conns[&n].1[..];
-    let mut last = None;
+/// Returns the header and the metadata of each frame that a connection of the stranger received.
+pub(crate) fn frames(cluster: &Cluster, n: u64) -> Vec<(FrameHeader, &[u8])> {
+    let (mut rest, mut frames) = (&cluster.strangers[&STRANGER].conns[&n].1[..], Vec::new());
     while let Some(header) = FrameHeader::decode(rest).unwrap() {
-        let meta = &rest[64..64 + header.meta_len as usize];
-        last = (header.kind == FrameKind::Refused).then(|| Refusal::decode(&header, meta).unwrap());
+        frames.push((header, &rest[64..64 + header.meta_len as usize]));
         rest = &rest[header.frame_bytes()..];
     }
-    last
+    frames
+}
+
+/// Returns the hellos that a connection received.
+pub(crate) fn told(cluster: &Cluster, n: u64) -> Vec<PeerHello> {
+    let hellos = frames(cluster, n).into_iter().filter(|(header, _)| header.kind == FrameKind::Hello);
+    hellos.map(|(header, meta)| PeerHello::decode(&header, meta).unwrap()).collect()
+}
+
+/// Returns the last frame that a connection received, if that was a refusal.
+pub(crate) fn refusal(cluster: &Cluster, n: u64) -> Option<Refusal> {
+    let (header, meta) = frames(cluster, n).pop()?;
+    (header.kind == FrameKind::Refused).then(|| Refusal::decode(&header, meta).unwrap())
 }

@@ -1,20 +1,20 @@
 //! Whole nodes and their clients in a simulated world.
 
-use crate::common::{Asker, MS, PORT, SECOND};
+use crate::common::{MS, PORT, SECOND};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
-use tidelog::internal::{Commands, Node, Options, Turn};
+use tidelog::internal::{Node, Options};
 use tidelog_connection::LayerFactory;
-use tidelog_io::{Io, Wait};
+use tidelog_io::Wait;
 use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Map, Outcome, Query};
-use tidelog_net::client::wire::ClientCore;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
-use tidelog_net::internal::{NetOptions, NetTransport, Security};
+use tidelog_net::internal::Security;
 use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request, Write};
-use tidelog_sim::{SimEvent, SimIo, World};
+use tidelog_sim::World;
+use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
 pub(crate) const CLIENT: u64 = 9;
@@ -24,12 +24,12 @@ const PATIENCE: u64 = 60 * SECOND;
 pub(crate) struct Cluster {
     pub(crate) world: World,
     size: u64,
-    nodes: BTreeMap<u64, (SimIo, Node)>,
+    nodes: SimNodes,
     pub(crate) wiped: BTreeSet<u64>,
     /// The settings and the seeds of the next starts.
     pub(crate) security: BTreeMap<u64, Security>,
     pub(crate) seeds: Vec<tidelog_types::Address>,
-    clients: BTreeMap<u64, Asker>,
+    clients: BTreeMap<u64, BareClient>,
     /// The machine of the client that makes the requests.
     client: u64,
     last_log: u128,
@@ -47,7 +47,8 @@ impl Cluster {
         security: BTreeMap<u64, Security>,
         tls: Option<Arc<dyn LayerFactory>>,
     ) -> Cluster {
-        let (world, (nodes, wiped, seeds, clients)) = (World::new(seed), Default::default());
+        let (world, (wiped, seeds, clients)) = (World::new(seed), Default::default());
+        let nodes = SimNodes::new(&world);
         let mut cluster =
             Cluster { world, size, nodes, wiped, security, seeds, clients, client: CLIENT, last_log: 0 };
         cluster.connect(tls);
@@ -62,11 +63,10 @@ impl Cluster {
         let mut options =
             ClientOptions::new((1..=self.size).map(|node| self.world.address(node, PORT)).collect());
         options.tls = tls;
-        let core = ClientCore::new(
-            options.timeout(Duration::from_nanos(PATIENCE / if self.clients.is_empty() { 2 } else { 20 })),
-        );
+        let timeout = Duration::from_nanos(PATIENCE / if self.clients.is_empty() { 2 } else { 20 });
         self.client = CLIENT + self.clients.len() as u64;
-        self.clients.insert(self.client, Asker { io: self.world.node(self.client), core, done: Vec::new() });
+        let client = BareClient::new(Box::new(self.world.node(self.client)), options.timeout(timeout));
+        self.clients.insert(self.client, client);
         self.client
     }
 
@@ -75,20 +75,20 @@ impl Cluster {
         std::mem::replace(&mut self.client, machine)
     }
 
-    fn client(&mut self) -> &mut Asker {
-        self.clients.get_mut(&self.client).unwrap()
+    fn node(&self, node: u64) -> &Node {
+        self.nodes.running[&node].node()
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = u64> {
-        self.nodes.keys().copied()
+        self.nodes.running.keys().copied()
     }
 
     pub(crate) fn status(&self, node: u64) -> tidelog::NodeStatus {
-        self.nodes[&node].1.status()
+        self.node(node).status()
     }
 
     pub(crate) fn roster(&self, node: u64) -> &tidelog::internal::roster::Roster {
-        self.nodes[&node].1.shard().addresses().roster()
+        self.node(node).shard().addresses().roster()
     }
 
     pub(crate) fn boot(&mut self, node: u64) {
@@ -99,26 +99,24 @@ impl Cluster {
         config.cluster.nodes = (1..=self.size.max(node)).map(member).collect();
         config.cluster.replication = config.cluster.nodes.len();
         let options = Options { shards: 1, joins: self.wiped.contains(&node), ..Options::from(&config) };
-        let mut net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
+        let mut net = net_options(&options);
         (net.security, net.seeds) =
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
-        let (mut io, transport) = (self.world.node(node), Box::new(NetTransport::new(net)));
-        let opened = Node::open(&mut io, options, transport, Commands::none(), tidelog::no_machines());
-        self.world.sleep_until(node, Some(io.clock().now));
-        self.nodes.insert(node, (io, opened.unwrap()));
+        self.nodes
+            .running
+            .insert(node, SimProcess::server(Box::new(self.world.node(node)), options, net).unwrap());
     }
 
     /// The payload bytes that a node's WAL has written, and how many of them it has copied.
     pub(crate) fn payload_bytes(&self, node: u64) -> (u64, u64) {
-        let stats = self.nodes[&node].1.shard().wal().unwrap().stats();
+        let stats = self.node(node).shard().wal().unwrap().stats();
         (stats.payload_bytes, stats.copied_bytes)
     }
 
     /// The node's machine loses its power. The client notices that, so its next append has a known outcome.
     pub(crate) fn crash(&mut self, node: u64) {
         self.clients.keys().for_each(|client| self.world.break_connections(*client, node));
-        self.world.crash(node);
-        self.nodes.remove(&node);
+        self.nodes.cut_power(node);
         self.run_until(10 * MS, |_| false);
     }
 
@@ -133,17 +131,8 @@ impl Cluster {
     pub(crate) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.world.now() + limit_ns;
         while !met(self) {
-            match self.world.step_until(end) {
-                Some(SimEvent::Node(id @ CLIENT..)) => self.clients.get_mut(&id).unwrap().turn(id),
-                Some(SimEvent::Node(id)) => {
-                    let Some((io, node)) = self.nodes.get_mut(&id) else { continue };
-                    let Turn::Until(deadline) = node.turn(io, Wait::No).unwrap() else {
-                        panic!("it stopped")
-                    };
-                    self.world.sleep_until(id, Some(if node.has_news() { io.clock().now } else { deadline }));
-                }
-                Some(_) => {}
-                None => return false,
+            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id).unwrap().turn(Wait::No)).unwrap() {
+                return false;
             }
         }
         true
@@ -159,16 +148,19 @@ impl Cluster {
         &mut self,
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
+        let client = self.clients.get_mut(&self.client).unwrap();
         // The clock of an idle client is that of its last turn.
-        let machine = self.client;
-        self.client().turn(machine);
-        let Asker { io, core, .. } = self.client();
-        let count =
-            (0..).zip(requests).map(|(tag, request)| core.submit(io, request, tag).expect("room")).count();
-        self.client().turn(machine);
-        self.until("the answers", |cluster| cluster.clients[&machine].done.len() == count);
-        self.client().done.sort_by_key(|done| done.tag);
-        self.client().done.drain(..).map(|done| done.result).collect()
+        client.turn(Wait::No);
+        let mut count = 0;
+        for request in requests {
+            assert!(client.submit(request, count as u64), "room");
+            count += 1;
+        }
+        self.world.sleep_until(self.client, client.turn(Wait::No));
+        self.until("the answers", |cluster| cluster.clients[&cluster.client].done.len() == count);
+        let done = &mut self.clients.get_mut(&self.client).unwrap().done;
+        done.sort_by_key(|done| done.tag);
+        done.drain(..).map(|done| done.result).collect()
     }
 
     pub(crate) fn ask(&mut self, request: ClientRequest) -> Result<Reply, Error> {
@@ -246,15 +238,15 @@ impl Cluster {
 
     /// The partitions of which a node has replicas.
     pub(crate) fn partitions(&self, node: u64) -> Vec<PartitionId> {
-        self.nodes[&node].1.shard().partitions().collect()
+        self.node(node).shard().partitions().collect()
     }
 
     pub(crate) fn replica(&self, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
-        self.nodes[&node].1.status().partitions.into_iter().find(|replica| replica.partition == partition)
+        self.node(node).status().partitions.into_iter().find(|replica| replica.partition == partition)
     }
 
     /// A node's copy of the partition map.
     pub(crate) fn map(&self, node: u64) -> Option<&Map> {
-        self.nodes[&node].1.shard().partition_map()
+        self.node(node).shard().partition_map()
     }
 }

@@ -3,7 +3,6 @@
 use super::{Asked, Client};
 use crate::checkers::{Checkers, Verdict};
 use core::time::Duration;
-use tidelog_io::Io;
 use tidelog_metadata::{Command, Outcome};
 use tidelog_net::ClientRequest;
 use tidelog_types::{Fence, Monotonic, ResourceId};
@@ -36,7 +35,7 @@ pub(super) struct AskedLease {
 impl Client {
     /// Requests a lease, or renews or revokes the one that the client holds.
     pub(super) fn ask_lease(&mut self, checkers: &mut Checkers) {
-        let sent = self.io.clock().now;
+        let sent = self.net.io.clock().now;
         self.holding = self.holding.take().filter(|holding| holding.until > sent);
         let (command, asked) = match self.holding {
             Some(Holding { fence, .. }) if self.random.below(6) == 0 => {
@@ -85,7 +84,7 @@ impl Client {
         if keeps.is_some() && self.holding.map(|holding| holding.fence) != keeps {
             return Ok(());
         }
-        let (now, until) = (self.io.clock().now, sent.after(time - time / DRIFT));
+        let (now, until) = (self.net.io.clock().now, sent.after(time - time / DRIFT));
         let until =
             until.max(self.holding.filter(|held| held.fence == fence).map_or(until, |held| held.until));
         self.holding = Some(Holding { fence, time, until });

@@ -22,7 +22,7 @@ impl Client {
                 let most = self.random.between((0, STALENESS_MAX_NS));
                 (Level::Stale(Duration::from_nanos(most)), history.floor_before(partition, most))
             }
-            _ => match (self.core.cluster(), history.newest(partition)) {
+            _ => match (self.net.core.cluster(), history.newest(partition)) {
                 (Some(cluster), Some((index, generation))) => {
                     let at = Position::new(Index(index), Generation(generation));
                     (Level::Session(ReadToken::new(cluster, PartitionId(partition), at)), index)
