@@ -14,7 +14,7 @@ use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
     RecordKind, ShardId, Ticket,
 };
-use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
+use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 
 const PARTITION: PartitionId = PartitionId(0);
 const GENERATION: Generation = Generation(1);
@@ -27,7 +27,7 @@ impl Replay for Nothing {
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, lost: Lost) {
+    fn damaged(&mut self, _: PartitionId, lost: LostEntries) {
         panic!("nothing was damaged: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}

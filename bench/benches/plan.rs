@@ -7,7 +7,7 @@
 use criterion::{Criterion, criterion_group, criterion_main};
 use std::collections::BTreeMap;
 use std::io::Read;
-use tidelog_metadata::{Command, Core, LogSpec, Site, plan};
+use tidelog_metadata::{Command, Core, LogSpec, PlacementNode, plan};
 use tidelog_types::{Generation, Index, LogId, NodeId, Position};
 
 const PARTITIONS: u64 = 10_000;
@@ -28,8 +28,8 @@ fn core() -> Core {
 
 fn bench(c: &mut Criterion) {
     let core = core();
-    let sites = |nodes: u64| -> BTreeMap<NodeId, Site> {
-        (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect()
+    let sites = |nodes: u64| -> BTreeMap<NodeId, PlacementNode> {
+        (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect()
     };
     let (level, joined) = (sites(NODES - 1), sites(NODES));
     assert!(plan(core.map(), &level, &[]).is_empty() && !plan(core.map(), &joined, &[]).is_empty());

@@ -6,7 +6,7 @@
 
 use core::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use tidelog_consensus::{Config, Configuration, Effects, Proposal, Replica, Restored};
+use tidelog_consensus::{Config, Configuration, Effects, Proposal, Replica, RestoredState};
 use tidelog_types::{BatchHead, Clock, NodeId, PartitionId, Ticket, WallMs};
 
 /// A replica that is its partition's only voter, and leads it.
@@ -27,7 +27,7 @@ fn leader() -> (Replica, Effects, Clock) {
         seed: 1,
     };
     let mut clock = Clock { wall: WallMs(1_700_000_000_000), ..Clock::default() };
-    let mut replica = Replica::new(config, Restored::new(), clock);
+    let mut replica = Replica::new(config, RestoredState::new(), clock);
     let mut effects = Effects::default();
     while !(replica.is_leader() && replica.marks().high_water == replica.log().last().index) {
         clock.now = replica.deadline().max(clock.now.after(Duration::from_millis(1)));

@@ -12,7 +12,7 @@ const HEADER_BYTES: usize = 16;
 
 /// A batch that grows.
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub(crate) struct OpenBatch {
     buffer: AlignedBuf,
     used: usize,
     tags: Vec<u64>,
@@ -20,16 +20,16 @@ pub(crate) struct Batch {
 
 /// A finished batch, ready to be written.
 #[derive(Debug)]
-pub(crate) struct Sealed {
+pub(crate) struct SealedBatch {
     /// The batch, padded to whole pages.
     pub(crate) bytes: Bytes,
     /// The tags of the batch's records.
     pub(crate) tags: Vec<u64>,
 }
 
-impl Batch {
-    pub(crate) fn new(pool: &BufferPool) -> Batch {
-        Batch { buffer: pool.take(BATCH_BYTES_MAX), used: 0, tags: Vec::new() }
+impl OpenBatch {
+    pub(crate) fn new(pool: &BufferPool) -> OpenBatch {
+        OpenBatch { buffer: pool.take(BATCH_BYTES_MAX), used: 0, tags: Vec::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -51,11 +51,11 @@ impl Batch {
     }
 
     /// Finishes the batch, and pads it with zeros to a whole page.
-    pub(crate) fn seal(mut self) -> Sealed {
+    pub(crate) fn seal(mut self) -> SealedBatch {
         let bytes = self.used.next_multiple_of(PAGE_BYTES);
         self.buffer[self.used..bytes].fill(0);
         self.buffer.truncate(bytes);
-        Sealed { bytes: self.buffer.freeze(), tags: self.tags }
+        SealedBatch { bytes: self.buffer.freeze(), tags: self.tags }
     }
 }
 
@@ -63,32 +63,32 @@ impl Batch {
 #[derive(Debug)]
 pub(crate) struct Batcher {
     pool: BufferPool,
-    growing: Batch,
-    full: std::collections::VecDeque<Batch>,
+    growing: OpenBatch,
+    full: std::collections::VecDeque<OpenBatch>,
     sequence: u64,
 }
 
 impl Batcher {
     pub(crate) fn new(pool: BufferPool) -> Batcher {
-        Batcher { growing: Batch::new(&pool), pool, full: std::collections::VecDeque::new(), sequence: 0 }
+        Batcher { growing: OpenBatch::new(&pool), pool, full: std::collections::VecDeque::new(), sequence: 0 }
     }
 
     pub(crate) fn push(&mut self, tag: u64, payload: &[u8]) {
         self.sequence += 1;
         if !self.growing.push(tag, self.sequence, payload) {
-            let full = core::mem::replace(&mut self.growing, Batch::new(&self.pool));
+            let full = core::mem::replace(&mut self.growing, OpenBatch::new(&self.pool));
             self.full.push_back(full);
             assert!(self.growing.push(tag, self.sequence, payload), "any payload fits an empty batch");
         }
     }
 
     /// The next batch to write, if there is any record.
-    pub(crate) fn take(&mut self) -> Option<Sealed> {
+    pub(crate) fn take(&mut self) -> Option<SealedBatch> {
         if let Some(full) = self.full.pop_front() {
             return Some(full.seal());
         }
         (!self.growing.is_empty())
-            .then(|| core::mem::replace(&mut self.growing, Batch::new(&self.pool)).seal())
+            .then(|| core::mem::replace(&mut self.growing, OpenBatch::new(&self.pool)).seal())
     }
 }
 

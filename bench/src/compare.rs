@@ -42,14 +42,14 @@ pub struct Comparison {
     /// The confidence of all intervals together.
     pub confidence_percent: f64,
     /// The loads that both sides ran.
-    pub loads: Vec<Compared>,
+    pub loads: Vec<LoadComparison>,
     /// Caveats.
     pub notes: Vec<String>,
 }
 
 /// The figures of one load.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Compared {
+pub struct LoadComparison {
     /// The kind of measurement.
     pub workload: Workload,
     /// The load.
@@ -112,7 +112,7 @@ impl Comparison {
             notes.push("A and B ran the same build with the same settings".to_owned());
         }
         notes.extend(caveats([0, 1].map(|side| turns.iter().map(|pair| &pair[side]).collect())));
-        let load = Compared { rounds: [turns.len(); 2], ..Compared::new([a, b], 1.0, rows) };
+        let load = LoadComparison { rounds: [turns.len(); 2], ..LoadComparison::new([a, b], 1.0, rows) };
         Ok(Comparison::new(vec![load], notes))
     }
 
@@ -131,7 +131,7 @@ impl Comparison {
         let compare = |&run: &[&Report; 2]| {
             let drift = device_drift(run).max(1.0 + drift_percent / 100.0);
             let row = |figure: &String| Row::of_runs(figure, run, alpha, drift);
-            Compared::new(run, drift, common_figures(run).iter().map(row).collect())
+            LoadComparison::new(run, drift, common_figures(run).iter().map(row).collect())
         };
         let mut notes = caveats([0, 1].map(|side| runs.iter().map(|run| run[side]).collect()));
         if runs.iter().any(|[a, b]| a.host != b.host) {
@@ -147,15 +147,15 @@ impl Comparison {
         Ok(Comparison::new(runs.iter().map(compare).collect(), notes))
     }
 
-    fn new(loads: Vec<Compared>, notes: Vec<String>) -> Comparison {
+    fn new(loads: Vec<LoadComparison>, notes: Vec<String>) -> Comparison {
         let verdict = Verdict::of_all(loads.iter().flat_map(|load| &load.figures));
         Comparison { verdict, confidence_percent: 100.0 * (1.0 - FALSE_ALARMS), loads, notes }
     }
 }
 
-impl Compared {
-    fn new(run: [&Report; 2], drift: f64, figures: Vec<Row>) -> Compared {
-        Compared {
+impl LoadComparison {
+    fn new(run: [&Report; 2], drift: f64, figures: Vec<Row>) -> LoadComparison {
+        LoadComparison {
             workload: run[0].workload,
             shape: run[0].shape.clone(),
             names: run.map(|report| report.name.clone()),
@@ -236,7 +236,7 @@ fn caveats(sides: [Vec<&Report>; 2]) -> Vec<String> {
 
 impl Display for Comparison {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        for Compared { workload, shape, names: [a, b], rounds, drift_percent, figures } in &self.loads {
+        for LoadComparison { workload, shape, names: [a, b], rounds, drift_percent, figures } in &self.loads {
             let subjects = if a == b { a.clone() } else { format!("{a} and {b}") };
             write!(f, "{workload}, {subjects}: {shape}; {} and {} rounds", rounds[0], rounds[1])?;
             if *drift_percent > 0.0 {

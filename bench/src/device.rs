@@ -32,7 +32,7 @@ pub const FILE_BYTES: u64 = 64 << 20;
 const OPERATIONS_MIN: u64 = 5;
 
 /// A combination of back-end and sync mode.
-struct Way {
+struct IoVariant {
     back_end: BackEnd,
     sync: SyncMode,
     io: Box<dyn Io>,
@@ -41,15 +41,15 @@ struct Way {
 
 /// The measurements of one size with one back-end and sync mode, over all rounds.
 #[derive(Debug)]
-struct Cell {
+struct DeviceMeasurement {
     per_s: Vec<f64>,
     nanos: Histogram<u64>,
 }
 
-impl Cell {
-    fn new() -> Cell {
+impl DeviceMeasurement {
+    fn new() -> DeviceMeasurement {
         let nanos = Histogram::new_with_bounds(1, 60_000_000_000, 3);
-        Cell { per_s: Vec::new(), nanos: nanos.expect("the bounds are constant and valid") }
+        DeviceMeasurement { per_s: Vec::new(), nanos: nanos.expect("the bounds are constant and valid") }
     }
 
     fn micros(&self, quantile: f64) -> f64 {
@@ -63,9 +63,9 @@ impl Cell {
 
 /// The device under a directory, being measured.
 pub struct Device {
-    ways: Vec<Way>,
-    appends: Vec<Cell>,
-    reads: Vec<Cell>,
+    ways: Vec<IoVariant>,
+    appends: Vec<DeviceMeasurement>,
+    reads: Vec<DeviceMeasurement>,
     data: Bytes,
     rounds: u32,
     offset: u64,
@@ -166,7 +166,7 @@ impl Device {
         let (mut ways, mut notes) = (Vec::new(), Vec::new());
         for back_end in [BackEnd::Uring, BackEnd::Blocking] {
             for sync in [SyncMode::Dsync, SyncMode::Fdatasync] {
-                match Way::open(back_end, sync, &scratch)? {
+                match IoVariant::open(back_end, sync, &scratch)? {
                     Ok(way) => ways.push(way),
                     Err(error) => notes.push(format!("{}: {error}", back_end_name(back_end))),
                 }
@@ -174,8 +174,8 @@ impl Device {
         }
         notes.dedup();
         Ok(Device {
-            appends: (0..ways.len() * APPEND_BYTES.len()).map(|_| Cell::new()).collect(),
-            reads: READ_DEPTHS.iter().map(|_| Cell::new()).collect(),
+            appends: (0..ways.len() * APPEND_BYTES.len()).map(|_| DeviceMeasurement::new()).collect(),
+            reads: READ_DEPTHS.iter().map(|_| DeviceMeasurement::new()).collect(),
             data: noise(
                 &*ways.first().ok_or_else(|| BenchError::Target("no back-end can be opened".into()))?.io,
             ),
@@ -215,8 +215,9 @@ impl Device {
             }
         }
         self.rounds += 1;
-        let best =
-            |cells: &[Cell]| cells.iter().filter_map(|cell| cell.per_s.last().copied()).fold(0.0, f64::max);
+        let best = |cells: &[DeviceMeasurement]| {
+            cells.iter().filter_map(|cell| cell.per_s.last().copied()).fold(0.0, f64::max)
+        };
         let (ways, largest) = (self.ways.len(), APPEND_BYTES.len() - 1);
         Ok(DeviceSample {
             syncs_per_s: best(&self.appends[..ways]).round(),
@@ -271,18 +272,18 @@ fn noise(io: &dyn Io) -> Bytes {
     buffer.freeze()
 }
 
-impl Way {
+impl IoVariant {
     fn open(
         back_end: BackEnd,
         sync: SyncMode,
         scratch: &ScratchFile,
-    ) -> Result<Result<Way, BackEndError>, BenchError> {
+    ) -> Result<Result<IoVariant, BackEndError>, BenchError> {
         let mut io = match open_back_end(back_end, &filled!(IoOptions { sync, ..IoOptions::small() })) {
             Ok(io) => io,
             Err(error) => return Ok(Err(error)),
         };
         let file = scratch.open(&mut *io)?;
-        Ok(Ok(Way { back_end, sync, io, file }))
+        Ok(Ok(IoVariant { back_end, sync, io, file }))
     }
 
     fn run(&mut self, op: Op) -> Result<Output, BenchError> {

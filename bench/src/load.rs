@@ -43,7 +43,7 @@ pub enum Outcome {
 
 /// The result of one record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Done {
+pub struct RecordResult {
     /// The tag that the record was submitted with.
     pub tag: u64,
     /// The record's outcome.
@@ -59,7 +59,7 @@ pub trait Target {
     ///
     /// # Errors
     /// If the target is gone: nothing more will be done.
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError>;
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError>;
 
     /// Returns the number of durable batches so far, if the target counts them.
     fn batches(&mut self) -> Option<u64> {
@@ -111,7 +111,7 @@ impl Pace {
 
 /// The measurements of all spans together.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct Measurements {
     /// Records acknowledged within the measured time.
     pub acked: u64,
     /// In an open loop, the records due in the measured time. Each was acknowledged in time, or is late, or is an
@@ -129,10 +129,10 @@ pub struct Measured {
     pub batches: Option<u64>,
 }
 
-impl Measured {
+impl Measurements {
     /// Creates empty measurements for a run that lasts about `run`.
-    pub fn new(run: Duration) -> Measured {
-        Measured {
+    pub fn new(run: Duration) -> Measurements {
+        Measurements {
             acked: 0,
             due: 0,
             late: 0,
@@ -144,7 +144,7 @@ impl Measured {
     }
 
     /// Adds the measurements of a later span.
-    pub fn append(&mut self, later: Measured) {
+    pub fn append(&mut self, later: Measurements) {
         self.acked += later.acked;
         self.due += later.due;
         self.late += later.late;
@@ -157,7 +157,7 @@ impl Measured {
 
 /// A record in flight, or room for one.
 #[derive(Clone, Copy, Debug, Default)]
-struct Slot {
+struct RecordSlot {
     /// The time at which the record was due.
     due: Moment,
     sequence: u64,
@@ -166,13 +166,13 @@ struct Slot {
 
 /// Drives one target through spans of load.
 #[derive(Debug)]
-pub struct Driver {
+pub struct LoadDriver {
     pace: Pace,
     payloads: Payloads,
-    slots: Vec<Slot>,
+    slots: Vec<RecordSlot>,
     free: Vec<u32>,
     round: u32,
-    done: Vec<Done>,
+    done: Vec<RecordResult>,
     drain_max: Duration,
 }
 
@@ -193,12 +193,12 @@ enum Phase {
     Drain { start: Moment, end: Moment, until: Moment },
 }
 
-impl Driver {
+impl LoadDriver {
     /// Creates a driver for records of `payload_bytes`.
     ///
     /// # Errors
     /// If the pace or the payload is out of its bounds.
-    pub fn new(pace: Pace, payload_bytes: usize) -> Result<Driver, BenchError> {
+    pub fn new(pace: Pace, payload_bytes: usize) -> Result<LoadDriver, BenchError> {
         let wrong = |what: String| Err(BenchError::Options(what));
         let in_flight = pace.in_flight_max();
         if !(1..=IN_FLIGHT_LIMIT).contains(&in_flight) {
@@ -217,10 +217,10 @@ impl Driver {
             ));
         }
         let in_flight = in_flight.min(fit);
-        Ok(Driver {
+        Ok(LoadDriver {
             pace,
             payloads,
-            slots: vec![Slot::default(); in_flight as usize],
+            slots: vec![RecordSlot::default(); in_flight as usize],
             free: (0..in_flight).rev().collect(),
             round: 0,
             done: Vec::new(),
@@ -239,7 +239,7 @@ impl Driver {
         meter: &Meter,
         warm: Duration,
         measure: Duration,
-        measured: &mut Measured,
+        measured: &mut Measurements,
     ) -> Result<(), BenchError> {
         self.round = self.round.wrapping_add(1);
         let began = clock::now();
@@ -337,7 +337,7 @@ impl Driver {
             };
             let Some(writer) = self.free.pop() else { return };
             let slot = &mut self.slots[writer as usize];
-            *slot = Slot { due, sequence: slot.sequence + 1, in_flight: true };
+            *slot = RecordSlot { due, sequence: slot.sequence + 1, in_flight: true };
             let payload = self.payloads.make(Stamp { writer, sequence: slot.sequence });
             target.submit(u64::from(self.round) << 32 | u64::from(writer), payload);
         }
@@ -365,7 +365,7 @@ impl Driver {
     }
 
     /// Handles an answer. Returns `true` if it is a failure, after which a closed loop pauses.
-    fn finish(&mut self, phase: Phase, done: Done, now: Moment, measured: &mut Measured) -> bool {
+    fn finish(&mut self, phase: Phase, done: RecordResult, now: Moment, measured: &mut Measurements) -> bool {
         let writer = done.tag as u32;
         let slot = match self.slots.get_mut(writer as usize) {
             // Accept only the first answer to a record of this span.
@@ -413,7 +413,7 @@ impl Driver {
         start: Moment,
         end: Moment,
         now: Moment,
-        measured: &mut Measured,
+        measured: &mut Measurements,
     ) {
         let Some(arrivals) = arrivals else { return };
         while let Some(due) = arrivals.take_before(end) {
@@ -425,7 +425,7 @@ impl Driver {
         }
     }
 
-    fn give_up_unanswered(&mut self, start: Moment, end: Moment, now: Moment, measured: &mut Measured) {
+    fn give_up_unanswered(&mut self, start: Moment, end: Moment, now: Moment, measured: &mut Measurements) {
         let open = matches!(self.pace, Pace::Open { .. });
         for (writer, slot) in (0u32..).zip(&mut self.slots) {
             if core::mem::take(&mut slot.in_flight) {
@@ -469,7 +469,7 @@ mod tests {
             self.queue.push_back(tag);
             self.most = self.most.max(self.queue.len());
         }
-        fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+        fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
             if self.silent || self.queue.is_empty() {
                 std::thread::park_timeout(until.since(clock::now()).min(Duration::from_millis(5)));
                 return Ok(());
@@ -483,16 +483,16 @@ mod tests {
                     Some((n, outcome)) if (done.len() + self.seen.len()).is_multiple_of(n) => outcome,
                     _ => Outcome::Acked,
                 };
-                done.push(Done { tag, outcome });
+                done.push(RecordResult { tag, outcome });
             }
             Ok(())
         }
     }
 
-    fn run(pace: Pace, fake: &mut Fake, spans: usize) -> Measured {
+    fn run(pace: Pace, fake: &mut Fake, spans: usize) -> Measurements {
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
-        let mut driver = Driver::new(pace, 64).unwrap();
-        let mut measured = Measured::new(Duration::from_secs(1));
+        let mut driver = LoadDriver::new(pace, 64).unwrap();
+        let mut measured = Measurements::new(Duration::from_secs(1));
         for _ in 0..spans {
             let (warm, measure) = (Duration::from_millis(5), Duration::from_millis(40));
             driver.span(fake, &meter, warm, measure, &mut measured).unwrap();
@@ -539,8 +539,8 @@ mod tests {
     fn a_rate_that_cannot_be_reached_leaves_no_record_uncounted() {
         let pace = Pace::Open { per_second: 100_000.0, spacing: Spacing::Uniform, in_flight_max: 1 << 16 };
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
-        let mut driver = Driver::new(pace, 64).unwrap();
-        let mut measured = Measured::new(Duration::from_secs(1));
+        let mut driver = LoadDriver::new(pace, 64).unwrap();
+        let mut measured = Measurements::new(Duration::from_secs(1));
         // At most a record a poll, and polls take their time: far less than what is due.
         let mut fake = Fake { answers_per_poll: 1, slow: Duration::from_micros(100), ..Fake::default() };
         driver.span(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measured).unwrap();
@@ -556,9 +556,9 @@ mod tests {
     fn a_silent_target_leaves_arrivals_unsent_and_is_an_error() {
         let pace = Pace::Open { per_second: 10_000.0, spacing: Spacing::Uniform, in_flight_max: 10 };
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
-        let mut driver = Driver::new(pace, 64).unwrap();
+        let mut driver = LoadDriver::new(pace, 64).unwrap();
         driver.drain_max = Duration::from_millis(20);
-        let mut measured = Measured::new(Duration::from_secs(1));
+        let mut measured = Measurements::new(Duration::from_secs(1));
         let mut fake = Fake { silent: true, ..Fake::default() };
         let span = driver.span(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measured);
         assert!(matches!(span, Err(BenchError::Stuck { in_flight: 10, .. })), "{span:?}");
@@ -571,13 +571,18 @@ mod tests {
     /// Regression: a closed loop reported no error for records that failed after the measured time.
     #[test]
     fn a_closed_loop_counts_late_failures_and_writers_that_hang_since_the_warm_up() {
-        let mut driver = Driver::new(Pace::Closed { writers: 3 }, 64).unwrap();
-        let mut measured = Measured::new(Duration::from_secs(1));
+        let mut driver = LoadDriver::new(Pace::Closed { writers: 3 }, 64).unwrap();
+        let mut measured = Measurements::new(Duration::from_secs(1));
         let at = |millis| Moment::default().after(Duration::from_millis(millis));
         driver.feed(&mut Fake::default(), None, at(0), at(0));
         let (start, end, until) = (at(1), at(2), at(9));
         for (tag, outcome) in [(0, Outcome::Acked), (1, Outcome::Unknown)] {
-            driver.finish(Phase::Drain { start, end, until }, Done { tag, outcome }, at(3), &mut measured);
+            driver.finish(
+                Phase::Drain { start, end, until },
+                RecordResult { tag, outcome },
+                at(3),
+                &mut measured,
+            );
         }
         driver.give_up_unanswered(start, end, until, &mut measured);
         assert_eq!(measured.errors, Errors { unknown: 1, unanswered: 1, ..Errors::default() });
@@ -587,12 +592,15 @@ mod tests {
     #[test]
     fn bounds_are_checked() {
         let closed = |writers| Pace::Closed { writers };
-        assert!(Driver::new(closed(0), 64).is_err() && Driver::new(closed(IN_FLIGHT_LIMIT + 1), 64).is_err());
-        assert!(Driver::new(closed(1), 15).is_err() && Driver::new(closed(1), 3 << 20).is_err());
-        assert!(Driver::new(closed(1000), 2 << 20).is_err());
+        assert!(
+            LoadDriver::new(closed(0), 64).is_err()
+                && LoadDriver::new(closed(IN_FLIGHT_LIMIT + 1), 64).is_err()
+        );
+        assert!(LoadDriver::new(closed(1), 15).is_err() && LoadDriver::new(closed(1), 3 << 20).is_err());
+        assert!(LoadDriver::new(closed(1000), 2 << 20).is_err());
         for per_second in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             let pace = Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 };
-            assert!(Driver::new(pace, 64).is_err());
+            assert!(LoadDriver::new(pace, 64).is_err());
         }
     }
 }

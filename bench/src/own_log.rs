@@ -24,11 +24,11 @@ pub struct OwnLog {
     client: Client,
     cluster: Cluster,
     /// Locked during a creation, so that no creation overtakes the deletion.
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<OwnLogState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct OwnLogState {
     may_exist: bool,
     is_closed: bool,
 }
@@ -39,7 +39,7 @@ impl OwnLog {
     /// # Errors
     /// If nothing listens at any of the addresses within five seconds.
     pub fn connect(options: ClientOptions) -> Result<OwnLog, BenchError> {
-        someone_listens(&options.addresses)?;
+        check_reachable(&options.addresses)?;
         let name = format!("bench-{}-{:x}", std::process::id(), clock::wall().as_micros());
         let client = connect(&options)?;
         Ok(OwnLog { name, cluster: client.cluster(), client, options, state: Arc::default() })
@@ -87,7 +87,7 @@ impl OwnLog {
         self.delete(&mut state)
     }
 
-    fn delete(&self, state: &mut State) -> Result<(), BenchError> {
+    fn delete(&self, state: &mut OwnLogState) -> Result<(), BenchError> {
         if state.may_exist {
             match self.cluster.delete_log(&self.name).wait() {
                 Ok(()) | Err(Error::NoSuchLog { .. }) => state.may_exist = false,
@@ -97,7 +97,7 @@ impl OwnLog {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, OwnLogState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -109,7 +109,7 @@ pub(crate) fn connect(options: &ClientOptions) -> Result<Client, BenchError> {
 }
 
 /// Fails soon if nothing listens at any of the addresses. It waits briefly for a cluster that is starting.
-fn someone_listens(addresses: &[Address]) -> Result<(), BenchError> {
+fn check_reachable(addresses: &[Address]) -> Result<(), BenchError> {
     let limit = clock::now().after(LISTENS_WITHIN);
     let sockets = |address: &Address| address.to_string().to_socket_addrs().unwrap_or_default();
     let listens = |socket| TcpStream::connect_timeout(&socket, LISTENS_WITHIN / 5).is_ok();

@@ -19,7 +19,7 @@ pub(crate) use text::number;
 use crate::device::DeviceReport;
 use crate::host::Host;
 use crate::latency::{LatencySummary, Percentile, Point};
-use crate::load::Measured;
+use crate::load::Measurements;
 use crate::slow::SlowBatches;
 use crate::unacknowledged::Errors;
 use crate::usage::ratio;
@@ -118,8 +118,8 @@ pub(crate) fn rounded(value: f64, digits: i32) -> f64 {
 
 impl Report {
     /// Builds the report of the measurements of all rounds. The caller adds the rounds, the host and the settings.
-    pub fn new(workload: Workload, name: String, shape: Shape, measured: &Measured) -> Report {
-        let Measured { acked, due, late, errors, ref latencies, usage, batches } = *measured;
+    pub fn new(workload: Workload, name: String, shape: Shape, measured: &Measurements) -> Report {
+        let Measurements { acked, due, late, errors, ref latencies, usage, batches } = *measured;
         let open = shape.offered_per_s.is_some();
         let seconds = usage.elapsed.as_secs_f64();
         let records = acked as f64;
@@ -246,7 +246,8 @@ mod tests {
     use tidelog_io::DeviceCounters;
 
     fn report(acked: u64) -> Report {
-        let mut measured = Measured { acked, batches: Some(50), ..Measured::new(Duration::from_secs(2)) };
+        let mut measured =
+            Measurements { acked, batches: Some(50), ..Measurements::new(Duration::from_secs(2)) };
         measured.latencies.begin(Moment::default(), Duration::ZERO);
         measured.latencies.record(Moment::default(), 200_000, acked);
         measured.usage = Usage {

@@ -7,11 +7,11 @@ use crate::clock::Moment;
 use crate::device::Device;
 use crate::error::BenchError;
 use crate::host::Host;
-use crate::load::{Driver, Measured, Pace, Target};
+use crate::load::{LoadDriver, Measurements, Pace, Target};
 use crate::progress::{Progress, Silent};
 use crate::report::{Mark, Report, Round, Shape, Workload, number, rounded};
 use crate::results::write_whole;
-use crate::site::{Site, Subject, shards};
+use crate::site::{Site, SystemUnderTest, shards};
 use crate::slow::{SlowBatches, SlowProbe};
 use crate::usage::Meter;
 use core::time::Duration;
@@ -51,14 +51,18 @@ pub(crate) struct Span {
     pub(crate) warm: Duration,
     pub(crate) measure: Duration,
     pub(crate) meter: Meter,
-    pub(crate) measured: Measured,
+    pub(crate) measured: Measurements,
     figures: BTreeMap<String, f64>,
     marks: Vec<(Moment, String)>,
 }
 
 impl Span {
     /// Runs the warm-up and the measured time.
-    pub(crate) fn drive(&mut self, driver: &mut Driver, target: &mut dyn Target) -> Result<(), BenchError> {
+    pub(crate) fn drive(
+        &mut self,
+        driver: &mut LoadDriver,
+        target: &mut dyn Target,
+    ) -> Result<(), BenchError> {
         driver.span(target, &self.meter, self.warm, self.measure, &mut self.measured)
     }
 
@@ -125,17 +129,17 @@ impl<'a> Run<'a> {
     pub(crate) fn measure(
         &self,
         (workload, name, mut shape): (Workload, &str, Shape),
-        subject: Option<&Subject>,
+        subject: Option<&SystemUnderTest>,
         mut round: impl FnMut(&mut Span) -> Result<(), BenchError>,
     ) -> Result<Report, BenchError> {
         shape.nodes = subject.and_then(|subject| subject.replicas);
         self.progress.stage(&format!("{name} {workload}: {shape}"), self.rounds.into());
         let mut device = self.site.dir().filter(|_| self.device).map(Device::open).transpose()?;
         let whole = Duration::from_secs_f64(self.seconds);
-        let (mut all, mut rounds, mut marks) = (Measured::new(whole), Vec::new(), Vec::new());
+        let (mut all, mut rounds, mut marks) = (Measurements::new(whole), Vec::new(), Vec::new());
         let rolls = workload == Workload::Append && subject.is_some();
         let mut slow_batches = SlowBatches::default();
-        let lacks_roll = |all: &Measured| rolls && !self.fills_a_segment(all, &shape);
+        let lacks_roll = |all: &Measurements| rolls && !self.fills_a_segment(all, &shape);
         for done in 0..(self.rounds * LONGER_MAX).min(ROUNDS_MAX) {
             if done >= self.rounds && !(self.until_roll && lacks_roll(&all)) {
                 break;
@@ -143,7 +147,8 @@ impl<'a> Run<'a> {
             // The device has 18 cells.
             let cell = (whole / self.rounds / 40).min(Duration::from_millis(100));
             let sample = device.as_mut().map(|device| device.round(cell)).transpose()?;
-            let probe = SlowProbe::new(subject.filter(|_| rolls).map(Subject::nodes).unwrap_or_default());
+            let probe =
+                SlowProbe::new(subject.filter(|_| rolls).map(SystemUnderTest::nodes).unwrap_or_default());
             let span = self.span(subject, probe, &mut round)?;
             slow_batches.add(&span.meter.slow.finish());
             let figures = Round { device: sample, figures: span.figures, ..Round::of(&span.measured) };
@@ -179,18 +184,19 @@ impl<'a> Run<'a> {
     /// Runs the load of one round.
     fn span(
         &self,
-        subject: Option<&Subject>,
+        subject: Option<&SystemUnderTest>,
         probe: SlowProbe,
         round: &mut impl FnMut(&mut Span) -> Result<(), BenchError>,
     ) -> Result<Span, BenchError> {
         let whole = Duration::from_secs_f64(self.seconds);
-        let mut meter = Meter::new(self.site.dir(), subject.map(Subject::servers).unwrap_or_default());
+        let mut meter =
+            Meter::new(self.site.dir(), subject.map(SystemUnderTest::servers).unwrap_or_default());
         meter.slow = probe;
         let mut span = Span {
             warm: Duration::from_secs_f64(self.warm_seconds),
             measure: whole / self.rounds,
             meter: meter.counting(subject.and_then(|subject| subject.engine.clone())),
-            measured: Measured::new(whole),
+            measured: Measurements::new(whole),
             figures: BTreeMap::new(),
             marks: Vec::new(),
         };
@@ -205,7 +211,7 @@ impl<'a> Run<'a> {
     }
 
     /// Whether the measured records fill a segment of each shard. It is `true` if the segments are not known.
-    fn fills_a_segment(&self, all: &Measured, shape: &Shape) -> bool {
+    fn fills_a_segment(&self, all: &Measurements, shape: &Shape) -> bool {
         let records = all.acked * tidelog_types::record::record_bytes(shape.payload_bytes, false) as u64;
         // A batch takes at least a page, and has at most one record of each writer.
         let batches = all.batches.or_else(|| all.acked.checked_div(shape.writers?.into()));

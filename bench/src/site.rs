@@ -4,8 +4,8 @@
 
 use crate::error::{BenchError, cannot};
 use crate::own_log::OwnLog;
-use crate::slow::Node;
-use crate::workplace::Workplace;
+use crate::slow::StatusSource;
+use crate::workplace::WorkDir;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -78,7 +78,7 @@ pub trait Processes {
 
 /// The log that a workload needs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Needs {
+pub(crate) struct LogRequirements {
     pub(crate) partitions: u32,
     /// The most bytes of records, in all partitions together.
     pub(crate) bytes: u64,
@@ -86,7 +86,7 @@ pub(crate) struct Needs {
     pub(crate) trims: bool,
 }
 
-impl Needs {
+impl LogRequirements {
     /// Returns the limit of each partition.
     fn retention_bytes(self) -> Option<u64> {
         self.trims.then(|| (self.bytes / u64::from(self.partitions)).max(KEPT_BYTES_MIN))
@@ -131,7 +131,7 @@ impl<'a> Site<'a> {
     }
 
     /// Starts the nodes if they are the run's own, and creates the log.
-    pub(crate) fn open(&self, needs: Needs) -> Result<Subject, BenchError> {
+    pub(crate) fn open(&self, needs: LogRequirements) -> Result<SystemUnderTest, BenchError> {
         let options = LogOptions::until_trimmed().partitions(needs.partitions);
         let options = needs.retention_bytes().into_iter().fold(options, LogOptions::retention_bytes);
         let subject = match *self {
@@ -140,7 +140,7 @@ impl<'a> Site<'a> {
                 let engine = Engine::open(config)?;
                 // The partitions of the log `default` have the ids from 0 on.
                 let ids = (0..u64::from(needs.partitions)).map(PartitionId);
-                Subject {
+                SystemUnderTest {
                     cluster: engine.cluster(),
                     partitions: ids.map(|id| engine.partition_by_id(id)).collect(),
                     options: ClientOptions::at(Vec::new()),
@@ -155,14 +155,14 @@ impl<'a> Site<'a> {
             Site::Processes { config, nodes, launcher } => {
                 let (workplace, config) = prepare(config, nodes, needs)?;
                 let processes = launcher.launch(&config, nodes)?;
-                let subject = Subject::on(
+                let subject = SystemUnderTest::on(
                     &OwnLog::connect(ClientOptions::at(processes.addresses()))?,
                     options.replicas(nodes),
                 )?;
-                Subject { processes: Some(processes), _workplace: Some(workplace), ..subject }
+                SystemUnderTest { processes: Some(processes), _workplace: Some(workplace), ..subject }
             }
             Site::Cluster { log, servers, .. } => {
-                Subject { servers: servers.to_vec(), ..Subject::on(log, options)? }
+                SystemUnderTest { servers: servers.to_vec(), ..SystemUnderTest::on(log, options)? }
             }
         };
         // A partition answers when it has recovered and has a leader.
@@ -179,7 +179,11 @@ pub fn shards(config: &Config) -> u32 {
 }
 
 /// Creates the directory for `nodes` nodes, and returns it with the configuration that uses it.
-pub(crate) fn prepare(config: &Config, nodes: u32, needs: Needs) -> Result<(Workplace, Config), BenchError> {
+pub(crate) fn prepare(
+    config: &Config,
+    nodes: u32,
+    needs: LogRequirements,
+) -> Result<(WorkDir, Config), BenchError> {
     let mut own = config.clone();
     own.node.shards = shards(config);
     own.cluster.partitions = needs.partitions.into();
@@ -193,13 +197,13 @@ pub(crate) fn prepare(config: &Config, nodes: u32, needs: Needs) -> Result<(Work
         needs.retention_bytes().map_or(needs.bytes, |each| each.saturating_mul(needs.partitions.into()));
     let each = segments.saturating_add(records).saturating_add(records / 4);
     let needed = each.saturating_mul(nodes.into()).saturating_add(crate::device::FILE_BYTES);
-    let workplace = Workplace::new(&config.node.data_dir, needed)?;
+    let workplace = WorkDir::new(&config.node.data_dir, needed)?;
     own.node.data_dir = workplace.path().to_owned();
     Ok((workplace, own))
 }
 
 /// Running nodes with the log of a run. The fields are dropped in their order, so the directory goes last.
-pub(crate) struct Subject {
+pub(crate) struct SystemUnderTest {
     pub(crate) cluster: Cluster,
     pub(crate) partitions: Vec<Partition>,
     /// Empty for a node in this process.
@@ -210,13 +214,13 @@ pub(crate) struct Subject {
     client: Option<Client>,
     pub(crate) engine: Option<Engine>,
     pub(crate) processes: Option<Box<dyn Processes>>,
-    _workplace: Option<Workplace>,
+    _workplace: Option<WorkDir>,
 }
 
-impl Subject {
-    fn on(own: &OwnLog, options: LogOptions) -> Result<Subject, BenchError> {
+impl SystemUnderTest {
+    fn on(own: &OwnLog, options: LogOptions) -> Result<SystemUnderTest, BenchError> {
         let log = own.create(options)?;
-        Ok(Subject {
+        Ok(SystemUnderTest {
             cluster: own.cluster().clone(),
             partitions: log.partitions().collect(),
             options: own.options.clone(),
@@ -235,10 +239,11 @@ impl Subject {
     }
 
     /// Returns the nodes that can be asked for their status.
-    pub(crate) fn nodes(&self) -> Vec<Node> {
-        let remote =
-            |client| Client::nodes(client).into_keys().map(move |id| Node::Remote(Client::clone(client), id));
-        self.client.iter().flat_map(remote).chain(self.engine.clone().map(Node::Embedded)).collect()
+    pub(crate) fn nodes(&self) -> Vec<StatusSource> {
+        let remote = |client| {
+            Client::nodes(client).into_keys().map(move |id| StatusSource::Remote(Client::clone(client), id))
+        };
+        self.client.iter().flat_map(remote).chain(self.engine.clone().map(StatusSource::Embedded)).collect()
     }
 
     /// Stops the nodes of the run, and removes their files.

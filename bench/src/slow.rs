@@ -17,7 +17,7 @@ const NO_PARTITION: PartitionId = PartitionId(u64::MAX);
 /// The slow batches of one cause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Slow {
+pub struct SlowBatchTotals {
     /// Their number.
     pub batches: u64,
     /// The time that they took beyond the usual time of a batch.
@@ -26,7 +26,7 @@ pub struct Slow {
 
 /// The slow batches of all nodes, by cause. `docs/tuning.md` explains the causes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct SlowBatches(pub BTreeMap<String, Slow>);
+pub struct SlowBatches(pub BTreeMap<String, SlowBatchTotals>);
 
 impl SlowBatches {
     /// Adds those of another span.
@@ -39,7 +39,7 @@ impl SlowBatches {
         self.0.is_empty()
     }
 
-    fn count(&mut self, cause: &str, slow: Slow) {
+    fn count(&mut self, cause: &str, slow: SlowBatchTotals) {
         if slow.batches > 0 {
             let all = self.0.entry(cause.to_owned()).or_default();
             all.batches += slow.batches;
@@ -54,14 +54,14 @@ impl SlowBatches {
             let (batches, lost_us) = then.map_or((0, 0), |then| (then.batches, then.lost_us));
             let (batches, lost_us) =
                 (now.batches.saturating_sub(batches), now.lost_us.saturating_sub(lost_us));
-            self.count(&now.cause, Slow { batches, lost_us });
+            self.count(&now.cause, SlowBatchTotals { batches, lost_us });
         }
     }
 }
 
 /// A node that can be asked for its status.
 #[derive(Clone, Debug)]
-pub(crate) enum Node {
+pub(crate) enum StatusSource {
     Embedded(Engine),
     Remote(Client, NodeId),
 }
@@ -69,19 +69,19 @@ pub(crate) enum Node {
 /// Asks the nodes at the start and at the end of the measured time. The load does not wait for the answers.
 #[derive(Debug, Default)]
 pub(crate) struct SlowProbe {
-    nodes: Vec<Node>,
+    nodes: Vec<StatusSource>,
     asked: Mutex<Vec<Vec<Pending<NodeStatus>>>>,
 }
 
 impl SlowProbe {
-    pub(crate) fn new(nodes: Vec<Node>) -> SlowProbe {
+    pub(crate) fn new(nodes: Vec<StatusSource>) -> SlowProbe {
         SlowProbe { nodes, asked: Mutex::default() }
     }
 
     pub(crate) fn ask(&self) {
-        let ask = |node: &Node| match node {
-            Node::Embedded(engine) => engine.status_from(NO_PARTITION),
-            Node::Remote(client, node) => client.status_from(Target::Node(*node), NO_PARTITION),
+        let ask = |node: &StatusSource| match node {
+            StatusSource::Embedded(engine) => engine.status_from(NO_PARTITION),
+            StatusSource::Remote(client, node) => client.status_from(Target::Node(*node), NO_PARTITION),
         };
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(self.nodes.iter().map(ask).collect());
     }

@@ -15,7 +15,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-pub use outcome::{Attempt, Conclusion, Fate, PROFILE_HEAD, Tuned};
+pub use outcome::{Attempt, Conclusion, PROFILE_HEAD, RaceOutcome, TuneResult};
 
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
@@ -97,7 +97,7 @@ pub struct TuneOptions {
 /// # Errors
 /// If a node with the best configuration so far does not run, or does not acknowledge the load. A candidate that
 /// fails is only left out.
-pub fn tune(base: &Config, options: TuneOptions, progress: &dyn Progress) -> Result<Tuned, BenchError> {
+pub fn tune(base: &Config, options: TuneOptions, progress: &dyn Progress) -> Result<TuneResult, BenchError> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let candidates = candidate::for_host(base, cores);
     let mut rig = ThisHost { began: clock::now() };

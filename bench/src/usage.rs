@@ -23,7 +23,7 @@ pub struct Meter {
 
 /// The counters at one moment.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct UsageSample {
     at: Moment,
     process_cpu: Duration,
     thread_cpu: Duration,
@@ -70,8 +70,8 @@ impl Meter {
     }
 
     /// Reads the counters. Call it on the load generator's thread.
-    pub fn read(&self) -> Reading {
-        Reading {
+    pub fn read(&self) -> UsageSample {
+        UsageSample {
             at: clock::now(),
             process_cpu: clock::process_cpu(),
             thread_cpu: clock::thread_cpu(),
@@ -82,9 +82,9 @@ impl Meter {
     }
 }
 
-impl Reading {
+impl UsageSample {
     /// Returns the resources used since `before`.
-    pub fn since(&self, before: &Reading) -> Usage {
+    pub fn since(&self, before: &UsageSample) -> Usage {
         let process_cpu = self.process_cpu.saturating_sub(before.process_cpu);
         let servers = self.servers_cpu.iter().zip(&before.servers_cpu);
         let servers_cpu = servers.map(|(now, then)| now.saturating_sub(*then)).sum();

@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 
 /// A directory that is removed with everything in it.
 #[derive(Debug)]
-pub(crate) struct Workplace {
+pub(crate) struct WorkDir {
     path: PathBuf,
 }
 
-impl Workplace {
+impl WorkDir {
     /// Creates the directory below `dir`, if its file system has `needed_bytes` free.
-    pub(crate) fn new(dir: &Path, needed_bytes: u64) -> Result<Workplace, BenchError> {
+    pub(crate) fn new(dir: &Path, needed_bytes: u64) -> Result<WorkDir, BenchError> {
         let failed =
             |source| BenchError::File { what: "cannot create a directory in", path: dir.into(), source };
-        let workplace = Workplace { path: dir.join(format!("bench-{}.data", std::process::id())) };
+        let workplace = WorkDir { path: dir.join(format!("bench-{}.data", std::process::id())) };
         // A killed process with the same id may have left this directory behind.
         drop(fs::remove_dir_all(&workplace.path));
         fs::create_dir_all(dir).map_err(failed)?;
@@ -32,7 +32,7 @@ impl Workplace {
     }
 }
 
-impl Drop for Workplace {
+impl Drop for WorkDir {
     fn drop(&mut self) {
         // A failure is harmless: at worst a directory with an obvious name stays.
         drop(fs::remove_dir_all(&self.path));

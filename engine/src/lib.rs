@@ -53,7 +53,7 @@ pub use model::error::{Error as EngineError, RecoveryReason};
 pub use model::partition_name::PartitionName;
 pub use model::state_machine::{self, StateMachine};
 pub use node::directory_checks::init;
-pub use runtime::{Ready, Shard, UnstartedShard, io_plan};
+pub use runtime::{OpenedNode, Shard, UnstartedShard, io_plan};
 pub use shard::MachineFactory;
 #[doc(inline)]
 pub use tidelog_api::public::*;

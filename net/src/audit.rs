@@ -3,7 +3,7 @@
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use tidelog_connection::Proven;
+use tidelog_connection::ProvenIdentity;
 use tidelog_types::Monotonic;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -19,17 +19,17 @@ pub(crate) struct Audit {
     pub(crate) refusals: u64,
 }
 
-fn name(who: Option<&Proven>) -> String {
+fn name(who: Option<&ProvenIdentity>) -> String {
     who.map_or("anonymous".into(), |who| who.principal.to_string())
 }
 
 /// Logs an administrative request, before it is carried out.
-pub(crate) fn allowed(who: Option<&Proven>, from: SocketAddr, what: &str) {
+pub(crate) fn allowed(who: Option<&ProvenIdentity>, from: SocketAddr, what: &str) {
     tracing::info!(target: "audit", who = name(who), %from, what, "allowed");
 }
 
 impl Audit {
-    pub(crate) fn refused(&mut self, who: Option<&Proven>, from: SocketAddr, what: &str) {
+    pub(crate) fn refused(&mut self, who: Option<&ProvenIdentity>, from: SocketAddr, what: &str) {
         self.refusals += 1;
         let count = self.in_period.entry(name(who)).or_default();
         *count = count.saturating_add(1);

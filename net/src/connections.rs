@@ -11,8 +11,8 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use tidelog::internal::transport::{Event, REFUSED_CONNECTIONS_MAX};
-use tidelog_connection::{Inbound, Key, Pipe, Proven, Slab};
+use tidelog::internal::transport::{REFUSED_CONNECTIONS_MAX, TransportEvent};
+use tidelog_connection::{Inbound, Pipe, ProvenIdentity, Slab, SlabKey};
 use tidelog_io::{ConnId, Io, Pieces};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
@@ -27,16 +27,16 @@ const LINGER: Duration = Duration::from_millis(500);
 const WARNINGS_MAX: usize = 256;
 
 /// The surroundings of a call into an owner of connections.
-pub(crate) struct Context<'a> {
+pub(crate) struct NetContext<'a> {
     pub(crate) io: &'a mut dyn Io,
     pub(crate) connections: &'a mut Connections,
     /// The events for the shard.
-    pub(crate) events: &'a mut Vec<Event>,
+    pub(crate) events: &'a mut Vec<TransportEvent>,
 }
 
 /// The role of a connection, which determines its owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum ConnectionRole {
     /// An accepted connection whose first frame has not arrived. The listener owns it.
     Unidentified,
     /// The peer network owns the connection.
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
     /// Whether its TLS handshake has begun as that of a node does.
     pub(crate) claims_node: bool,
     remote: SocketAddr,
-    role: Role,
+    role: ConnectionRole,
     since: Monotonic,
     /// Whether the connection is in the list for the next flush.
     dirty: bool,
@@ -65,7 +65,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn role(&self) -> Role {
+    pub(crate) fn role(&self) -> ConnectionRole {
         self.role
     }
 
@@ -75,7 +75,7 @@ impl Connection {
 
     /// Whether this is an accepted connection whose TLS handshake has begun and not ended.
     pub(crate) fn is_in_handshake(&self) -> bool {
-        self.role == Role::Unidentified && self.pipe.is_layered() && self.pipe.proven().is_none()
+        self.role == ConnectionRole::Unidentified && self.pipe.is_layered() && self.pipe.proven().is_none()
     }
 
     /// The time since the connection was made, or since the last pause of this process.
@@ -84,24 +84,24 @@ impl Connection {
     }
 
     /// Restarts the time-outs after this process was suspended.
-    pub(crate) fn excuse(&mut self, now: Monotonic) {
-        self.pipe.excuse(now);
+    pub(crate) fn reset_timeouts(&mut self, now: Monotonic) {
+        self.pipe.reset_timeouts(now);
         self.since = now;
     }
 
     /// Passes an unidentified connection to the peer network.
     pub(crate) fn become_peer(&mut self) {
-        self.role = Role::Peer;
+        self.role = ConnectionRole::Peer;
         self.pipe.inbound.resize(PEER_BUFFER.0, PEER_BUFFER.1);
     }
 
     /// Passes an unidentified connection to the client server.
     pub(crate) fn become_client(&mut self) {
-        self.role = Role::Client;
+        self.role = ConnectionRole::Client;
     }
 
     /// Sends the last frames of a lingering connection, unless they were sent or must wait for an earlier send.
-    pub(crate) fn send_farewell(&mut self, io: &mut dyn Io) {
+    pub(crate) fn send_last_frames(&mut self, io: &mut dyn Io) {
         if let Some(farewell) = self.farewell.take_if(|_| !self.pipe.is_sending()) {
             self.pipe.send(io, [Bytes::from(farewell)].into());
         }
@@ -121,9 +121,9 @@ pub(crate) struct Connections {
     pub(crate) tls: Option<Tls>,
     pub(crate) audit: Audit,
     /// Connections that have something to send, in the order in which they got it.
-    dirty: Vec<Key>,
+    dirty: Vec<SlabKey>,
     /// Lingering connections, oldest first. Those that are closed already are skipped.
-    lingering: VecDeque<Key>,
+    lingering: VecDeque<SlabKey>,
     /// The number of this shard, which every refusal names.
     shard: u32,
     keepalive: Bytes,
@@ -156,27 +156,33 @@ impl Connections {
         self.table.len()
     }
 
-    pub(crate) fn keys(&self) -> Vec<Key> {
+    pub(crate) fn keys(&self) -> Vec<SlabKey> {
         self.table.keys()
     }
 
-    pub(crate) fn get(&self, key: Key) -> Option<&Connection> {
+    pub(crate) fn get(&self, key: SlabKey) -> Option<&Connection> {
         self.table.get(key)
     }
 
-    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut Connection> {
+    pub(crate) fn get_mut(&mut self, key: SlabKey) -> Option<&mut Connection> {
         self.table.get_mut(key)
     }
 
-    pub(crate) fn role(&self, key: Key) -> Option<Role> {
+    pub(crate) fn role(&self, key: SlabKey) -> Option<ConnectionRole> {
         self.get(key).map(Connection::role)
     }
 
     /// Adds a connection and starts its first receive. A dialled one begins as a peer, an accepted one as unidentified.
-    pub(crate) fn open(&mut self, io: &mut dyn Io, conn: ConnId, remote: SocketAddr, role: Role) -> Key {
+    pub(crate) fn open(
+        &mut self,
+        io: &mut dyn Io,
+        conn: ConnId,
+        remote: SocketAddr,
+        role: ConnectionRole,
+    ) -> SlabKey {
         let now = io.clock().now;
-        let (min, max) = if role == Role::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
-        let pipe = Pipe::new(conn, Key(0), Inbound::new(io.buffers(), min, max), now);
+        let (min, max) = if role == ConnectionRole::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
+        let pipe = Pipe::new(conn, SlabKey(0), Inbound::new(io.buffers(), min, max), now);
         let key = self.table.insert(Connection {
             pipe,
             claims_node: false,
@@ -188,7 +194,7 @@ impl Connections {
         });
         if let Some(connection) = self.table.get_mut(key) {
             connection.pipe.name(key);
-            if let Some(tls) = self.tls.as_ref().filter(|tls| tls.dials && role == Role::Peer) {
+            if let Some(tls) = self.tls.as_ref().filter(|tls| tls.dials && role == ConnectionRole::Peer) {
                 connection.pipe.set_layer(io, tls.layers.dialled());
             }
             connection.pipe.receive(io);
@@ -197,7 +203,7 @@ impl Connections {
     }
 
     /// Notes that the owner of a connection has something to send at the next flush.
-    pub(crate) fn mark(&mut self, key: Key) {
+    pub(crate) fn mark(&mut self, key: SlabKey) {
         if let Some(connection) = self.table.get_mut(key)
             && !std::mem::replace(&mut connection.dirty, true)
         {
@@ -206,7 +212,11 @@ impl Connections {
     }
 
     /// Starts one send on each marked connection. `outgoing` takes the frames from the owner.
-    pub(crate) fn flush(&mut self, io: &mut dyn Io, mut outgoing: impl FnMut(Key, Role) -> Pieces) {
+    pub(crate) fn flush(
+        &mut self,
+        io: &mut dyn Io,
+        mut outgoing: impl FnMut(SlabKey, ConnectionRole) -> Pieces,
+    ) {
         for key in self.dirty.drain(..) {
             let Some(connection) = self.table.get_mut(key) else { continue };
             connection.dirty = false;
@@ -218,7 +228,7 @@ impl Connections {
     }
 
     /// Sends a keepalive on a connection that has no send in flight.
-    pub(crate) fn send_keepalive(&mut self, io: &mut dyn Io, key: Key) {
+    pub(crate) fn send_keepalive(&mut self, io: &mut dyn Io, key: SlabKey) {
         if let Some(connection) = self.table.get_mut(key) {
             connection.pipe.send(io, [self.keepalive.clone()].into());
         }
@@ -226,21 +236,21 @@ impl Connections {
 
     /// Ends a connection at once. Returns random bits for the back-off of an owner that connects again, or `None` if
     /// there is no such connection.
-    pub(crate) fn close(&mut self, io: &mut dyn Io, key: Key) -> Option<u64> {
+    pub(crate) fn close(&mut self, io: &mut dyn Io, key: SlabKey) -> Option<u64> {
         let connection = self.table.get_mut(key)?;
         let jitter = io.random();
-        (connection.role, connection.farewell) = (Role::Closed, None);
+        (connection.role, connection.farewell) = (ConnectionRole::Closed, None);
         connection.pipe.close(io);
         Some(jitter)
     }
 
     /// Sends `farewell` as the last frames of a connection, which then lingers. Returns as [`Self::close`] does.
-    pub(crate) fn linger(&mut self, io: &mut dyn Io, key: Key, farewell: Vec<u8>) -> Option<u64> {
+    pub(crate) fn linger(&mut self, io: &mut dyn Io, key: SlabKey, farewell: Vec<u8>) -> Option<u64> {
         let jitter = self.table.get_mut(key).map(|connection| {
             let jitter = io.random();
-            connection.role = Role::Lingering { until: io.clock().now.after(LINGER) };
+            connection.role = ConnectionRole::Lingering { until: io.clock().now.after(LINGER) };
             connection.farewell = Some(farewell);
-            connection.send_farewell(io);
+            connection.send_last_frames(io);
             connection.discard_input(io);
             jitter
         });
@@ -259,7 +269,7 @@ impl Connections {
     pub(crate) fn refuse(
         &mut self,
         io: &mut dyn Io,
-        key: Key,
+        key: SlabKey,
         code: RefusalCode,
         reason: &str,
     ) -> Option<u64> {
@@ -269,19 +279,19 @@ impl Connections {
     }
 
     /// The identity that the other end has proven, or `None` without TLS.
-    pub(crate) fn proven(&self, key: Key) -> Option<&Proven> {
+    pub(crate) fn proven(&self, key: SlabKey) -> Option<&ProvenIdentity> {
         self.get(key)?.pipe.proven()
     }
 
     /// Writes the audit line for a refusal of the other end.
-    pub(crate) fn audit(&mut self, key: Key, why: &str) {
+    pub(crate) fn audit(&mut self, key: SlabKey, why: &str) {
         if let Some(connection) = self.table.get(key) {
             self.audit.refused(connection.pipe.proven(), connection.remote, why);
         }
     }
 
     /// Ends a connection whose other end may not connect. Returns as [`Self::close`] does.
-    pub(crate) fn deny(&mut self, io: &mut dyn Io, key: Key, why: &str) -> Option<u64> {
+    pub(crate) fn deny(&mut self, io: &mut dyn Io, key: SlabKey, why: &str) -> Option<u64> {
         self.audit(key, why);
         self.refuse(io, key, RefusalCode::Denied, why)
     }
@@ -290,7 +300,7 @@ impl Connections {
     pub(crate) fn refuse_invalid(
         &mut self,
         io: &mut dyn Io,
-        key: Key,
+        key: SlabKey,
         sender: &str,
         error: &WireError,
     ) -> Option<u64> {
@@ -302,12 +312,12 @@ impl Connections {
         self.refuse(io, key, RefusalCode::Protocol, &reason)
     }
 
-    fn is_lingering(&self, key: Key) -> bool {
-        matches!(self.role(key), Some(Role::Lingering { .. }))
+    fn is_lingering(&self, key: SlabKey) -> bool {
+        matches!(self.role(key), Some(ConnectionRole::Lingering { .. }))
     }
 
     /// Removes a connection if it is closed and none of its operations is in flight.
-    pub(crate) fn remove_if_gone(&mut self, key: Key) {
+    pub(crate) fn remove_if_gone(&mut self, key: SlabKey) {
         if self.table.get(key).is_some_and(|connection| connection.pipe.is_gone()) {
             self.table.remove(key);
         }

@@ -6,7 +6,7 @@
 
 use core::time::Duration;
 use std::collections::VecDeque;
-use tidelog_connection::Key;
+use tidelog_connection::SlabKey;
 use tidelog_io::Completion;
 use tidelog_types::Monotonic;
 
@@ -18,8 +18,8 @@ const SHARES: [usize; 6] = [0, 1, 0, 1, 0, 2];
 
 /// The work that waits for a connection.
 #[derive(Debug)]
-pub(crate) struct Step {
-    pub(crate) key: Key,
+pub(crate) struct HandshakeStep {
+    pub(crate) key: SlabKey,
     /// A completed receive. With `None`, the first bytes are in the pipe, which has no layer yet.
     pub(crate) received: Option<Completion>,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Step {
 #[derive(Debug, Default)]
 pub(crate) struct Handshakes {
     /// The most urgent queue is first.
-    queues: [VecDeque<Step>; 3],
+    queues: [VecDeque<HandshakeStep>; 3],
     waiting: usize,
     steps: usize,
     /// The time at which the rate has covered the steps so far.
@@ -36,20 +36,20 @@ pub(crate) struct Handshakes {
 
 impl Handshakes {
     /// Queues a step. `is_peer` is only the claim of the other end.
-    pub(crate) fn push(&mut self, step: Step, is_peer: bool) {
+    pub(crate) fn push(&mut self, step: HandshakeStep, is_peer: bool) {
         let rank = if is_peer { 0 } else { 1 + usize::from(step.received.is_none()) };
         self.queues[rank].push_back(step);
         self.waiting += 1;
     }
 
     /// Takes an oldest step whose connection has ended meanwhile. It costs nothing.
-    pub(crate) fn pop_ended(&mut self, has_ended: impl Fn(Key) -> bool) -> Option<Step> {
+    pub(crate) fn pop_ended(&mut self, has_ended: impl Fn(SlabKey) -> bool) -> Option<HandshakeStep> {
         let step = self.queues.iter_mut().find_map(|queue| queue.pop_front_if(|step| has_ended(step.key)));
         step.inspect(|_| self.waiting -= 1)
     }
 
     /// Takes the step of this turn.
-    pub(crate) fn pop(&mut self, now: Monotonic) -> Option<Step> {
+    pub(crate) fn pop(&mut self, now: Monotonic) -> Option<HandshakeStep> {
         self.deadline().filter(|at| *at <= now)?;
         self.paid_at = self.paid_at.max(now).after(STEP_EVERY);
         self.waiting -= 1;
@@ -73,13 +73,13 @@ mod tests {
     #[test]
     fn a_storm_is_served_at_a_bounded_rate_and_a_peer_overtakes_it() {
         let (mut handshakes, now) = (Handshakes::default(), Monotonic(1 << 40));
-        (0..1000).for_each(|key| handshakes.push(Step { key: Key(key), received: None }, false));
+        (0..1000).for_each(|key| handshakes.push(HandshakeStep { key: SlabKey(key), received: None }, false));
         assert_eq!(std::iter::from_fn(|| handshakes.pop(now)).count(), 129);
-        handshakes.push(Step { key: Key(5000), received: None }, true);
+        handshakes.push(HandshakeStep { key: SlabKey(5000), received: None }, true);
         assert_eq!(handshakes.deadline(), Some(now.after(STEP_EVERY)));
         let next: Vec<_> =
             std::iter::from_fn(|| handshakes.pop(now.after(STEP_EVERY))).map(|step| step.key).collect();
-        assert_eq!(next, [Key(5000)]);
+        assert_eq!(next, [SlabKey(5000)]);
         assert_eq!(std::iter::from_fn(|| handshakes.pop_ended(|_| true)).count(), 871);
         assert_eq!(handshakes.deadline(), None);
     }
@@ -87,10 +87,10 @@ mod tests {
     #[test]
     fn a_false_peer_that_sends_byte_by_byte_keeps_no_client_out() {
         let mut handshakes = Handshakes::default();
-        handshakes.push(Step { key: Key(1), received: None }, false);
+        handshakes.push(HandshakeStep { key: SlabKey(1), received: None }, false);
         assert!(SHARES.iter().any(|_| {
-            handshakes.push(Step { key: Key(2), received: None }, true);
-            handshakes.pop(Monotonic(0)).unwrap().key == Key(1)
+            handshakes.push(HandshakeStep { key: SlabKey(2), received: None }, true);
+            handshakes.pop(Monotonic(0)).unwrap().key == SlabKey(1)
         }));
     }
 }

@@ -4,16 +4,16 @@
 //! If the first bytes begin a TLS handshake instead, that comes before.
 //! It does not judge the content of a hello. The number of unidentified connections and their age are bounded.
 
-use crate::connections::{Connection, Connections, Context, Role};
-use crate::handshakes::{Handshakes, Step};
+use crate::connections::{Connection, ConnectionRole, Connections, NetContext};
+use crate::handshakes::{HandshakeStep, Handshakes};
 use crate::options::Limits;
 use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use tidelog::EngineError;
-use tidelog::internal::transport::Queue;
-use tidelog_connection::{Inbound, Key, NODE_PROTOCOL, NetOp, begins_handshake, io_tag};
+use tidelog::internal::transport::QueueLevel;
+use tidelog_connection::{Inbound, NODE_PROTOCOL, NetOp, SlabKey, begins_handshake, io_tag};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
 use tidelog_types::{Address, Monotonic};
 
@@ -36,7 +36,7 @@ pub(crate) struct Listener {
     /// Whether an accept is in flight.
     accepting: bool,
     /// Connections in the order in which they were accepted. Those that are no longer unidentified are skipped.
-    accepted: VecDeque<Key>,
+    accepted: VecDeque<SlabKey>,
     unidentified: usize,
     unidentified_max: usize,
     first_frame_timeout: Duration,
@@ -62,27 +62,27 @@ impl Listener {
         self.accept(io);
     }
 
-    pub(crate) fn queue(&self) -> Queue {
-        Queue::new("unspoken_connections", self.unidentified, self.unidentified_max)
+    pub(crate) fn queue(&self) -> QueueLevel {
+        QueueLevel::new("unspoken_connections", self.unidentified, self.unidentified_max)
     }
 
     fn accept(&mut self, io: &mut dyn Io) {
         if let Some(listener) = self.socket
             && !std::mem::replace(&mut self.accepting, true)
         {
-            io.submit(io_tag(NetOp::Accept, Key(0)), Op::Accept { listener });
+            io.submit(io_tag(NetOp::Accept, SlabKey(0)), Op::Accept { listener });
         }
     }
 
     /// Handles a completed accept.
-    pub(crate) fn accepted(&mut self, cx: &mut Context<'_>, result: Result<Output, IoError>) {
+    pub(crate) fn accepted(&mut self, cx: &mut NetContext<'_>, result: Result<Output, IoError>) {
         self.accepting = false;
         match result {
             Ok(Output::Connected { conn, peer }) => {
                 if self.unidentified >= self.unidentified_max {
                     self.refuse_oldest(cx);
                 }
-                self.accepted.push_back(cx.connections.open(cx.io, conn, peer, Role::Unidentified));
+                self.accepted.push_back(cx.connections.open(cx.io, conn, peer, ConnectionRole::Unidentified));
                 self.unidentified += 1;
                 self.accept(cx.io);
             }
@@ -97,7 +97,7 @@ impl Listener {
         }
     }
 
-    fn refuse_oldest(&mut self, cx: &mut Context<'_>) {
+    fn refuse_oldest(&mut self, cx: &mut NetContext<'_>) {
         while let Some(key) = self.accepted.pop_front() {
             if is_unidentified(cx.connections, key) {
                 let max = self.unidentified_max;
@@ -117,7 +117,7 @@ impl Listener {
 
     /// Takes the first frame of a connection if it is complete, and otherwise receives more. With the frame, the caller
     /// takes over the connection, and must pass it to an owner.
-    pub(crate) fn identify(&mut self, cx: &mut Context<'_>, key: Key) -> Option<FirstFrame> {
+    pub(crate) fn identify(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Option<FirstFrame> {
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;
         let pipe = &mut connection.pipe;
@@ -131,7 +131,7 @@ impl Listener {
             _ if pipe.is_layered() => None,
             (true, Some(_)) => {
                 connection.claims_node = bytes.windows(NODE_PROTOCOL.len()).any(|it| it == NODE_PROTOCOL);
-                self.handshakes.push(Step { key, received: None }, connection.claims_node);
+                self.handshakes.push(HandshakeStep { key, received: None }, connection.claims_node);
                 return None;
             }
             (true, None) => Some("the other end speaks TLS, and this node has no certificate"),
@@ -149,7 +149,7 @@ impl Listener {
     }
 
     /// Runs the first step of a handshake.
-    pub(crate) fn begin_handshake(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn begin_handshake(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let tls = cx.connections.tls.as_ref().filter(|_| is_unidentified(cx.connections, key));
         let Some((layer, connection)) = tls.map(|tls| tls.layers.accepted()).zip(cx.connections.get_mut(key))
         else {
@@ -162,7 +162,7 @@ impl Listener {
     }
 
     /// Refuses an unidentified connection. After a failed handshake, the other end gets only the alert of TLS.
-    pub(crate) fn deny(&mut self, cx: &mut Context<'_>, key: Key, why: &str) {
+    pub(crate) fn deny(&mut self, cx: &mut NetContext<'_>, key: SlabKey, why: &str) {
         self.unidentified -= 1;
         cx.connections.deny(cx.io, key, why);
     }
@@ -173,13 +173,13 @@ impl Listener {
     }
 
     /// Ends an unidentified connection at once.
-    pub(crate) fn close(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         self.unidentified -= 1;
         cx.connections.close(cx.io, key);
     }
 
     /// Forgets the oldest connections that have left, and accepts again after a failure.
-    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut NetContext<'_>) {
         while self.accepted.front().is_some_and(|key| !is_unidentified(cx.connections, *key)) {
             self.accepted.pop_front();
         }
@@ -187,8 +187,8 @@ impl Listener {
     }
 }
 
-fn is_unidentified(connections: &Connections, key: Key) -> bool {
-    connections.role(key) == Some(Role::Unidentified)
+fn is_unidentified(connections: &Connections, key: SlabKey) -> bool {
+    connections.role(key) == Some(ConnectionRole::Unidentified)
 }
 
 fn take_first_frame(inbound: &mut Inbound) -> Result<Option<FirstFrame>, WireError> {
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
     use crate::rig::{Rig, connected};
 
-    fn accept(rig: &mut Rig, listener: &mut Listener) -> Key {
+    fn accept(rig: &mut Rig, listener: &mut Listener) -> SlabKey {
         listener.accepted(&mut rig.cx(), Ok(connected()));
         *rig.connections.keys().last().unwrap()
     }

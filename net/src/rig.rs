@@ -1,10 +1,10 @@
 //! The surroundings for unit tests of one owner of connections. The test plays the network by hand.
 
-use crate::connections::{Connections, Context, Role};
+use crate::connections::{ConnectionRole, Connections, NetContext};
 use crate::wire::{FrameHeader, FrameKind};
 use std::net::SocketAddr;
-use tidelog::internal::transport::Event;
-use tidelog_connection::{Key, NetOp, io_tag};
+use tidelog::internal::transport::TransportEvent;
+use tidelog_connection::{NetOp, SlabKey, io_tag};
 use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Output, Wait, Waker};
 use tidelog_types::Clock;
 
@@ -42,7 +42,7 @@ impl Io for Recorder {
 pub(crate) struct Rig {
     pub(crate) io: Recorder,
     pub(crate) connections: Connections,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<TransportEvent>,
 }
 
 /// The result of a successful accept or connect.
@@ -55,24 +55,24 @@ impl Rig {
         Rig { io: Recorder::default(), connections: Connections::new(None), events: Vec::new() }
     }
 
-    pub(crate) fn cx(&mut self) -> Context<'_> {
-        Context { io: &mut self.io, connections: &mut self.connections, events: &mut self.events }
+    pub(crate) fn cx(&mut self) -> NetContext<'_> {
+        NetContext { io: &mut self.io, connections: &mut self.connections, events: &mut self.events }
     }
 
     /// Adds an unidentified connection.
-    pub(crate) fn open(&mut self) -> Key {
+    pub(crate) fn open(&mut self) -> SlabKey {
         let remote = SocketAddr::from(([10, 0, 0, 9], 9));
-        self.connections.open(&mut self.io, ConnId(1), remote, Role::Unidentified)
+        self.connections.open(&mut self.io, ConnId(1), remote, ConnectionRole::Unidentified)
     }
 
     /// Takes an operation that is in flight.
-    pub(crate) fn take(&mut self, op: NetOp, key: Key) -> Option<Op> {
+    pub(crate) fn take(&mut self, op: NetOp, key: SlabKey) -> Option<Op> {
         let place = self.io.submitted.iter().position(|(own, _)| *own == io_tag(op, key))?;
         Some(self.io.submitted.remove(place).1)
     }
 
     /// Completes the receive of a connection with `bytes`.
-    pub(crate) fn receive(&mut self, key: Key, bytes: &[u8]) {
+    pub(crate) fn receive(&mut self, key: SlabKey, bytes: &[u8]) {
         let Some(Op::Recv { mut buffer, .. }) = self.take(NetOp::Recv, key) else { panic!("no receive") };
         assert_eq!(buffer.put(bytes), bytes.len(), "one receive takes the bytes");
         let result = Ok(Output::Received { buffer, bytes: bytes.len() });
@@ -81,7 +81,7 @@ impl Rig {
     }
 
     /// Completes the send of a connection, and returns the kind of its first frame.
-    pub(crate) fn complete_send(&mut self, key: Key) -> FrameKind {
+    pub(crate) fn complete_send(&mut self, key: SlabKey) -> FrameKind {
         let Some(Op::Send { data, .. }) = self.take(NetOp::Send, key) else { panic!("no send") };
         let completion = Completion { tag: io_tag(NetOp::Send, key), result: Ok(Output::Done) };
         self.connections.get_mut(key).unwrap().pipe.sent(&mut self.io, completion).unwrap();

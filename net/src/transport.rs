@@ -3,10 +3,10 @@
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
 //! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`].
 
-use crate::access::Gate;
+use crate::access::AccessGate;
 use crate::clients::ClientServer;
-use crate::connections::{Connections, Context, Role};
-use crate::handshakes::Step;
+use crate::connections::{ConnectionRole, Connections, NetContext};
+use crate::handshakes::HandshakeStep;
 use crate::listener::{FirstFrame, Listener, listen};
 use crate::options::NetOptions;
 use crate::peers::PeerNetwork;
@@ -18,11 +18,11 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
-    ClientRef, Event, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
+    ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
-use tidelog_connection::{Key, NetOp, of_tag};
+use tidelog_connection::{NetOp, SlabKey, of_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op, Pieces};
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_protocol::{Response, Traffic};
 use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, filled};
 
@@ -54,7 +54,7 @@ impl NetTransport {
             loopback_only: options.security.loopback_only,
             connections: Connections::new(options.security.tls.clone()),
             listener: Listener::new(&options.limits),
-            clients: ClientServer::new(options.limits.clone(), Gate::new(admins)),
+            clients: ClientServer::new(options.limits.clone(), AccessGate::new(admins)),
             peer_sent_bytes: 0,
             peer_received_bytes: 0,
             ticker: Ticker::new(options.heartbeat, options.channel_timeout),
@@ -74,26 +74,33 @@ impl NetTransport {
 
     /// Runs the handshakes' share of a turn.
     #[cold]
-    fn shake_hands(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
+    fn run_handshakes(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let mut may_work = true;
         loop {
             let handshakes = &mut self.listener.handshakes;
-            let ended = handshakes.pop_ended(|key| self.connections.role(key) != Some(Role::Unidentified));
+            let ended =
+                handshakes.pop_ended(|key| self.connections.role(key) != Some(ConnectionRole::Unidentified));
             let step =
                 ended.or_else(|| std::mem::take(&mut may_work).then(|| handshakes.pop(io.clock().now))?);
-            let Some(Step { key, received }) = step else { return };
+            let Some(HandshakeStep { key, received }) = step else { return };
             match received {
                 Some(completion) => self.received(io, key, completion, events),
                 None => self
                     .listener
-                    .begin_handshake(&mut Context { io, connections: &mut self.connections, events }, key),
+                    .begin_handshake(&mut NetContext { io, connections: &mut self.connections, events }, key),
             }
             self.connections.remove_if_gone(key);
         }
     }
 
     #[inline]
-    fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
+    fn received(
+        &mut self,
+        io: &mut dyn Io,
+        key: SlabKey,
+        completion: Completion,
+        events: &mut Vec<TransportEvent>,
+    ) {
         let Some(connection) = self.connections.get_mut(key) else { return };
         let bytes = match connection.pipe.received(io, completion) {
             Ok(0) => return self.lost(io, key, None, events),
@@ -101,17 +108,17 @@ impl NetTransport {
             Err(error) => return self.lost(io, key, Some(&error), events),
         };
         let role = connection.role();
-        if let Role::Lingering { .. } = role {
+        if let ConnectionRole::Lingering { .. } = role {
             connection.discard_input(io);
         }
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match role {
-            Role::Peer => {
+            ConnectionRole::Peer => {
                 self.peer_received_bytes += bytes as u64;
                 self.peers.read(cx, key);
             }
-            Role::Client => self.clients.read(cx, key),
-            Role::Unidentified => match self.listener.identify(cx, key) {
+            ConnectionRole::Client => self.clients.read(cx, key),
+            ConnectionRole::Unidentified => match self.listener.identify(cx, key) {
                 Some(FirstFrame::Peer(hello)) => self.peers.adopt(cx, key, *hello),
                 Some(FirstFrame::Client(expects)) => {
                     let own = self.peers.hello().expect("the listener starts together with the peer network");
@@ -119,11 +126,17 @@ impl NetTransport {
                 }
                 None => {}
             },
-            Role::Lingering { .. } | Role::Closed => {}
+            ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {}
         }
     }
 
-    fn sent(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
+    fn sent(
+        &mut self,
+        io: &mut dyn Io,
+        key: SlabKey,
+        completion: Completion,
+        events: &mut Vec<TransportEvent>,
+    ) {
         let Some(connection) = self.connections.get_mut(key) else { return };
         match connection.pipe.sent(io, completion) {
             Ok(true) => {}
@@ -131,25 +144,31 @@ impl NetTransport {
             Err(error) => return self.lost(io, key, Some(&error), events),
         }
         let role = connection.role();
-        if let Role::Lingering { .. } = role {
-            connection.send_farewell(io);
+        if let ConnectionRole::Lingering { .. } = role {
+            connection.send_last_frames(io);
         }
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match role {
-            Role::Peer => self.peers.sent(cx, key),
-            Role::Client => self.clients.sent(cx, key),
-            Role::Unidentified | Role::Lingering { .. } | Role::Closed => {}
+            ConnectionRole::Peer => self.peers.sent(cx, key),
+            ConnectionRole::Client => self.clients.sent(cx, key),
+            ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {}
         }
         self.clients.resume_waiting(cx);
     }
 
     /// Handles a connection that the other end closed, or that broke.
-    fn lost(&mut self, io: &mut dyn Io, key: Key, error: Option<&IoError>, events: &mut Vec<Event>) {
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+    fn lost(
+        &mut self,
+        io: &mut dyn Io,
+        key: SlabKey,
+        error: Option<&IoError>,
+        events: &mut Vec<TransportEvent>,
+    ) {
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         let Some(connection) = cx.connections.get(key) else { return };
         match (connection.role(), error) {
-            (Role::Peer, _) => self.peers.lost(cx, key, error),
-            (Role::Unidentified, Some(error)) if connection.pipe.has_failed() => {
+            (ConnectionRole::Peer, _) => self.peers.lost(cx, key, error),
+            (ConnectionRole::Unidentified, Some(error)) if connection.pipe.has_failed() => {
                 self.listener.deny(cx, key, &error.message)
             }
             _ => self.close(io, key, events),
@@ -157,33 +176,35 @@ impl NetTransport {
     }
 
     /// Has the owner of a connection end it at once.
-    fn close(&mut self, io: &mut dyn Io, key: Key, events: &mut Vec<Event>) {
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+    fn close(&mut self, io: &mut dyn Io, key: SlabKey, events: &mut Vec<TransportEvent>) {
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match cx.connections.role(key) {
-            Some(Role::Peer) => self.peers.close(cx, key),
-            Some(Role::Client) => self.clients.close(cx, key),
-            Some(Role::Unidentified) => self.listener.close(cx, key),
-            Some(Role::Lingering { .. } | Role::Closed) | None => _ = cx.connections.close(cx.io, key),
+            Some(ConnectionRole::Peer) => self.peers.close(cx, key),
+            Some(ConnectionRole::Client) => self.clients.close(cx, key),
+            Some(ConnectionRole::Unidentified) => self.listener.close(cx, key),
+            Some(ConnectionRole::Lingering { .. } | ConnectionRole::Closed) | None => {
+                _ = cx.connections.close(cx.io, key)
+            }
         }
     }
 
     /// Runs the time-outs of all connections. All are judged before the first one is closed.
-    fn check_timeouts(&mut self, io: &mut dyn Io, paused: bool, events: &mut Vec<Event>) {
+    fn check_timeouts(&mut self, io: &mut dyn Io, paused: bool, events: &mut Vec<TransportEvent>) {
         let now = io.clock().now;
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         let mut overdue = Vec::new();
         for key in cx.connections.keys() {
             let Some(connection) = cx.connections.get_mut(key) else { continue };
             if paused {
-                connection.excuse(now);
+                connection.reset_timeouts(now);
             }
             let remote = connection.remote();
             let why = match connection.role() {
-                Role::Peer => self.peers.check_timeouts(cx, key, now),
-                Role::Client => self.clients.check_timeouts(cx, key, now),
-                Role::Unidentified => self.listener.overdue(connection, now),
-                Role::Lingering { until } => (now >= until).then_some("refused"),
-                Role::Closed => None,
+                ConnectionRole::Peer => self.peers.check_timeouts(cx, key, now),
+                ConnectionRole::Client => self.clients.check_timeouts(cx, key, now),
+                ConnectionRole::Unidentified => self.listener.overdue(connection, now),
+                ConnectionRole::Lingering { until } => (now >= until).then_some("refused"),
+                ConnectionRole::Closed => None,
             };
             overdue.extend(why.map(|why| (key, remote, why)));
         }
@@ -232,7 +253,7 @@ impl Transport for NetTransport {
         self.peers.introduce(io, &mut self.connections, hello);
     }
 
-    fn queues(&self) -> Vec<Queue> {
+    fn queues(&self) -> Vec<QueueLevel> {
         let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
         vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes]
     }
@@ -260,8 +281,8 @@ impl Transport for NetTransport {
         self.peers.exclude_self(io, &mut self.connections);
     }
 
-    fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
-        self.peers.accuse(io, &mut self.connections, peer, partition, why);
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
+        self.peers.report_violation(io, &mut self.connections, peer, partition, why);
     }
 
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
@@ -269,7 +290,7 @@ impl Transport for NetTransport {
         self.clients.gate.follow_roster(book.roster());
     }
 
-    fn follow_map(&mut self, map: &Arc<Map>) {
+    fn follow_map(&mut self, map: &Arc<PartitionMap>) {
         self.clients.gate.follow_map(map);
     }
 
@@ -281,10 +302,10 @@ impl Transport for NetTransport {
         self.peers.seek(io, node, address, false);
     }
 
-    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
+    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
         self.peers.take_deferred(events);
         let Some((op, key)) = of_tag(completion.tag) else { return };
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match op {
             NetOp::Recv
                 if cx.connections.tls.is_some()
@@ -292,7 +313,7 @@ impl Transport for NetTransport {
             {
                 self.listener
                     .handshakes
-                    .push(Step { key, received: Some(completion) }, connection.claims_node);
+                    .push(HandshakeStep { key, received: Some(completion) }, connection.claims_node);
             }
             NetOp::Recv => self.received(io, key, completion, events),
             NetOp::Send => self.sent(io, key, completion, events),
@@ -308,13 +329,13 @@ impl Transport for NetTransport {
         self.connections.remove_if_gone(key);
     }
 
-    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
+    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         self.peers.take_deferred(events);
         let now = io.clock().now;
         if self.connections.tls.is_some() {
-            self.clients.enforce(&mut Context { io, connections: &mut self.connections, events });
+            self.clients.enforce(&mut NetContext { io, connections: &mut self.connections, events });
             if self.listener.handshakes.deadline().is_some() {
-                self.shake_hands(io, events);
+                self.run_handshakes(io, events);
             }
         }
         if !self.ticker.is_due(now) {
@@ -322,7 +343,7 @@ impl Transport for NetTransport {
         }
         let paused = self.ticker.tick(now);
         self.check_timeouts(io, paused, events);
-        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
         self.clients.resume_waiting(cx);
         cx.connections.tick();
         cx.connections.audit.tick(now);
@@ -364,13 +385,15 @@ impl Transport for NetTransport {
     fn flush(&mut self, io: &mut dyn Io) {
         self.clients.tally.end_turn(io);
         self.connections.flush(io, |key, role| match role {
-            Role::Peer => {
+            ConnectionRole::Peer => {
                 let pieces = self.peers.take_outgoing(key);
                 self.peer_sent_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
                 pieces
             }
-            Role::Client => self.clients.take_outgoing(key),
-            Role::Unidentified | Role::Lingering { .. } | Role::Closed => Pieces::new(),
+            ConnectionRole::Client => self.clients.take_outgoing(key),
+            ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {
+                Pieces::new()
+            }
         });
     }
 }

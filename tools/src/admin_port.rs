@@ -88,10 +88,10 @@ impl AdminPort {
             "/readyz" => probes::page(&ready),
             "/metrics" => {
                 let is_ready = ready.iter().all(|(_, check)| check.is_ok());
-                metrics::page(&self.config, metrics::Node { reports, is_live: live.is_ok(), is_ready })
+                metrics::page(&self.config, metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready })
             }
             "/metrics/logs" => match engine.map(|engine| engine.status().wait_timeout(STATUS_TIMEOUT)) {
-                Some(Ok(status)) => metrics::page(&self.config, metrics::Logs::of(&status)),
+                Some(Ok(status)) => metrics::page(&self.config, metrics::LogMetrics::of(&status)),
                 Some(Err(error)) => Response::text(503, format!("the node gives no status: {error}\n")),
                 None => Response::text(503, "the node is being opened\n"),
             },

@@ -79,7 +79,7 @@ pub(crate) enum Command {
     /// Watch rates, latencies, lag and disks by node and shard, and the busiest logs
     #[command(after_help = top::EXAMPLES)]
     Top(top::Args),
-    /// Collect the facts for a report of a fault
+    /// Collect diagnostics for a bug report
     #[command(subcommand, after_help = debug::EXAMPLES)]
     Debug(debug::Command),
     /// Let nodes join and leave the cluster; list and change the members of a partition

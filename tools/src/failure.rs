@@ -82,7 +82,7 @@ impl From<tidelog::config::ConfigError> for Failure {
 }
 
 /// Turns a broken stdout pipe into success, for commands whose reader may leave early (`| head`).
-pub(crate) fn unless_left(ended: Result<Exit, Failure>) -> Result<Exit, Failure> {
+pub(crate) fn allow_closed_stdout(ended: Result<Exit, Failure>) -> Result<Exit, Failure> {
     match ended {
         Err(failure) if failure.message.is_none() => Ok(Exit::Done),
         ended => ended,

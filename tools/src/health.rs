@@ -4,7 +4,7 @@
 //! that are not served, and settings that differ. It leaves out effects whose cause it names.
 
 use crate::output::count;
-use crate::roll_call::Line;
+use crate::roll_call::NodeLine;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::{NodeStatus, PartitionStatus, ReplicaRole, Symptom, SymptomKind};
@@ -106,8 +106,8 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn of(lines: &[Line]) -> Health {
-        let view = View::of(lines);
+    pub(crate) fn of(lines: &[NodeLine]) -> Health {
+        let view = ClusterView::of(lines);
         let (lines, strangers): (Vec<_>, Vec<_>) = lines.iter().partition(|line| view.may_be_member(line));
         let (served, unserved): (Vec<_>, Vec<_>) =
             view.partitions.values().partition(|it| it.is_served(None));
@@ -185,12 +185,13 @@ impl Health {
 }
 
 /// Says why a node must not be stopped now. It may be if every partition in which it votes is served without it.
-pub(crate) fn obstacle_to_stop(lines: &[Line], node: NodeId) -> Option<String> {
-    let view = View::of(lines);
+pub(crate) fn obstacle_to_stop(lines: &[NodeLine], node: NodeId) -> Option<String> {
+    let view = ClusterView::of(lines);
     if view.up.is_empty() || !lines.iter().any(|line| line.status.node == node) {
         return Some("no node that answers knows it".into());
     }
-    let needs = |it: &&Partition<'_>| it.voters().any(|voter| voter == node) && !it.is_served(Some(node));
+    let needs =
+        |it: &&PartitionHealth<'_>| it.voters().any(|voter| voter == node) && !it.is_served(Some(node));
     let needing = Vec::from_iter(view.partitions.values().filter(needs));
     // A silent node may have the only replica of a partition.
     let is_known = view.up.get(&node).is_some_and(|status| status.has_all_shards());
@@ -203,7 +204,7 @@ pub(crate) fn obstacle_to_stop(lines: &[Line], node: NodeId) -> Option<String> {
 }
 
 /// Describes `all` partitions, of which some are known. Also returns their voters that do not work.
-fn describe(all: usize, known: &[&Partition<'_>], state: &str) -> (BTreeSet<NodeId>, String) {
+fn describe(all: usize, known: &[&PartitionHealth<'_>], state: &str) -> (BTreeSet<NodeId>, String) {
     let missing: BTreeSet<NodeId> =
         known.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect();
     let mut names = Vec::from_iter(known.iter().take(NAMED_MAX).map(|it| match &*it.status.log {
@@ -223,7 +224,7 @@ fn nodes_text(nodes: &BTreeSet<NodeId>) -> String {
 }
 
 /// A partition, as its newest replica describes it.
-struct Partition<'a> {
+struct PartitionHealth<'a> {
     status: &'a PartitionStatus,
     /// The voters that answer and can write. If there is a leader, they are also in sync with it.
     working: Vec<NodeId>,
@@ -231,7 +232,7 @@ struct Partition<'a> {
     stateless: Vec<NodeId>,
 }
 
-impl Partition<'_> {
+impl PartitionHealth<'_> {
     fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.status.voters.iter().chain(&self.status.outgoing).copied()
     }
@@ -260,16 +261,16 @@ impl Partition<'_> {
 }
 
 /// The answers of the nodes, by node and by partition.
-struct View<'a> {
+struct ClusterView<'a> {
     up: BTreeMap<NodeId, &'a NodeStatus>,
-    partitions: BTreeMap<PartitionId, Partition<'a>>,
+    partitions: BTreeMap<PartitionId, PartitionHealth<'a>>,
 }
 
-impl<'a> View<'a> {
-    fn of(lines: &'a [Line]) -> View<'a> {
+impl<'a> ClusterView<'a> {
+    fn of(lines: &'a [NodeLine]) -> ClusterView<'a> {
         let up =
             lines.iter().filter(|line| line.reachable).map(|line| (line.status.node, &line.status)).collect();
-        let mut view = View { up, partitions: BTreeMap::new() };
+        let mut view = ClusterView { up, partitions: BTreeMap::new() };
         let rank =
             |status: &PartitionStatus| (status.role == ReplicaRole::Leader, status.generation, status.last);
         let unfit = BTreeSet::from_iter(
@@ -297,7 +298,7 @@ impl<'a> View<'a> {
                 let working = status.voters.iter().chain(&status.outgoing).copied().filter(works).collect();
                 let lacks = |node: &NodeId| lacking.contains(&(*node, status.partition));
                 let stateless = status.voters.iter().copied().filter(lacks).collect();
-                view.partitions.insert(status.partition, Partition { status, working, stateless });
+                view.partitions.insert(status.partition, PartitionHealth { status, working, stateless });
             }
         }
         view
@@ -308,7 +309,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether a line is not certainly that of a removed node or a wrong address. A silent member has a line with its id.
-    fn may_be_member(&self, line: &Line) -> bool {
+    fn may_be_member(&self, line: &NodeLine) -> bool {
         let core = self.partitions.get(&PartitionId::CORE).filter(|core| core.is_served(None));
         let node = line.status.node;
         line.reachable
@@ -348,7 +349,7 @@ impl<'a> View<'a> {
 
     /// Finds the partitions that have too few copies of their state, because voters lack it.
     fn missing_states(&self) -> Option<Finding> {
-        let is_short = |it: &&Partition<'_>| {
+        let is_short = |it: &&PartitionHealth<'_>| {
             !it.stateless.is_empty() && it.copies().count() < it.status.replicas as usize
         };
         let short = Vec::from_iter(self.partitions.values().filter(is_short));
@@ -361,7 +362,7 @@ impl<'a> View<'a> {
     }
 
     /// The reason why a node does not serve.
-    fn trouble_of(&self, Line { status, error, .. }: &Line) -> Option<Finding> {
+    fn trouble_of(&self, NodeLine { status, error, .. }: &NodeLine) -> Option<Finding> {
         let NodeStatus { node, address, .. } = status;
         let named = Some(*node).filter(|node| node.get() > 0);
         let (kind, text) = match error {
@@ -458,7 +459,7 @@ pub(crate) mod tests {
     use tidelog_types::{Generation, filled};
 
     /// Four nodes. The nodes 1 to 3 have the core and one partition, and node 1 leads both.
-    pub(crate) fn cluster() -> Vec<Line> {
+    pub(crate) fn cluster() -> Vec<NodeLine> {
         let node = |id: u64| {
             let followers = [2, 3].map(|id| filled!(FollowerStatus { node: NodeId(id), in_sync: true }));
             let replica = |(partition, log, replicas): (PartitionId, &str, u32)| {
@@ -484,24 +485,24 @@ pub(crate) mod tests {
                 reports,
                 scrub
             });
-            Line { reachable: true, status, ..Line::default() }
+            NodeLine { reachable: true, status, ..NodeLine::default() }
         };
         (1..=4).map(node).collect()
     }
 
-    fn stop(line: &mut Line) {
-        *line = Line {
+    fn stop(line: &mut NodeLine) {
+        *line = NodeLine {
             status: filled!(NodeStatus { node: line.status.node }),
             error: Some("refused".into()),
-            ..Line::default()
+            ..NodeLine::default()
         };
     }
 
-    fn suffer(line: &mut Line, kind: SymptomKind, peer: Option<u64>) {
+    fn suffer(line: &mut NodeLine, kind: SymptomKind, peer: Option<u64>) {
         line.status.symptoms.push(filled!(Symptom { kind, peer: peer.map(NodeId) }));
     }
 
-    fn found(lines: &[Line]) -> Vec<String> {
+    fn found(lines: &[NodeLine]) -> Vec<String> {
         Health::of(lines).findings.iter().map(|it| format!("{} {}", it.kind, nodes_text(&it.nodes))).collect()
     }
 
@@ -577,7 +578,7 @@ pub(crate) mod tests {
     #[test]
     fn a_node_may_stop_only_if_the_others_are_a_majority_in_sync() {
         let may =
-            |lines: &[Line]| [1, 2, 3, 4, 9].map(|node| obstacle_to_stop(lines, NodeId(node)).is_none());
+            |lines: &[NodeLine]| [1, 2, 3, 4, 9].map(|node| obstacle_to_stop(lines, NodeId(node)).is_none());
         assert_eq!(may(&cluster()), [true, true, true, true, false]);
         let [mut behind, mut damaged, mut joint] = [(); 3].map(|()| cluster());
         behind[0].status.partitions[0].followers[1].in_sync = false;

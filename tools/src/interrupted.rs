@@ -124,8 +124,8 @@ pub(crate) fn undo(action: impl FnOnce() + Send + 'static) -> Result<Undo, Failu
 }
 
 /// On an interruption, removes the files in `dir` that are named after this process, and exits with code 1.
-pub(crate) fn leave_nothing_in(dir: PathBuf) -> Result<(), Failure> {
-    leave_nothing_while(dir).map(std::mem::forget)
+pub(crate) fn clean_up_on_interrupt(dir: PathBuf) -> Result<(), Failure> {
+    clean_up_guard(dir).map(std::mem::forget)
 }
 
 /// Checks that a result can be written to `path`. On an interruption, removes the draft of that file.
@@ -133,7 +133,7 @@ pub(crate) fn leave_nothing_in(dir: PathBuf) -> Result<(), Failure> {
 /// Every result of this kind begins with `head`. Any other file with content is not replaced.
 pub(crate) fn prepare_to_write(path: &Path, head: &str) -> Result<(), Failure> {
     check_replaceable(path, head)?;
-    leave_nothing_in(path.with_file_name("."))?;
+    clean_up_on_interrupt(path.with_file_name("."))?;
     Ok(tidelog_bench::results::check_writable(path)?)
 }
 
@@ -149,8 +149,8 @@ fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As [`leave_nothing_in`], while the guard lives.
-pub(crate) fn leave_nothing_while(dir: PathBuf) -> Result<Undo, Failure> {
+/// As [`clean_up_on_interrupt`], while the guard lives.
+pub(crate) fn clean_up_guard(dir: PathBuf) -> Result<Undo, Failure> {
     undo(move || LITTERED.lock().unwrap_or_else(PoisonError::into_inner).push(dir))
 }
 

@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The number of lines that are kept for a debug bundle.
 const RECENT_MAX: usize = 1000;
 
-static QUEUE: OnceLock<Queue> = OnceLock::new();
+static QUEUE: OnceLock<LineQueue> = OnceLock::new();
 /// The last lines. Only the thread that writes to stderr adds to them.
 static RECENT: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
 /// Whether each line is a JSON object.
@@ -61,7 +61,7 @@ impl Logging {
         let terminal = std::io::IsTerminal::is_terminal(&stderr);
         // Duplicate the descriptor, because the lock of std's stderr must stay free for a panic while a write is stuck.
         let stderr = stderr.as_fd().try_clone_to_owned().map(File::from).ok();
-        let (queue, drain) = Queue::new(LINES_MAX);
+        let (queue, drain) = LineQueue::new(LINES_MAX);
         let thread = std::thread::Builder::new().name("log".to_owned());
         if let Some(stderr) = stderr
             && thread.spawn(move || drain.run(stderr)).is_ok()
@@ -70,7 +70,7 @@ impl Logging {
         }
         // A line that cannot be written is counted here, not complained about on the stderr that just failed.
         let lines = tracing_subscriber::fmt::layer()
-            .with_writer(|| Line)
+            .with_writer(|| EventWriter)
             .with_ansi(terminal)
             .log_internal_errors(false);
         let subscriber = tracing_subscriber::registry().with(filter);
@@ -133,9 +133,9 @@ pub(crate) fn flush() {
 }
 
 /// The writer that `tracing` uses for one event.
-struct Line;
+struct EventWriter;
 
-impl Write for Line {
+impl Write for EventWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         if let Some(queue) = QUEUE.get() {
             queue.put(line.to_vec());
@@ -149,17 +149,17 @@ impl Write for Line {
 }
 
 /// The sending side of the queue of lines. Adding a line never blocks.
-struct Queue {
+struct LineQueue {
     sender: Sender<Message>,
     /// Lines that found no room and were not reported yet.
     lost: Arc<AtomicU64>,
 }
 
-impl Queue {
-    fn new(lines_max: usize) -> (Queue, Drain) {
+impl LineQueue {
+    fn new(lines_max: usize) -> (LineQueue, Drain) {
         let (sender, receiver) = bounded(lines_max);
         let lost = Arc::<AtomicU64>::default();
-        (Queue { sender, lost: lost.clone() }, Drain { receiver, lost })
+        (LineQueue { sender, lost: lost.clone() }, Drain { receiver, lost })
     }
 
     fn put(&self, mut line: Vec<u8>) {
@@ -238,7 +238,7 @@ mod tests {
 
     /// Returns the output on stderr after these lines were put into a queue of `room` lines, and then drained.
     fn drained(lines: &[&str], room: usize, refusals: usize) -> String {
-        let (queue, drain) = Queue::new(room);
+        let (queue, drain) = LineQueue::new(room);
         lines.iter().for_each(|line| queue.put(line.as_bytes().to_vec()));
         drop(queue);
         let seen = Arc::<Mutex<String>>::default();
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_flush_ends_though_nobody_drains() {
-        let (queue, _drain) = Queue::new(1);
+        let (queue, _drain) = LineQueue::new(1);
         queue.put(b"stuck\n".to_vec());
         queue.flush();
         assert_eq!(queue.sender.len(), 1);

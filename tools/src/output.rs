@@ -123,7 +123,7 @@ impl Failures {
 }
 
 /// Ignores a broken pipe, because a reader that has left (`| head`) is no failure.
-pub(crate) fn unless_gone(written: std::io::Result<()>) -> std::io::Result<()> {
+pub(crate) fn ignore_broken_pipe(written: std::io::Result<()>) -> std::io::Result<()> {
     written.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 

@@ -25,20 +25,20 @@ const WRITES: usize = 200;
 pub(crate) struct Preflight {
     machine: Machine,
     storage: Storage,
-    io: Chosen,
+    io: AutoSettings,
     io_uring: Ring,
     file_system: FileSystem,
     locked_memory: Bound,
     descriptors: Bound,
     space: Option<DiskSpace>,
-    sync: Sync,
+    sync: SyncTiming,
     #[serde(flatten)]
     pub(crate) advice: Advice,
 }
 
 /// The values that the node's `auto` settings take on this host.
 #[derive(Clone, Debug, Serialize)]
-struct Chosen {
+struct AutoSettings {
     backend: String,
     sync: String,
     sync_reason: &'static str,
@@ -70,7 +70,7 @@ struct Bound {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Sync {
+struct SyncTiming {
     bytes: usize,
     dsync: Percentiles,
     fdatasync: Percentiles,
@@ -105,7 +105,7 @@ impl Preflight {
         Ok(Preflight {
             machine,
             storage,
-            io: Chosen::from(&plan),
+            io: AutoSettings::from(&plan),
             advice,
             io_uring: Ring::from(&found.io_uring),
             file_system: FileSystem {
@@ -117,7 +117,7 @@ impl Preflight {
             locked_memory: found.locked_bytes.into(),
             descriptors: found.descriptors.into(),
             space,
-            sync: Sync {
+            sync: SyncTiming {
                 bytes: WRITE_BYTES,
                 dsync: sync.dsync.into(),
                 fdatasync: sync.fdatasync.into(),
@@ -184,7 +184,7 @@ impl Preflight {
         let bytes = size_text(self.sync.bytes as u64);
         lines.push(row("durable write", format!("{bytes}, RWF_DSYNC: {}", took(&self.sync.dsync))));
         lines.push(row("", format!("{bytes}, write + fdatasync: {}", took(&self.sync.fdatasync))));
-        let Chosen { backend, sync, sync_reason, polled } = &self.io;
+        let AutoSettings { backend, sync, sync_reason, polled } = &self.io;
         let polled = if *polled { ", polled" } else { "" };
         lines.push(row("the node uses", format!("{backend}{polled}, and {sync}: {sync_reason}")));
         lines.extend(self.advice.warnings.iter().map(|warning| row("warning", warning)));
@@ -214,9 +214,9 @@ fn facts(device: &Device) -> String {
     format!("{}: {}", device.name, facts.into_iter().flatten().collect::<Vec<_>>().join(", "))
 }
 
-impl From<&IoPlan> for Chosen {
-    fn from(plan: &IoPlan) -> Chosen {
-        Chosen {
+impl From<&IoPlan> for AutoSettings {
+    fn from(plan: &IoPlan) -> AutoSettings {
+        AutoSettings {
             backend: plan.back_end.to_string(),
             sync: plan.options.sync.to_string(),
             sync_reason: plan.sync_reason,
@@ -308,7 +308,7 @@ mod tests {
                     ..Device::default()
                 }),
             },
-            io: Chosen {
+            io: AutoSettings {
                 backend: "blocking".into(),
                 sync: "dsync".into(),
                 sync_reason: "why",
@@ -325,7 +325,12 @@ mod tests {
             locked_memory: Limit { now: 8 << 20, most: u64::MAX }.into(),
             descriptors: Limit { now: 1024, most: 1024 }.into(),
             space: None,
-            sync: Sync { bytes: 4096, dsync: latency(200), fdatasync: latency(100), faster: "fdatasync" },
+            sync: SyncTiming {
+                bytes: 4096,
+                dsync: latency(200),
+                fdatasync: latency(100),
+                faster: "fdatasync",
+            },
         };
         let text = preflight.lines().join("\n");
         for part in [

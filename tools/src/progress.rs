@@ -62,15 +62,15 @@ impl Progress for Bar {
 }
 
 /// Shows bytes that are copied. The bar counts MiB. Without a terminal, each tenth of a stage gets a line.
-pub(crate) struct Copying(Bar);
+pub(crate) struct CopyProgress(Bar);
 
-impl Copying {
-    pub(crate) fn new() -> Copying {
-        Copying(Bar::new())
+impl CopyProgress {
+    pub(crate) fn new() -> CopyProgress {
+        CopyProgress(Bar::new())
     }
 }
 
-impl tidelog_backup::Progress for Copying {
+impl tidelog_backup::Progress for CopyProgress {
     fn stage(&self, title: &str, bytes: u64) {
         self.0.stage(title, bytes >> 20);
         self.0.steps.set((0, bytes));
@@ -97,11 +97,11 @@ impl Drop for Bar {
     }
 }
 
-/// Least time between two plain lines of a [`Wait`].
+/// Least time between two plain lines of a [`WaitIndicator`].
 const TOLD_EVERY: Duration = Duration::from_secs(1);
 
 /// Shows what a command waits for while the cluster does the work. Drop it before the result is printed.
-pub(crate) struct Wait {
+pub(crate) struct WaitIndicator {
     bar: Bar,
     /// The most work that was left at any time.
     total: u64,
@@ -109,9 +109,9 @@ pub(crate) struct Wait {
     told: (String, clock::Moment),
 }
 
-impl Wait {
-    pub(crate) fn new() -> Wait {
-        Wait { bar: Bar::new(), total: 1, told: (String::new(), clock::now()) }
+impl WaitIndicator {
+    pub(crate) fn new() -> WaitIndicator {
+        WaitIndicator { bar: Bar::new(), total: 1, told: (String::new(), clock::now()) }
     }
 
     /// Shows the obstacle. `left` counts the remaining work, if that is known.

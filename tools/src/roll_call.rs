@@ -24,13 +24,13 @@ const LOOK: Duration = Duration::from_millis(20);
 /// The outcome of asking one address.
 struct Probe {
     address: Address,
-    line: Line,
+    line: NodeLine,
     is_denied: bool,
 }
 
 /// The answer of one node, or the reason why there is none.
 #[derive(Default, Serialize)]
-pub(crate) struct Line {
+pub(crate) struct NodeLine {
     pub(crate) reachable: bool,
     #[serde(flatten)]
     pub(crate) status: NodeStatus,
@@ -44,7 +44,7 @@ pub(crate) struct Line {
     pub(crate) error: Option<String>,
 }
 
-impl Line {
+impl NodeLine {
     /// The replicas of the node, if it answered.
     pub(crate) fn partitions(&self) -> &[PartitionStatus] {
         &self.status.partitions
@@ -53,7 +53,8 @@ impl Line {
 
 /// Asks one node. `timeout` applies to the first piece of its status.
 async fn probe(client: &Client, address: Address, timeout: Duration) -> Probe {
-    let mut line = Line { status: filled!(NodeStatus { address: address.to_string() }), ..Line::default() };
+    let mut line =
+        NodeLine { status: filled!(NodeStatus { address: address.to_string() }), ..NodeLine::default() };
     let (target, sent, sent_wall) = (Target::Address(address.clone()), clock::now(), clock::wall());
     let error = match client.request(ClientRequest::status(target.clone()).within(timeout)).await {
         Ok(Reply::Status(status)) => {
@@ -81,11 +82,11 @@ pub(crate) fn nodes_of(client: &Client, given: &[Address]) -> Result<Vec<NodeSta
 }
 
 /// Returns the lines of the given nodes in that order, followed by those of the nodes that the cluster names.
-pub(crate) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
+pub(crate) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<NodeLine>, Failure> {
     ask_within(client, given, QUICK)
 }
 
-fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<Line>, Failure> {
+fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<NodeLine>, Failure> {
     let (mut addresses, mut running, mut asked) = (Vec::new(), Vec::new(), Vec::new());
     let mut wanted = given.to_vec();
     loop {
@@ -113,7 +114,7 @@ fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<V
         return Err(Failure::failed(denial));
     }
     // A node may have been given under another address than the one that the cluster names.
-    let mut lines: Vec<Line> = Vec::new();
+    let mut lines: Vec<NodeLine> = Vec::new();
     let met: Vec<NodeId> = asked.iter().filter(|a| a.line.reachable).map(|a| a.line.status.node).collect();
     for node in asked {
         let id = node.line.status.node;
@@ -133,10 +134,14 @@ fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<V
 }
 
 /// Like [`ask_all`], without the nodes that have left the cluster. The other nodes' configurations name initial members for ever.
-pub(crate) fn members(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<Line>, Failure> {
+pub(crate) fn members(
+    client: &Client,
+    given: &[Address],
+    timeout: Duration,
+) -> Result<Vec<NodeLine>, Failure> {
     let mut lines = ask_within(client, given, timeout)?;
     let Some(members) = of_core(&lines) else { return Ok(lines) };
-    let is_given = |line: &Line| given.iter().any(|address| address.to_string() == line.status.address);
+    let is_given = |line: &NodeLine| given.iter().any(|address| address.to_string() == line.status.address);
     lines.retain(|line| {
         line.reachable
             || line.status.node == NodeId(0)
@@ -148,11 +153,11 @@ pub(crate) fn members(client: &Client, given: &[Address], timeout: Duration) -> 
 
 /// Like [`ask_all`], for a command that needs every member. A node that has left does not count, even if it still runs
 /// or its address was given.
-pub(crate) fn required(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
+pub(crate) fn required(client: &Client, given: &[Address]) -> Result<Vec<NodeLine>, Failure> {
     ask_all(client, given).map(without_former_members)
 }
 
-fn without_former_members(mut lines: Vec<Line>) -> Vec<Line> {
+fn without_former_members(mut lines: Vec<NodeLine>) -> Vec<NodeLine> {
     let Some(members) = of_core(&lines) else { return lines };
     let has_answered = |node: &NodeId| lines.iter().any(|line| line.reachable && line.status.node == *node);
     let is_complete = members.iter().all(has_answered);
@@ -165,14 +170,14 @@ fn without_former_members(mut lines: Vec<Line>) -> Vec<Line> {
 }
 
 /// The members of the consistent core, which are all nodes, according to its newest replica that has answered.
-pub(crate) fn of_core(lines: &[Line]) -> Option<BTreeSet<NodeId>> {
-    let cores = lines.iter().flat_map(Line::partitions).filter(|p| p.partition == PartitionId::CORE);
+pub(crate) fn of_core(lines: &[NodeLine]) -> Option<BTreeSet<NodeId>> {
+    let cores = lines.iter().flat_map(NodeLine::partitions).filter(|p| p.partition == PartitionId::CORE);
     let core = cores.max_by_key(|core| (core.last_generation, core.last))?;
     Some([&core.voters, &core.outgoing, &core.learners].into_iter().flatten().copied().collect())
 }
 
 /// Fails if no node has answered.
-pub(crate) fn require_answer(lines: &[Line]) -> Result<(), Failure> {
+pub(crate) fn require_answer(lines: &[NodeLine]) -> Result<(), Failure> {
     if lines.iter().any(|line| line.reachable) {
         return Ok(());
     }
@@ -196,7 +201,7 @@ impl ClusterName {
         }
     }
 
-    pub(crate) fn of(lines: &[Line]) -> ClusterName {
+    pub(crate) fn of(lines: &[NodeLine]) -> ClusterName {
         let status = lines.iter().map(|line| &line.status).find(|status| !status.cluster.is_empty());
         status
             .map(|it| ClusterName { cluster_name: it.cluster_name.clone(), cluster: it.cluster.clone() })
@@ -219,17 +224,17 @@ mod tests {
     use super::*;
 
     /// Returns the line of a node that knows these members. A node that knows none has not answered.
-    fn line(node: u64, last: u64, members: &[u64]) -> Line {
+    fn line(node: u64, last: u64, members: &[u64]) -> NodeLine {
         let (voters, last) = (members.iter().copied().map(NodeId).collect(), tidelog_types::Index(last));
         let partitions = vec![filled!(PartitionStatus { partition: PartitionId::CORE, last, voters })];
         let status = filled!(NodeStatus { node: NodeId(node), cluster: "c".into(), partitions });
-        Line { reachable: !members.is_empty(), status, ..Line::default() }
+        NodeLine { reachable: !members.is_empty(), status, ..NodeLine::default() }
     }
 
     /// Regression: `cluster raise` waited for an initial member that had been removed.
     #[test]
     fn a_node_that_has_left_is_not_required() {
-        let required = |second: Line| {
+        let required = |second: NodeLine| {
             let lines = vec![
                 line(1, 9, &[1, 2]),
                 second,

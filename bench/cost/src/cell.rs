@@ -13,7 +13,7 @@ const MANY: u64 = 256;
 /// The load runs in rounds. Each writer appends one record, and the next round begins when all records are
 /// acknowledged. The records go to the partitions in turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Cell {
+pub(crate) struct CostCase {
     pub(crate) nodes: u64,
     pub(crate) partitions: u64,
     pub(crate) writers: u64,
@@ -22,33 +22,33 @@ pub(crate) struct Cell {
     pub(crate) connections: u32,
 }
 
-impl Cell {
+impl CostCase {
     /// The sizes of payloads.
     pub(crate) const SMALL: usize = 128;
     pub(crate) const LARGE: usize = 1024;
     /// The least size of a payload that no node copies.
     pub(crate) const IN_PLACE: usize = LARGE_PAYLOAD_BYTES;
 
-    pub(crate) fn all() -> Vec<Cell> {
+    pub(crate) fn all() -> Vec<CostCase> {
         let mut cells = Vec::new();
         for nodes in [1, 3] {
             for partitions in [1, 1000] {
                 for writers in [1, MANY] {
-                    for payload_bytes in [Cell::SMALL, Cell::LARGE] {
-                        cells.push(Cell { nodes, partitions, writers, payload_bytes, connections: 1 });
+                    for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
+                        cells.push(CostCase { nodes, partitions, writers, payload_bytes, connections: 1 });
                     }
                 }
             }
-            cells.push(Cell {
+            cells.push(CostCase {
                 nodes,
                 partitions: 1,
                 writers: 16,
-                payload_bytes: Cell::IN_PLACE,
+                payload_bytes: CostCase::IN_PLACE,
                 connections: 1,
             });
         }
-        for payload_bytes in [Cell::SMALL, Cell::LARGE] {
-            cells.push(Cell {
+        for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
+            cells.push(CostCase {
                 nodes: 3,
                 partitions: 1,
                 writers: MANY,
@@ -59,18 +59,18 @@ impl Cell {
         cells
     }
 
-    pub(crate) fn named(name: &str) -> Option<Cell> {
-        Cell::all().into_iter().find(|cell| cell.to_string() == name)
+    pub(crate) fn named(name: &str) -> Option<CostCase> {
+        CostCase::all().into_iter().find(|cell| cell.to_string() == name)
     }
 
     /// The sizes of the rounds before the count. They reach every partition and fill the log's cache.
     pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
         let own = match (self.writers, self.payload_bytes) {
             (1, _) => 120,
-            (_, Cell::SMALL) => 20,
+            (_, CostCase::SMALL) => 20,
             _ => 4,
         };
-        let first = if self.payload_bytes == Cell::IN_PLACE { self.writers } else { MANY };
+        let first = if self.payload_bytes == CostCase::IN_PLACE { self.writers } else { MANY };
         std::iter::repeat_n(first, 4).chain(std::iter::repeat_n(self.writers, own))
     }
 
@@ -109,7 +109,7 @@ pub(crate) fn options(config: &Config) -> Options {
     options
 }
 
-impl fmt::Display for Cell {
+impl fmt::Display for CostCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}-p{}-w{}-{}B", self.nodes, self.partitions, self.writers, self.payload_bytes)?;
         if self.connections > 1 { write!(f, "-c{}", self.connections) } else { Ok(()) }

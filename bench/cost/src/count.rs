@@ -1,7 +1,7 @@
 //! Runs a cell in a process of its own under valgrind or strace, and reads the counts from their output.
 
 use crate::Result;
-use crate::cell::Cell;
+use crate::cell::CostCase;
 use crate::meter::{COUNTED, UNCOUNTED};
 use crate::ring::MARK;
 use crate::simulated::STEADY_ROUNDS;
@@ -38,7 +38,7 @@ pub(crate) enum Tool {
 
 impl Tool {
     /// Counts a cell. The tool's own output stays in `dir`.
-    pub(crate) fn count(self, cell: Cell, dir: &Path) -> Result<Vec<Count>> {
+    pub(crate) fn count(self, cell: CostCase, dir: &Path) -> Result<Vec<Count>> {
         let of_all =
             |name, all: u64| Count { name, value: all as f64 / cell.records() as f64, repeats: true };
         match self {
@@ -108,7 +108,7 @@ impl Tool {
 }
 
 /// Runs this program under the tool, without the caller's environment. Returns its standard output.
-fn run(tool: &mut Command, mode: &str, cell: Cell, dir: &Path) -> Result<String> {
+fn run(tool: &mut Command, mode: &str, cell: CostCase, dir: &Path) -> Result<String> {
     tool.arg(std::env::current_exe()?).args([mode, &cell.to_string()]).current_dir(dir);
     tool.env_clear()
         .env("GLIBC_TUNABLES", GLIBC_TUNABLES)

@@ -36,7 +36,7 @@ pub(crate) struct Figures(BTreeMap<Key, Figure>);
 
 /// The result of a comparison, one line for each figure that needs attention.
 #[derive(Debug, Default)]
-pub(crate) struct Verdict {
+pub(crate) struct CostVerdict {
     pub(crate) failures: Vec<String>,
     pub(crate) gains: Vec<String>,
 }
@@ -66,8 +66,8 @@ impl Figures {
         Figures(counts.iter().map(figure).collect())
     }
 
-    pub(crate) fn judge(&self, counts: &Counts) -> Verdict {
-        let mut verdict = Verdict::default();
+    pub(crate) fn judge(&self, counts: &Counts) -> CostVerdict {
+        let mut verdict = CostVerdict::default();
         for (name, cell) in counts.keys().filter(|key| !self.0.contains_key(key)) {
             verdict.failures.push(format!("{name} of {cell}: there is no committed figure"));
         }

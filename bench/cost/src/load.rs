@@ -1,6 +1,6 @@
 //! The writers: futures beside a single node, or a client of a cluster.
 
-use crate::cell::Cell;
+use crate::cell::CostCase;
 use crate::meter::product;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ struct Records {
 }
 
 impl Records {
-    fn new(cell: Cell) -> Records {
+    fn new(cell: CostCase) -> Records {
         let buffer: &'static AlignedBuf =
             Box::leak(BufferPool::new(0).take_zeroed(cell.payload_bytes).into());
         Records {
@@ -55,7 +55,7 @@ impl Records {
 }
 
 /// A single node and its writers, on one thread. The calls of the writers into the handle are counted.
-pub(crate) struct Embedded<I> {
+pub(crate) struct EmbeddedLoad<I> {
     node: Node,
     io: I,
     partitions: Vec<Partition>,
@@ -63,9 +63,9 @@ pub(crate) struct Embedded<I> {
     pending: VecDeque<Pending<Appended>>,
 }
 
-impl<I: Io> Embedded<I> {
+impl<I: Io> EmbeddedLoad<I> {
     /// Opens the node, and waits until it leads.
-    pub(crate) fn open(cell: Cell, mut io: I, options: Options) -> Embedded<I> {
+    pub(crate) fn open(cell: CostCase, mut io: I, options: Options) -> EmbeddedLoad<I> {
         let (handing, commands) = commands(options.limits.inbox, io.waker());
         let mut node = Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines())
             .expect("the node opens in an empty directory");
@@ -76,7 +76,7 @@ impl<I: Io> Embedded<I> {
             wait = Wait::Until(turn(&mut node, &mut io, wait));
         }
         let partitions = (0..cell.partitions).map(|id| handles.partition_by_id(PartitionId(id))).collect();
-        Embedded { node, io, partitions, records: Records::new(cell), pending: VecDeque::new() }
+        EmbeddedLoad { node, io, partitions, records: Records::new(cell), pending: VecDeque::new() }
     }
 
     /// Appends so many records and waits for them. An executor polls a future when it begins and when it is
@@ -107,16 +107,16 @@ impl<I: Io> Embedded<I> {
 }
 
 /// A client whose writers take its connections in turn. Its work is not counted.
-pub(crate) struct Remote {
+pub(crate) struct RemoteLoad {
     client: BareClient,
     records: Records,
     connections: u32,
 }
 
-impl Remote {
-    pub(crate) fn new(cell: Cell, io: Box<dyn Io>, addresses: Vec<SocketAddr>) -> Remote {
+impl RemoteLoad {
+    pub(crate) fn new(cell: CostCase, io: Box<dyn Io>, addresses: Vec<SocketAddr>) -> RemoteLoad {
         let options = ClientOptions::new(addresses).timeout(PATIENCE).connections_per_node(cell.connections);
-        Remote {
+        RemoteLoad {
             client: BareClient::new(io, options),
             records: Records::new(cell),
             connections: cell.connections,

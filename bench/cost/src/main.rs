@@ -12,10 +12,10 @@ mod meter;
 mod ring;
 mod simulated;
 
-use cell::Cell;
+use cell::CostCase;
 use count::{Count, Tool};
 use figures::{Counts, Figures, rounded};
-use simulated::Run;
+use simulated::RunLength;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 
 #[global_allocator]
-static ALLOCATOR: tidelog_io::conformance::Counting = tidelog_io::conformance::Counting;
+static ALLOCATOR: tidelog_io::conformance::CountingAllocator = tidelog_io::conformance::CountingAllocator;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -33,14 +33,14 @@ const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let passed = match (&arguments[..], arguments.last().and_then(|name| Cell::named(name))) {
+    let passed = match (&arguments[..], arguments.last().and_then(|name| CostCase::named(name))) {
         _ if cfg!(debug_assertions) => {
             Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
         }
         ([], _) => check(false),
         (["--write"], _) => check(true),
         ([mode @ ("simulated" | "steady"), _], Some(cell)) => {
-            simulated::run(cell, if *mode == "steady" { Run::Steady } else { Run::Short });
+            simulated::run(cell, if *mode == "steady" { RunLength::Steady } else { RunLength::Short });
             Ok(true)
         }
         (["ring", name], Some(cell)) => {
@@ -104,18 +104,18 @@ fn check(write: bool) -> Result<bool> {
 }
 
 /// Runs the cells on all cores, the largest first.
-fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
+fn count_all(dir: &Path) -> Result<Vec<(CostCase, Count)>> {
     let mut jobs = Vec::new();
-    for cell in Cell::all() {
+    for cell in CostCase::all() {
         jobs.extend([(cell, Tool::Dhat), (cell, Tool::Callgrind)]);
-        if cell.payload_bytes == Cell::LARGE && cell.connections == 1 {
+        if cell.payload_bytes == CostCase::LARGE && cell.connections == 1 {
             jobs.push((cell, Tool::Strace));
             jobs.extend((cell.writers > 1).then_some((cell, Tool::Allocator)));
         }
     }
     let jobs = Mutex::new(jobs);
     let next = || jobs.lock().expect("no worker panics with the lock").pop();
-    let work = || -> Result<Vec<(Cell, Count)>> {
+    let work = || -> Result<Vec<(CostCase, Count)>> {
         let mut all = Vec::new();
         while let Some((cell, tool)) = next() {
             let counts = tool.count(cell, dir).map_err(|error| format!("{cell} under {tool:?}: {error}"))?;
@@ -136,25 +136,29 @@ fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
 
 /// The copies of each payload byte: the rise of the copied bytes from a small payload to a larger one.
 /// A difference of two counts varies more than they do, so it is only reported.
-fn payload_copies(all: &[(Cell, Count)]) -> Vec<(Cell, Count)> {
+fn payload_copies(all: &[(CostCase, Count)]) -> Vec<(CostCase, Count)> {
     let copied = |cell| all.iter().find(|(of, count)| *of == cell && count.name == "copied-bytes");
-    let of_cell = |large: Cell| {
+    let of_cell = |large: CostCase| {
         // A cell without a small twin is charged with all of its copies, also those of headers and of values in memory.
-        let small = copied(Cell { payload_bytes: Cell::SMALL, ..large })
-            .map_or((0.0, 0), |(_, count)| (count.value, Cell::SMALL));
+        let small = copied(CostCase { payload_bytes: CostCase::SMALL, ..large })
+            .map_or((0.0, 0), |(_, count)| (count.value, CostCase::SMALL));
         let value = (copied(large)?.1.value - small.0) / (large.payload_bytes - small.1) as f64;
         Some((large, Count { name: "payload-copies", value, repeats: false }))
     };
-    Cell::all().into_iter().filter(|cell| cell.payload_bytes > Cell::SMALL).filter_map(of_cell).collect()
+    CostCase::all()
+        .into_iter()
+        .filter(|cell| cell.payload_bytes > CostCase::SMALL)
+        .filter_map(of_cell)
+        .collect()
 }
 
 /// Prints a row for each cell and a column for each count.
-fn print_table(all: &[(Cell, Count)]) {
+fn print_table(all: &[(CostCase, Count)]) {
     let mut names: Vec<&str> = all.iter().map(|(_, count)| count.name).collect();
     names.sort_unstable();
     names.dedup();
     println!("{:<22}  {}", "for one record", names.join("  "));
-    for cell in Cell::all() {
+    for cell in CostCase::all() {
         print!("{:<22}", cell.to_string());
         for name in &names {
             let text = match all.iter().find(|(of, count)| *of == cell && count.name == *name) {

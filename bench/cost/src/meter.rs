@@ -70,9 +70,9 @@ fn uncounted(work: &mut dyn FnMut()) {
 }
 
 /// A back-end whose work is not counted. After [`start`], it must be called inside [`product`] only.
-pub(crate) struct Uncounted<I>(pub(crate) I);
+pub(crate) struct UncountedIo<I>(pub(crate) I);
 
-impl<I: Io> Io for Uncounted<I> {
+impl<I: Io> Io for UncountedIo<I> {
     fn submit(&mut self, tag: IoTag, op: Op) {
         through(uncounted, || {
             if let Op::Write { data, .. } | Op::WriteDurable { data, .. } = &op {

@@ -1,7 +1,7 @@
 //! A cell on the real ring, disk and loopback interface. This is the process that strace watches.
 
-use crate::cell::{Cell, options};
-use crate::load::{Embedded, Remote};
+use crate::cell::{CostCase, options};
+use crate::load::{EmbeddedLoad, RemoteLoad};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use tidelog_io::{BlockingIo, IoOptions, UringIo, Wait};
@@ -10,7 +10,7 @@ use tidelog_io::{BlockingIo, IoOptions, UringIo, Wait};
 pub(crate) const MARK: &str = "round";
 
 /// Runs the cell with its data in `dir`.
-pub(crate) fn run(cell: Cell, dir: &Path) {
+pub(crate) fn run(cell: CostCase, dir: &Path) {
     // Each process has a loopback address of its own, so the ports are free.
     let [_, a, b, c] = std::process::id().to_be_bytes();
     let addresses: Vec<SocketAddr> = (7101..)
@@ -20,13 +20,13 @@ pub(crate) fn run(cell: Cell, dir: &Path) {
     let config = |id| cell.config(id, &dir.join(format!("node-{id}")), &addresses);
     if cell.nodes == 1 {
         let io = UringIo::open(&IoOptions::default()).unwrap_or_else(|error| panic!("{error}"));
-        let mut node = Embedded::open(cell, io, options(&config(1)));
+        let mut node = EmbeddedLoad::open(cell, io, options(&config(1)));
         mark_rounds(cell, |records| node.round(records));
     } else {
         let open = |id| tidelog_net::open(config(id)).unwrap_or_else(|error| panic!("{error}"));
         let nodes: Vec<_> = (1..=cell.nodes).map(open).collect();
         let io = BlockingIo::open(&IoOptions::small()).unwrap_or_else(|error| panic!("{error}"));
-        let mut client = Remote::new(cell, Box::new(io), addresses.clone());
+        let mut client = RemoteLoad::new(cell, Box::new(io), addresses.clone());
         mark_rounds(cell, |records| {
             client.begin_round(records);
             let mut wait = Wait::No;
@@ -39,7 +39,7 @@ pub(crate) fn run(cell: Cell, dir: &Path) {
     }
 }
 
-fn mark_rounds(cell: Cell, mut round: impl FnMut(u64)) {
+fn mark_rounds(cell: CostCase, mut round: impl FnMut(u64)) {
     cell.warm_up().for_each(&mut round);
     println!("{MARK}");
     for _ in 0..cell.rounds() {

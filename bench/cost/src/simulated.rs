@@ -1,8 +1,8 @@
 //! A cell in the simulated world. This is the process that valgrind watches.
 
-use crate::cell::{Cell, options};
-use crate::load::{Embedded, Remote};
-use crate::meter::{self, Uncounted};
+use crate::cell::{CostCase, options};
+use crate::load::{EmbeddedLoad, RemoteLoad};
+use crate::meter::{self, UncountedIo};
 use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::EngineError;
@@ -22,7 +22,7 @@ pub(crate) const STEADY_ROUNDS: u64 = 512;
 
 /// The length of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Run {
+pub(crate) enum RunLength {
     /// A few rounds within one small segment, for valgrind.
     Short,
     /// Enough rounds for every queue to reach its size, with segments of the default size.
@@ -30,33 +30,33 @@ pub(crate) enum Run {
 }
 
 /// Runs the cell. Prints the allocations and the bytes to the disks, of all counted records together.
-pub(crate) fn run(cell: Cell, run: Run) {
+pub(crate) fn run(cell: CostCase, run: RunLength) {
     let world = World::with(SEED, steady());
     let addresses: Vec<SocketAddr> = (1..=cell.nodes).map(|id| world.address(id, 7100)).collect();
     let options = |id| {
         let mut config = cell.config(id, Path::new("/data/node"), &addresses);
-        if run == Run::Short {
+        if run == RunLength::Short {
             return options(&config);
         }
         config.wal.segment_size = 64 << 20;
         Options::from(&config)
     };
     let mut round: Box<dyn FnMut(u64)> = if cell.nodes == 1 {
-        let mut node = Embedded::open(cell, Uncounted(world.node(1)), options(1));
+        let mut node = EmbeddedLoad::open(cell, UncountedIo(world.node(1)), options(1));
         Box::new(move |records| node.round(records))
     } else {
-        let mut client = Remote::new(cell, Box::new(world.node(CLIENT)), addresses.clone());
+        let mut client = RemoteLoad::new(cell, Box::new(world.node(CLIENT)), addresses.clone());
         let mut nodes = SimNodes::new(&world);
         for id in 1..=cell.nodes {
-            let (io, options) = (Box::new(Uncounted(world.node(id))), options(id));
+            let (io, options) = (Box::new(UncountedIo(world.node(id))), options(id));
             let process = SimProcess::server(io, options.clone(), net_options(&options));
             nodes.running.insert(id, process.expect("the node opens in an empty directory"));
         }
-        let mut step = move |limit_ns, client: &mut Remote| {
+        let mut step = move |limit_ns, client: &mut RemoteLoad| {
             nodes.step(limit_ns, &mut |_| client.turn(Wait::No)).expect("the nodes run without faults")
         };
         // With slow disks, a thousand elections share few batches. That saves valgrind most of the set-up.
-        (1..=cell.nodes).for_each(|id| world.slow_disk(id, if run == Run::Short { 25 } else { 1 }));
+        (1..=cell.nodes).for_each(|id| world.slow_disk(id, if run == RunLength::Short { 25 } else { 1 }));
         while step(SET_UP_NS, &mut client) {}
         (1..=cell.nodes).for_each(|id| world.slow_disk(id, 1));
         Box::new(move |records| {
@@ -69,7 +69,7 @@ pub(crate) fn run(cell: Cell, run: Run) {
     };
     cell.warm_up().for_each(&mut round);
     let mut counted = cell.rounds();
-    if run == Run::Steady {
+    if run == RunLength::Steady {
         counted = STEADY_ROUNDS;
         (0..STEADY_ROUNDS).for_each(|_| round(cell.writers));
         meter::count_segments();
@@ -96,7 +96,7 @@ fn steady() -> WorldConfig {
 }
 
 /// Only the turn of the node is counted, and nothing of the driver around it.
-impl ShardIo for Uncounted<SimIo> {
+impl ShardIo for UncountedIo<SimIo> {
     fn turn(&mut self, node: &mut Node) -> Result<Turn, EngineError> {
         meter::product(|| node.turn(self, Wait::No))
     }

@@ -37,9 +37,9 @@ pub struct Batch {
 }
 
 /// The own memory of a batch, while a connection holds it.
-struct Held(Arc<Batch>);
+struct SharedBatch(Arc<Batch>);
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for SharedBatch {
     fn as_ref(&self) -> &[u8] {
         &self.0.memory[..self.0.bytes]
     }
@@ -89,7 +89,7 @@ impl Batch {
     /// Returns the bytes for a follower, without a copy.
     pub fn pieces(self: &Arc<Batch>) -> Vec<Bytes> {
         let lent = self.lent.iter().map(|payload| Bytes::from_static(payload));
-        std::iter::once(Bytes::from_owner(Held(self.clone()))).chain(lent).collect()
+        std::iter::once(Bytes::from_owner(SharedBatch(self.clone()))).chain(lent).collect()
     }
 }
 

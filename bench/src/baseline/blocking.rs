@@ -1,10 +1,10 @@
 //! Baseline with blocking calls: one thread, `pwrite` and `fdatasync` of the standard library.
 
-use super::{Cursor, FILE_BYTES, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, file_maker, write_one};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
-use crate::load::{Done, Target};
+use crate::load::{RecordResult, Target};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use std::fs::File;
@@ -17,7 +17,7 @@ use tidelog_io::BufferPool;
 pub struct BlockingTarget {
     file: File,
     batcher: Batcher,
-    cursor: Cursor,
+    cursor: RingCursor,
     scratch: ScratchFile,
 }
 
@@ -34,7 +34,7 @@ impl BlockingTarget {
         Ok(BlockingTarget {
             file,
             batcher: Batcher::new(BufferPool::new(32 << 20)),
-            cursor: Cursor::new(scratch.bytes()),
+            cursor: RingCursor::new(scratch.bytes()),
             scratch,
         })
     }
@@ -45,7 +45,7 @@ impl Target for BlockingTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, path) = (&self.file, self.scratch.path());
         write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
             let failed = |what| move |source| BenchError::File { what, path: path.to_owned(), source };

@@ -3,11 +3,11 @@
 //! Glommio's direct files write only from its own buffers, so each batch is copied into one. That copy is part of the
 //! cost of using it.
 
-use super::{Cursor, FILE_BYTES, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, file_maker, write_one};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
-use crate::load::{Done, Target};
+use crate::load::{RecordResult, Target};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use glommio::io::{DmaFile, OpenOptions};
@@ -19,7 +19,7 @@ use tidelog_io::BufferPool;
 pub struct GlommioTarget {
     file: DmaFile,
     batcher: Batcher,
-    cursor: Cursor,
+    cursor: RingCursor,
     executor: LocalExecutor,
     /// Removed last.
     _scratch: ScratchFile,
@@ -43,7 +43,7 @@ impl GlommioTarget {
         Ok(GlommioTarget {
             file: file.map_err(failed("open"))?,
             batcher: Batcher::new(BufferPool::new(32 << 20)),
-            cursor: Cursor::new(scratch.bytes()),
+            cursor: RingCursor::new(scratch.bytes()),
             executor,
             _scratch: scratch,
         })
@@ -55,7 +55,7 @@ impl Target for GlommioTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, executor) = (&self.file, &self.executor);
         write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
             executor.run(async {

@@ -22,7 +22,7 @@ pub use tokio_uring::TokioUringTarget;
 use crate::batch::Batcher;
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use std::path::Path;
 use tidelog_io::{BackEnd, SyncMode};
 
@@ -77,7 +77,7 @@ impl Baseline {
 
 /// The write position in a file that is used as a ring.
 #[derive(Debug)]
-struct Cursor {
+struct RingCursor {
     offset: u64,
     file_bytes: u64,
     batches: u64,
@@ -86,9 +86,9 @@ struct Cursor {
 /// Bytes of the file, after which it starts again from the beginning.
 pub(crate) const FILE_BYTES: u64 = 256 << 20;
 
-impl Cursor {
-    fn new(file_bytes: u64) -> Cursor {
-        Cursor { offset: 0, file_bytes, batches: 0 }
+impl RingCursor {
+    fn new(file_bytes: u64) -> RingCursor {
+        RingCursor { offset: 0, file_bytes, batches: 0 }
     }
 
     /// Returns the offset for the next batch of `bytes`, and advances.
@@ -107,16 +107,16 @@ impl Cursor {
 /// Takes the next batch, writes it with `write`, and reports its records as done.
 fn write_one(
     batcher: &mut Batcher,
-    cursor: &mut Cursor,
+    cursor: &mut RingCursor,
     until: Moment,
-    done: &mut Vec<Done>,
+    done: &mut Vec<RecordResult>,
     write: impl FnOnce(bytes::Bytes, u64) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
     match batcher.take() {
         Some(batch) => {
             let offset = cursor.place(batch.bytes.len());
             write(batch.bytes, offset)?;
-            done.extend(batch.tags.into_iter().map(|tag| Done { tag, outcome: Outcome::Acked }));
+            done.extend(batch.tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
         }
         None => std::thread::park_timeout(until.since(clock::now())),
     }
@@ -131,7 +131,7 @@ fn file_maker() -> Result<Box<dyn tidelog_io::Io>, BenchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::{Driver, Measured, Pace};
+    use crate::load::{LoadDriver, Measurements, Pace};
     use crate::usage::Meter;
     use core::time::Duration;
 
@@ -152,8 +152,8 @@ mod tests {
                 Err(error) => panic!("{baseline:?}: {error}"),
             };
             let meter = Meter::new(Some(dir.path()), Vec::new());
-            let mut measured = Measured::new(Duration::from_secs(1));
-            let mut driver = Driver::new(Pace::Closed { writers: 20 }, 5000).unwrap();
+            let mut measured = Measurements::new(Duration::from_secs(1));
+            let mut driver = LoadDriver::new(Pace::Closed { writers: 20 }, 5000).unwrap();
             let (warm, measure) = (Duration::from_millis(1), Duration::from_millis(20));
             while measured.acked < 40 {
                 driver.span(&mut *target, &meter, warm, measure, &mut measured).unwrap();
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn places_wrap_before_the_end() {
-        let mut cursor = Cursor::new(10_000);
+        let mut cursor = RingCursor::new(10_000);
         assert_eq!([cursor.place(4096), cursor.place(4096), cursor.place(4096)], [0, 4096, 0]);
         assert_eq!(cursor.batches, 3);
     }

@@ -4,11 +4,11 @@
 //! This is the least work that any engine must do on this host: no index, no elections, no segments, no
 //! recovery. The difference to Tidelog is the cost of all of these.
 
-use super::{Cursor, FILE_BYTES};
+use super::{FILE_BYTES, RingCursor};
 use crate::batch::Batcher;
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub const DEPTH_MAX: usize = 8;
 pub struct RawTarget {
     io: Box<dyn Io>,
     file: FileId,
-    cursor: Cursor,
+    cursor: RingCursor,
     batcher: Batcher,
     /// The tags of the records in flight, indexed by the operation's number.
     flying: Vec<Option<Vec<u64>>>,
@@ -54,7 +54,7 @@ impl RawTarget {
             batcher: Batcher::new(io.buffers()),
             io,
             file,
-            cursor: Cursor::new(scratch.bytes()),
+            cursor: RingCursor::new(scratch.bytes()),
             flying: vec![None; depth],
             completions: Vec::new(),
             _scratch: scratch,
@@ -80,7 +80,7 @@ impl Target for RawTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         self.start_batches();
         let deadline = self.io.clock().now.after(until.since(clock::now()));
         self.io.poll(Wait::Until(deadline), &mut self.completions);
@@ -88,7 +88,7 @@ impl Target for RawTarget {
             completion.result?;
             let place = usize::try_from(completion.tag.value).ok().and_then(|n| self.flying.get_mut(n));
             let tags = place.and_then(Option::take).unwrap_or_default();
-            done.extend(tags.into_iter().map(|tag| Done { tag, outcome: Outcome::Acked }));
+            done.extend(tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! Baseline with the executor tokio-uring: one write and one `fdatasync` for each batch.
 
-use super::{Cursor, FILE_BYTES, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, file_maker, write_one};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
-use crate::load::{Done, Target};
+use crate::load::{RecordResult, Target};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,7 +18,7 @@ pub struct TokioUringTarget {
     /// Dropped before the runtime that it was opened on.
     file: File,
     batcher: Batcher,
-    cursor: Cursor,
+    cursor: RingCursor,
     scratch: ScratchFile,
     runtime: Runtime,
 }
@@ -39,7 +39,7 @@ impl TokioUringTarget {
         Ok(TokioUringTarget {
             file,
             batcher: Batcher::new(BufferPool::new(32 << 20)),
-            cursor: Cursor::new(scratch.bytes()),
+            cursor: RingCursor::new(scratch.bytes()),
             scratch,
             runtime,
         })
@@ -51,7 +51,7 @@ impl Target for TokioUringTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, path, runtime) = (&self.file, self.scratch.path(), &self.runtime);
         write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
             let failed = |what| move |source| BenchError::File { what, path: path.to_owned(), source };

@@ -55,7 +55,7 @@ impl Estimate {
     /// The machine may have been faster in one run as a whole, and the rounds cannot show that. So Welch's interval is
     /// widened by the factor `drift` (1 or more), or by the standard deviation of a run's rounds if that is larger.
     pub fn of_runs(a: &[f64], b: &[f64], alpha: f64, drift: f64) -> Option<Estimate> {
-        let [a, b] = [Logs::of(a)?, Logs::of(b)?];
+        let [a, b] = [LogMoments::of(a)?, LogMoments::of(b)?];
         let [error_a, error_b] = [a, b].map(|logs| logs.variance / logs.count);
         let freedom = (error_a + error_b).powi(2)
             / (error_a.powi(2) / (a.count - 1.0) + error_b.powi(2) / (b.count - 1.0));
@@ -78,18 +78,18 @@ impl Estimate {
 
 /// The moments of the logarithms of a sample.
 #[derive(Clone, Copy)]
-struct Logs {
+struct LogMoments {
     count: f64,
     mean: f64,
     variance: f64,
 }
 
-impl Logs {
-    fn of(values: &[f64]) -> Option<Logs> {
+impl LogMoments {
+    fn of(values: &[f64]) -> Option<LogMoments> {
         let count = values.len() as f64;
         let mean = values.iter().map(|value| value.ln()).sum::<f64>() / count;
         let variance = values.iter().map(|value| (value.ln() - mean).powi(2)).sum::<f64>() / (count - 1.0);
-        (values.len() >= 2).then_some(Logs { count, mean, variance })
+        (values.len() >= 2).then_some(LogMoments { count, mean, variance })
     }
 }
 

@@ -1,8 +1,8 @@
 //! The plots of a page, made from reports.
 
 use super::figure::Figure;
-use super::section::{Group, Run};
-use crate::plot::{Axis, Bar, Bars, Chart, Colour, Line, Unit, nines, stack};
+use super::section::{PlotGroup, PlottedRun};
+use crate::plot::{Axis, Bar, Bars, Chart, ChartSeries, Colour, Unit, nines, stack};
 use crate::report::{Report, Spread, Workload};
 use crate::{latency::Point, sweep};
 
@@ -15,12 +15,12 @@ const COLUMNS_MAX: usize = 3;
 const ROUNDS_MAX: usize = 20;
 
 /// Draws the figures of runs side by side.
-pub(super) fn bars(title: &str, figures: &[Figure], groups: &[Group<'_>]) -> Option<String> {
+pub(super) fn bars(title: &str, figures: &[Figure], groups: &[PlotGroup<'_>]) -> Option<String> {
     // The tail says more than the median, if there is no room for both.
     let is_crowded = figures.len() > COLUMNS_MAX;
     let figures = figures.iter().filter(|figure| !(is_crowded && figure.title.starts_with("p50")));
     let figures: Vec<&Figure> = figures.take(COLUMNS_MAX).collect();
-    let bar = |run: &Run<'_>| Bar {
+    let bar = |run: &PlottedRun<'_>| Bar {
         label: run.label.clone(),
         colour: run.colour,
         figures: figures.iter().map(|figure| figure.spread(run.report)).collect(),
@@ -55,21 +55,21 @@ pub(super) fn rounds(title: &str, figures: &[Figure], report: &Report) -> Option
 }
 
 /// Draws the latency by percentile, if any run has latencies.
-pub(super) fn percentiles(runs: &[Run<'_>], width: i32) -> Option<String> {
+pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     let first_grey = runs.iter().position(|run| run.colour == Colour::GREY);
-    let line = |(at, run): (usize, &Run<'_>)| Line {
+    let line = |(at, run): (usize, &PlottedRun<'_>)| ChartSeries {
         dots: run.report.percentiles.is_empty(),
         dashed: run.colour == Colour::GREY && Some(at) != first_grey,
-        ..Line::new(if runs.len() > 1 { &run.label } else { "" }, run.colour, curve(run.report))
+        ..ChartSeries::new(if runs.len() > 1 { &run.label } else { "" }, run.colour, curve(run.report))
     };
-    let mut lines: Vec<Line> =
+    let mut lines: Vec<ChartSeries> =
         runs.iter().enumerate().map(line).filter(|line| !line.points.is_empty()).collect();
     if lines.is_empty() {
         return None;
     }
     let x = Axis::percentiles(lines.iter().flat_map(|line| &line.points).map(|point| point.0));
     lines.extend(raw_device(runs.iter().map(|run| run.report)));
-    let y = Axis::logarithmic(Unit::Micros, Line::heights(&lines));
+    let y = Axis::logarithmic(Unit::Micros, ChartSeries::heights(&lines));
     let height = if width == WIDE { 200 } else { 274 };
     Some(stack(
         width,
@@ -94,20 +94,21 @@ fn curve(report: &Report) -> Vec<(f64, f64)> {
 }
 
 /// Returns the median of one durable write to the raw device, as a line to compare the latency of appends with.
-fn raw_device<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<Line> {
+fn raw_device<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<ChartSeries> {
     let writers = reports.filter(|report| !matches!(report.workload, Workload::Read | Workload::Recovery));
     let medians: Vec<f64> =
         writers.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
     let median = Spread::of(&medians)?.median;
-    (median > 0.0).then(|| Line::reference(&format!("raw 4 KiB sync, {}", Unit::Micros.text(median)), median))
+    (median > 0.0)
+        .then(|| ChartSeries::reference(&format!("raw 4 KiB sync, {}", Unit::Micros.text(median)), median))
 }
 
 /// Draws the rate and the latency over time, with the marks, if any run has a timeline.
-pub(super) fn timeline(runs: &[Run<'_>], width: i32) -> Option<String> {
-    let runs: Vec<&Run<'_>> = runs.iter().filter(|run| run.report.timeline.len() > 1).collect();
+pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
+    let runs: Vec<&PlottedRun<'_>> = runs.iter().filter(|run| run.report.timeline.len() > 1).collect();
     let reports = || runs.iter().map(|run| run.report);
     let line = |label: &str, colour, report: &Report, of: fn(&Point) -> f64| {
-        Line::new(
+        ChartSeries::new(
             label,
             colour,
             report.timeline.iter().map(|point| (point.at_s + point.seconds / 2.0, of(point))),
@@ -117,9 +118,9 @@ pub(super) fn timeline(runs: &[Run<'_>], width: i32) -> Option<String> {
     let p50 = |point: &Point| if point.p50_us > 0.0 { point.p50_us } else { f64::NAN };
     let p99 = |point: &Point| if point.p99_us > 0.0 { point.p99_us } else { f64::NAN };
     let rate = |point: &Point| point.records_per_s;
-    let (rates, mut latencies, title): (Vec<Line>, Vec<Line>, _) = match runs[..] {
+    let (rates, mut latencies, title): (Vec<ChartSeries>, Vec<ChartSeries>, _) = match runs[..] {
         [] => return None,
-        [Run { report, colour, .. }] => (
+        [PlottedRun { report, colour, .. }] => (
             vec![line("", *colour, report, rate)],
             vec![line("p50", Colour::nth(0), report, p50), line("p99", Colour::nth(1), report, p99)],
             "Latency",
@@ -138,8 +139,8 @@ pub(super) fn timeline(runs: &[Run<'_>], width: i32) -> Option<String> {
     // On a linear axis, the rate of one writer would be a line at 0 beside that of many.
     let means = Spread::of(&Vec::from_iter(reports().map(|report| report.records_per_s)));
     let rate_axis = match means.is_some_and(|means| means.max > 10.0 * means.min) {
-        true => Axis::logarithmic(Unit::Count, Line::heights(&rates)),
-        false => Axis::from_zero(Unit::Count, Line::heights(&rates)),
+        true => Axis::logarithmic(Unit::Count, ChartSeries::heights(&rates)),
+        false => Axis::from_zero(Unit::Count, ChartSeries::heights(&rates)),
     };
     // The timeline of a scan counts its reads, each of many records.
     let counted = if runs[0].report.workload == Workload::Read { "Reads" } else { "Records" };
@@ -156,7 +157,7 @@ pub(super) fn timeline(runs: &[Run<'_>], width: i32) -> Option<String> {
             title: title.into(),
             height,
             x: time,
-            y: Axis::logarithmic(Unit::Micros, Line::heights(&latencies)),
+            y: Axis::logarithmic(Unit::Micros, ChartSeries::heights(&latencies)),
             lines: latencies,
             marks: marks().map(|mark| (mark.at_s, String::new())).collect(),
         },
@@ -169,21 +170,21 @@ fn offered(report: &Report) -> f64 {
 }
 
 /// Returns the offered rate at the knee of a sweep.
-pub(super) fn knee(runs: &[Run<'_>]) -> Option<f64> {
+pub(super) fn knee(runs: &[PlottedRun<'_>]) -> Option<f64> {
     sweep::knee(&Vec::from_iter(runs.iter().map(|run| run.report))).map(|at| offered(runs[at].report))
 }
 
 /// Draws the latency and the acknowledged share against the offered rate. Each sweep has its runs in rising rate.
-pub(super) fn sweeps(sweeps: &[Group<'_>]) -> String {
+pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
     let (mut latencies, mut shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
     for (name, runs) in sweeps {
         let (name, colour) = match sweeps.len() {
             1 => (String::new(), Colour::nth(0)),
             _ => (format!("{name} "), runs[0].colour),
         };
-        let line = |label: String, of: &dyn Fn(&Report) -> f64| Line {
+        let line = |label: String, of: &dyn Fn(&Report) -> f64| ChartSeries {
             dots: true,
-            ..Line::new(&label, colour, runs.iter().map(|run| (offered(run.report), of(run.report))))
+            ..ChartSeries::new(&label, colour, runs.iter().map(|run| (offered(run.report), of(run.report))))
         };
         let [p50, p99] = ["p50", "p99"].map(|percentile| {
             let figure = Figure::named(&format!("{percentile}_us"));
@@ -192,8 +193,8 @@ pub(super) fn sweeps(sweeps: &[Group<'_>]) -> String {
             })
         });
         latencies.extend(match sweeps.len() {
-            1 => [p50, Line { colour: Colour::nth(1), ..p99 }],
-            _ => [p50, Line { dashed: true, ..p99 }],
+            1 => [p50, ChartSeries { colour: Colour::nth(1), ..p99 }],
+            _ => [p50, ChartSeries { dashed: true, ..p99 }],
         });
         shares.push(line(String::new(), &|report| 100.0 * (1.0 - report.missed())));
         marks.extend(
@@ -209,7 +210,7 @@ pub(super) fn sweeps(sweeps: &[Group<'_>]) -> String {
             title: "Latency, by offered records/s".into(),
             height: 240,
             x: x.clone(),
-            y: Axis::logarithmic(Unit::Micros, Line::heights(&latencies)),
+            y: Axis::logarithmic(Unit::Micros, ChartSeries::heights(&latencies)),
             lines: latencies,
             marks,
         },

@@ -12,13 +12,13 @@ use crate::sweep;
 const REFERENCES: [&str; 3] = ["raw", "floor", "fio"];
 
 /// The runs that share a plot, under a heading that may be empty. It has at least one run.
-pub(super) type Group<'a> = (String, Vec<Run<'a>>);
+pub(super) type PlotGroup<'a> = (String, Vec<PlottedRun<'a>>);
 
 /// Plots beside each other, under a heading that may be empty. Each has a kind, and a document if it has data.
-type Row = (String, Vec<(&'static str, Option<String>)>);
+type PlotRow = (String, Vec<(&'static str, Option<String>)>);
 
 /// A report with its place on a plot.
-pub(super) struct Run<'a> {
+pub(super) struct PlottedRun<'a> {
     /// The difference from the other runs of its group: the subject's name, or the load.
     pub(super) label: String,
     pub(super) colour: Colour,
@@ -30,7 +30,7 @@ pub(super) struct Section<'a> {
     pub(super) title: String,
     workload: Workload,
     is_sweep: bool,
-    groups: Vec<Group<'a>>,
+    groups: Vec<PlotGroup<'a>>,
 }
 
 impl<'a> Section<'a> {
@@ -47,14 +47,14 @@ impl<'a> Section<'a> {
         };
         let key = |r: &&Report| (r.workload, r.shape.payload_bytes, r.shape.nodes, sweep_of(r).is_some());
         let section = |((workload, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
-            let run = |label: String, report| Run { label, colour: colour(report), report };
+            let run = |label: String, report| PlottedRun { label, colour: colour(report), report };
             let is_one_subject = reports.iter().all(|report| report.name == reports[0].name);
             let groups = if is_sweep {
                 let members = distinct(reports.iter().filter_map(|report| sweep_of(report)));
                 let runs = |at: usize| sweeps[at].iter().map(|report| run(load(report), *report)).collect();
                 members.into_iter().map(|at| (sweeps[at][0].name.clone(), runs(at))).collect()
             } else if is_one_subject {
-                let run = |(at, report): (usize, &&'a Report)| Run {
+                let run = |(at, report): (usize, &&'a Report)| PlottedRun {
                     label: load(report),
                     colour: Colour::nth(at),
                     report,
@@ -107,7 +107,7 @@ impl<'a> Section<'a> {
         table::write(html, self.workload, &self.groups);
     }
 
-    fn rows_of_plots(&self) -> Vec<Row> {
+    fn rows_of_plots(&self) -> Vec<PlotRow> {
         let alone = |kind, svg| (String::new(), vec![(kind, svg)]);
         if self.is_sweep {
             return vec![alone("knee", Some(plots::sweeps(&self.groups)))];
@@ -139,7 +139,7 @@ impl<'a> Section<'a> {
         rows
     }
 
-    fn runs(&self) -> impl Iterator<Item = &Run<'a>> {
+    fn runs(&self) -> impl Iterator<Item = &PlottedRun<'a>> {
         self.groups.iter().flat_map(|(_, runs)| runs)
     }
 

@@ -2,7 +2,7 @@
 
 use super::figure::{Figure, spread_cell};
 use super::html::{Cell, Html};
-use super::section::{Group, Run, counted};
+use super::section::{PlotGroup, PlottedRun, counted};
 use super::{distinct, grouped};
 use crate::plot::Unit;
 use crate::report::{Report, Spread, Workload};
@@ -12,7 +12,7 @@ use crate::rounds::OTHER_CORES_MAX;
 const CAVEATS: [&str; 2] = ["not optimised", "measure again on a quiet"];
 
 /// Writes a row for each run, and the notes below. All runs have the same workload.
-pub(super) fn write(html: &mut Html, workload: Workload, groups: &[Group<'_>]) {
+pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>]) {
     let runs = || groups.iter().flat_map(|(heading, runs)| runs.iter().map(move |run| (heading, run)));
     let own = runs().flat_map(|(_, run)| &run.report.rounds).flat_map(|round| round.figures.keys());
     let usual = match workload {
@@ -33,7 +33,7 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[Group<'_>]) {
     let mut rows = vec![[""].into_iter().chain(titles).chain(rest).map(Cell::new).collect()];
     for (heading, runs) in groups {
         rows.extend((groups.len() > 1).then(|| vec![Cell::new(heading)]));
-        for Run { label, report, .. } in runs {
+        for PlottedRun { label, report, .. } in runs {
             let mut row = vec![first_cell(label, report)];
             row.extend(figures.iter().map(|figure| figure.cell(report)));
             let slowest = Some(report.latency_us.max).filter(|us| *us > 0.0 && !usual.is_empty());

@@ -1,7 +1,7 @@
 //! [`Bars`]: subjects side by side. A bar is the median of the rounds, and its whisker spans them all.
 
 use super::Unit;
-use super::canvas::{Canvas, Colour, Drawn, LINE, fitted, width_of};
+use super::canvas::{Canvas, Colour, DrawResult, LINE, fitted, width_of};
 use crate::report::Spread;
 use plotters::prelude::*;
 use plotters::style::text_anchor::HPos;
@@ -64,7 +64,13 @@ impl Bars {
         })
     }
 
-    fn draw_group(&self, canvas: &Canvas<'_>, bars: &[Bar], (left, first): (i32, i32), each: i32) -> Drawn {
+    fn draw_group(
+        &self,
+        canvas: &Canvas<'_>,
+        bars: &[Bar],
+        (left, first): (i32, i32),
+        each: i32,
+    ) -> DrawResult {
         let rows = || bars.iter().zip((first..).step_by(ROW as usize));
         for (bar, y) in rows() {
             canvas.text(&fitted(&bar.label, left - GAP), (0, y), HPos::Left, Colour::GREY)?;

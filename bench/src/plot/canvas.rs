@@ -14,7 +14,7 @@ const FONT_SIZE: f64 = 1.24;
 const DASHED: f64 = 0.999;
 
 /// The outcome of drawing.
-pub(super) type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+pub(super) type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// A colour of the palette. Each has a contrast of at least 3 to white and to near-black.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ impl Canvas<'_> {
     pub(super) fn svg(
         title: &str,
         (width, height): (i32, i32),
-        draw: impl FnOnce(&Canvas<'_>) -> Drawn,
+        draw: impl FnOnce(&Canvas<'_>) -> DrawResult,
     ) -> String {
         let mut svg = String::new();
         let size = (width.unsigned_abs(), height.unsigned_abs());
@@ -66,12 +66,12 @@ impl Canvas<'_> {
     }
 
     /// Writes text that is centred vertically on `at`.
-    pub(super) fn text(&self, text: &str, at: (i32, i32), side: HPos, colour: Colour) -> Drawn {
+    pub(super) fn text(&self, text: &str, at: (i32, i32), side: HPos, colour: Colour) -> DrawResult {
         self.0.draw_text(text, &colour.font(FontStyle::Normal).pos(Pos::new(side, VPos::Center)), at)
     }
 
     /// Writes bold text that starts at `at`.
-    pub(super) fn heading(&self, text: &str, at: (i32, i32)) -> Drawn {
+    pub(super) fn heading(&self, text: &str, at: (i32, i32)) -> DrawResult {
         self.0.draw_text(
             text,
             &Colour::GREY.font(FontStyle::Bold).pos(Pos::new(HPos::Left, VPos::Center)),
@@ -79,7 +79,7 @@ impl Canvas<'_> {
         )
     }
 
-    pub(super) fn line(&self, points: &[(i32, i32)], style: ShapeStyle) -> Drawn {
+    pub(super) fn line(&self, points: &[(i32, i32)], style: ShapeStyle) -> DrawResult {
         self.0.draw(&PathElement::new(points, style))
     }
 }

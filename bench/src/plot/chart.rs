@@ -1,7 +1,7 @@
 //! [`Chart`]: lines over two axes, with a legend and marked events.
 
 use super::Axis;
-use super::canvas::{Canvas, Colour, Drawn, LINE, fitted, width_of};
+use super::canvas::{Canvas, Colour, DrawResult, LINE, fitted, width_of};
 use plotters::prelude::*;
 use plotters::style::text_anchor::HPos;
 
@@ -16,7 +16,7 @@ const SAMPLE: i32 = 22;
 
 /// One series of a chart.
 #[derive(Clone, Debug)]
-pub(crate) struct Line {
+pub(crate) struct ChartSeries {
     /// The entry in the legend. An empty label has none.
     pub(crate) label: String,
     pub(crate) colour: Colour,
@@ -27,19 +27,29 @@ pub(crate) struct Line {
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-impl Line {
+impl ChartSeries {
     /// A solid line without dots.
-    pub(crate) fn new(label: &str, colour: Colour, points: impl IntoIterator<Item = (f64, f64)>) -> Line {
-        Line { label: label.to_owned(), colour, dashed: false, dots: false, points: Vec::from_iter(points) }
+    pub(crate) fn new(
+        label: &str,
+        colour: Colour,
+        points: impl IntoIterator<Item = (f64, f64)>,
+    ) -> ChartSeries {
+        ChartSeries {
+            label: label.to_owned(),
+            colour,
+            dashed: false,
+            dots: false,
+            points: Vec::from_iter(points),
+        }
     }
 
     /// A dashed grey line across the chart, at the height `y`.
-    pub(crate) fn reference(label: &str, y: f64) -> Line {
-        Line { dashed: true, ..Line::new(label, Colour::GREY, [(0.0, y), (f64::MAX, y)]) }
+    pub(crate) fn reference(label: &str, y: f64) -> ChartSeries {
+        ChartSeries { dashed: true, ..ChartSeries::new(label, Colour::GREY, [(0.0, y), (f64::MAX, y)]) }
     }
 
     /// Returns the `y` of all points of `lines`.
-    pub(crate) fn heights(lines: &[Line]) -> impl Iterator<Item = f64> {
+    pub(crate) fn heights(lines: &[ChartSeries]) -> impl Iterator<Item = f64> {
         lines.iter().flat_map(|line| line.points.iter().map(|point| point.1))
     }
 
@@ -56,13 +66,13 @@ pub(crate) struct Chart {
     pub(crate) height: i32,
     pub(crate) x: Axis,
     pub(crate) y: Axis,
-    pub(crate) lines: Vec<Line>,
+    pub(crate) lines: Vec<ChartSeries>,
     /// Events: a position on `x`, and a label that may be empty.
     pub(crate) marks: Vec<(f64, String)>,
 }
 
 /// A text above the plot, and the left end of its place.
-struct Placed<T> {
+struct PlacedText<T> {
     item: T,
     text: String,
     at: (i32, i32),
@@ -70,9 +80,9 @@ struct Placed<T> {
 
 /// The places of everything above a plot.
 struct Head<'a> {
-    legend: Vec<Placed<&'a Line>>,
+    legend: Vec<PlacedText<&'a ChartSeries>>,
     /// The labels of marks, each with the `x` of its line.
-    marks: Vec<Placed<i32>>,
+    marks: Vec<PlacedText<i32>>,
     /// The upper edge of the plot.
     bottom: i32,
 }
@@ -107,7 +117,7 @@ impl Chart {
             }
             let at = (x, y);
             x += room(&text);
-            legend.push(Placed { item: line, text, at });
+            legend.push(PlacedText { item: line, text, at });
         }
 
         // Each label takes the first row that is free at its place.
@@ -120,7 +130,7 @@ impl Chart {
             if row < MARK_ROWS_MAX {
                 ends.resize(ends.len().max(row + 1), 0);
                 ends[row] = line.max(left + width_of(&text)) + 4;
-                marks.push(Placed { item: line, text, at: (left, y + LINE * (row as i32 + 1)) });
+                marks.push(PlacedText { item: line, text, at: (left, y + LINE * (row as i32 + 1)) });
             }
         }
         Head { legend, marks, bottom: y + LINE * (ends.len() as i32 + 1) + 2 }
@@ -131,9 +141,9 @@ impl Chart {
         LEFT + (self.x.share(x) * f64::from(width - LEFT - RIGHT - 1)).round() as i32
     }
 
-    fn draw(&self, canvas: &Canvas<'_>, width: i32, top: i32, head: &Head<'_>) -> Drawn {
+    fn draw(&self, canvas: &Canvas<'_>, width: i32, top: i32, head: &Head<'_>) -> DrawResult {
         canvas.heading(&fitted(&self.title, width), (0, top + LINE / 2))?;
-        for Placed { item: line, text, at: (x, y) } in &head.legend {
+        for PlacedText { item: line, text, at: (x, y) } in &head.legend {
             canvas.line(&[(*x, *y), (x + SAMPLE - 6, *y)], line.style())?;
             canvas.text(text, (x + SAMPLE, *y), HPos::Left, Colour::GREY)?;
         }
@@ -159,7 +169,7 @@ impl Chart {
             let from = label.map_or(head.bottom, |label| label.at.1 - LINE / 3);
             canvas.line(&[(x, from), (x, foot)], Colour::RED.stroke(1, true))?;
         }
-        for Placed { item: line, text, at: (left, y) } in &head.marks {
+        for PlacedText { item: line, text, at: (left, y) } in &head.marks {
             let (x, side) = if left > line { (*left, HPos::Left) } else { (line - 5, HPos::Right) };
             canvas.text(text, (x, *y), side, Colour::RED)?;
         }
@@ -201,7 +211,7 @@ mod tests {
             height: 101,
             x: Axis::time(10.0, 10),
             y: Axis::from_zero(Unit::Count, [9.0]),
-            lines: vec![Line::new("", Colour::nth(0), points.iter().copied())],
+            lines: vec![ChartSeries::new("", Colour::nth(0), points.iter().copied())],
             marks: marks.iter().map(|(at, label)| (*at, (*label).to_owned())).collect(),
         }
     }

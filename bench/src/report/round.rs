@@ -2,7 +2,7 @@
 
 use super::rounded;
 use crate::latency::LatencySummary;
-use crate::load::Measured;
+use crate::load::Measurements;
 use crate::usage::ratio;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub struct DeviceSample {
 
 impl Round {
     /// Returns the figures of the measurements of one round.
-    pub fn of(measured: &Measured) -> Round {
+    pub fn of(measured: &Measurements) -> Round {
         let (usage, records) = (&measured.usage, measured.acked as f64);
         let cpu = usage.process_cpu + usage.servers_cpu;
         Round {

@@ -1,7 +1,7 @@
 //! A report as a page for people.
 
 use super::{Report, Spread};
-use crate::slow::{Slow, SlowBatches};
+use crate::slow::{SlowBatchTotals, SlowBatches};
 use core::fmt::{self, Display, Formatter};
 
 /// Returns a number with the digits that its size needs.
@@ -24,7 +24,7 @@ impl Display for SlowBatches {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut causes = Vec::from_iter(&self.0);
         causes.sort_by_key(|(_, slow)| core::cmp::Reverse(slow.lost_us));
-        let text = |(cause, Slow { batches, lost_us }): (&String, &Slow)| {
+        let text = |(cause, SlowBatchTotals { batches, lost_us }): (&String, &SlowBatchTotals)| {
             format!("{cause} {batches} ({} ms)", number(*lost_us as f64 / 1e3))
         };
         write!(f, "batches by cause (time lost): {}", Vec::from_iter(causes.into_iter().map(text)).join(", "))

@@ -3,7 +3,7 @@
 use super::{Rotation, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_io::{BackEnd, Completion, Io, IoClass, IoOptions, Wait, open_back_end};
@@ -40,8 +40,8 @@ pub struct ClusterTarget {
     rotation: Rotation<PartitionId>,
     lanes: u64,
     completions: Vec<Completion>,
-    drained: Vec<wire::Done>,
-    refused: Vec<Done>,
+    drained: Vec<wire::FinishedRequest>,
+    refused: Vec<RecordResult>,
 }
 
 impl ClusterTarget {
@@ -96,11 +96,11 @@ impl Target for ClusterTarget {
         let lane = u32::try_from((tag & 0xFFFF_FFFF) % self.lanes).unwrap_or(0);
         let request = ClientRequest::append(*self.rotation.next(), payload).on_lane(lane);
         if self.core.submit(&mut *self.io, request, tag).is_err() {
-            self.refused.push(Done { tag, outcome: Outcome::Busy });
+            self.refused.push(RecordResult { tag, outcome: Outcome::Busy });
         }
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         done.append(&mut self.refused);
         self.core.flush(&mut *self.io);
         loop {
@@ -115,7 +115,7 @@ impl Target for ClusterTarget {
             self.core.tick(&mut *self.io);
             self.core.flush(&mut *self.io);
             self.core.drain(&mut self.drained);
-            done.extend(self.drained.drain(..).map(|end| Done {
+            done.extend(self.drained.drain(..).map(|end| RecordResult {
                 tag: end.tag,
                 outcome: end.result.map_or_else(|error| outcome_of(&error), |_| Outcome::Acked),
             }));

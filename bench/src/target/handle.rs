@@ -7,7 +7,7 @@
 use super::{Rotation, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
@@ -22,11 +22,11 @@ type Start<T> = Box<dyn FnMut(Bytes) -> Result<Pending<T>, Error>>;
 /// Appends whose answers are futures.
 pub struct HandleTarget<T> {
     start: Start<T>,
-    woken: Arc<Woken>,
+    woken: Arc<WokenSlots>,
     batch: Vec<usize>,
     slots: Vec<Slot<T>>,
     free: Vec<usize>,
-    done: Vec<Done>,
+    done: Vec<RecordResult>,
 }
 
 /// Room for one record in flight.
@@ -38,14 +38,14 @@ struct Slot<T> {
 
 /// The slots whose answers have arrived.
 #[derive(Debug)]
-struct Woken {
+struct WokenSlots {
     slots: Mutex<Vec<usize>>,
     thread: Thread,
 }
 
 struct SlotWaker {
     slot: usize,
-    woken: Arc<Woken>,
+    woken: Arc<WokenSlots>,
 }
 
 impl Wake for SlotWaker {
@@ -83,7 +83,7 @@ impl<T> HandleTarget<T> {
     fn new(start: Start<T>) -> Self {
         HandleTarget {
             start,
-            woken: Arc::new(Woken { slots: Mutex::new(Vec::new()), thread: std::thread::current() }),
+            woken: Arc::new(WokenSlots { slots: Mutex::new(Vec::new()), thread: std::thread::current() }),
             batch: Vec::new(),
             slots: Vec::new(),
             free: Vec::new(),
@@ -109,7 +109,7 @@ impl<T> HandleTarget<T> {
             Poll::Ready(Ok(_)) => Outcome::Acked,
             Poll::Ready(Err(error)) => outcome_of(&error),
         };
-        self.done.push(Done { tag: *tag, outcome });
+        self.done.push(RecordResult { tag: *tag, outcome });
         *answer = None;
         self.free.push(slot);
     }
@@ -119,7 +119,7 @@ impl<T> Target for HandleTarget<T> {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let answer = match (self.start)(payload) {
             Ok(answer) => answer,
-            Err(error) => return self.done.push(Done { tag, outcome: outcome_of(&error) }),
+            Err(error) => return self.done.push(RecordResult { tag, outcome: outcome_of(&error) }),
         };
         let slot = self.slot();
         self.slots[slot].tag = tag;
@@ -127,7 +127,7 @@ impl<T> Target for HandleTarget<T> {
         self.look(slot);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         loop {
             let mut batch = core::mem::take(&mut self.batch);
             core::mem::swap(

@@ -7,7 +7,7 @@
 use super::{Rotation, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use core::cell::RefCell;
 use core::time::Duration;
@@ -18,7 +18,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{Request, Response, Write};
-use tidelog::internal::transport::{ClientRef, Event, PeerMessage, PeerShard, Transport};
+use tidelog::internal::transport::{ClientRef, PeerMessage, PeerShard, Transport, TransportEvent};
 use tidelog::internal::{Commands, Node, Options, Turn};
 use tidelog::no_machines;
 use tidelog_io::{Completion, DirectoryLock, Io, Wait, lock_directory};
@@ -31,13 +31,13 @@ const STOP_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 struct Mailbox {
     requests: Vec<(u64, Request)>,
-    done: Vec<Done>,
+    done: Vec<RecordResult>,
 }
 
 /// The shard's end of the mailbox.
-struct Desk(Rc<RefCell<Mailbox>>);
+struct MailboxTransport(Rc<RefCell<Mailbox>>);
 
-impl Transport for Desk {
+impl Transport for MailboxTransport {
     fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         Ok(None)
     }
@@ -45,13 +45,13 @@ impl Transport for Desk {
     fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
     fn excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
-    fn accuse(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::Address) {}
-    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
-    fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<Event>) {
+    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
+    fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let requests = &mut self.0.borrow_mut().requests;
-        events.extend(requests.drain(..).map(|(tag, request)| Event::Request {
+        events.extend(requests.drain(..).map(|(tag, request)| TransportEvent::Request {
             client: ClientRef { connection: 0, request: tag },
             request,
         }));
@@ -71,7 +71,7 @@ impl Transport for Desk {
             Ok(_) => Outcome::Acked,
             Err(error) => outcome_of(&error.into()),
         };
-        self.0.borrow_mut().done.push(Done { tag: client.request, outcome });
+        self.0.borrow_mut().done.push(RecordResult { tag: client.request, outcome });
     }
     fn flush(&mut self, _: &mut dyn Io) {}
 }
@@ -96,7 +96,7 @@ impl InlineTarget {
         let lock = lock_directory(&config.node.data_dir).map_err(|e| BenchError::Target(e.to_string()))?;
         let mut io = tidelog::io_plan(config).open()?;
         let mailbox = Rc::new(RefCell::new(Mailbox::default()));
-        let desk = Box::new(Desk(Rc::clone(&mailbox)));
+        let desk = Box::new(MailboxTransport(Rc::clone(&mailbox)));
         let node = Node::open(&mut *io, Options::from(config), desk, Commands::none(), no_machines())?;
         let wanted = io.clock().now;
         let rotation = Rotation::new((0..config.cluster.partitions).map(PartitionId));
@@ -119,7 +119,7 @@ impl Target for InlineTarget {
         self.mailbox.borrow_mut().requests.push((tag, request));
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         loop {
             let wait = if self.mailbox.borrow().requests.is_empty() {
                 let until = self.io.clock().now.after(until.since(clock::now()));

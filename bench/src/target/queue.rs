@@ -4,7 +4,7 @@
 use super::{Rotation, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use tidelog::{Cluster, Completed, Partition, RequestQueue};
 
@@ -13,7 +13,7 @@ pub struct QueueTarget {
     queue: RequestQueue,
     partitions: Rotation<Partition>,
     appended: Vec<Completed>,
-    refused: Vec<Done>,
+    refused: Vec<RecordResult>,
 }
 
 impl QueueTarget {
@@ -31,16 +31,16 @@ impl QueueTarget {
 impl Target for QueueTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         if let Err(error) = self.queue.append(self.partitions.next(), tag, payload) {
-            self.refused.push(Done { tag, outcome: outcome_of(&error) });
+            self.refused.push(RecordResult { tag, outcome: outcome_of(&error) });
         }
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         done.append(&mut self.refused);
         loop {
             let left = until.since(clock::now());
             self.queue.wait(Some(left), &mut self.appended);
-            done.extend(self.appended.drain(..).map(|Completed { tag, outcome, .. }| Done {
+            done.extend(self.appended.drain(..).map(|Completed { tag, outcome, .. }| RecordResult {
                 tag,
                 outcome: outcome.as_ref().map_or_else(outcome_of, |_| Outcome::Acked),
             }));

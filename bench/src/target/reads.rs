@@ -3,7 +3,7 @@
 use super::outcome_of;
 use crate::clock::{self, Moment};
 use crate::error::{BenchError, cannot};
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use core::ops::Range;
 use tidelog::{Cluster, Completed, Level, Offset, Page, PartitionId, RequestQueue};
@@ -33,7 +33,7 @@ pub struct ReadsTarget {
     /// For each reader, the offsets that its current read still lacks.
     lacking: Vec<Range<u64>>,
     answers: Vec<Completed<Reply>>,
-    refused: Vec<Done>,
+    refused: Vec<RecordResult>,
 }
 
 impl ReadsTarget {
@@ -54,7 +54,7 @@ impl ReadsTarget {
         let (Range { start, end }, reads) = (self.lacking[tag as u32 as usize].clone(), &self.reads);
         let read = ClientRequest::read(reads.partition, Offset(start)..Offset(end), reads.level);
         if let Err(error) = self.queue.request(tag, read.at_most(reads.answer_bytes).at(reads.node.clone())) {
-            self.refused.push(Done { tag, outcome: outcome_of(&error) });
+            self.refused.push(RecordResult { tag, outcome: outcome_of(&error) });
         }
     }
 }
@@ -67,7 +67,7 @@ impl Target for ReadsTarget {
         self.ask(tag);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         done.append(&mut self.refused);
         let mut answers = core::mem::take(&mut self.answers);
         self.queue.wait(Some(until.since(clock::now())), &mut answers);
@@ -75,7 +75,7 @@ impl Target for ReadsTarget {
             let page = match outcome.and_then(page_of) {
                 Ok(page) => page,
                 Err(error) if outcome_of(&error) == Outcome::Busy => {
-                    done.push(Done { tag, outcome: Outcome::Busy });
+                    done.push(RecordResult { tag, outcome: Outcome::Busy });
                     continue;
                 }
                 Err(error) => return Err(cannot("read")(error)),
@@ -83,9 +83,9 @@ impl Target for ReadsTarget {
             let lacking = &mut self.lacking[tag as u32 as usize];
             lacking.start += page.records.len() as u64;
             if lacking.is_empty() {
-                done.push(Done { tag, outcome: Outcome::Acked });
+                done.push(RecordResult { tag, outcome: Outcome::Acked });
             } else if page.records.is_empty() {
-                done.push(Done { tag, outcome: Outcome::Refused });
+                done.push(RecordResult { tag, outcome: Outcome::Refused });
             } else {
                 self.ask(tag);
             }

@@ -7,7 +7,7 @@ use super::outcome_of;
 use super::reads::page_of;
 use crate::clock::{self, Moment};
 use crate::error::{BenchError, cannot};
-use crate::load::{Done, Outcome, Target};
+use crate::load::{Outcome, RecordResult, Target};
 use crate::payload::STAMP_BYTES;
 use bytes::Bytes;
 use core::time::Duration;
@@ -31,7 +31,7 @@ pub struct TailsTarget {
     /// The records on their way, by their stamps: the tag, and the tails that lack the record.
     open: BTreeMap<[u8; STAMP_BYTES], (u64, u32)>,
     answers: Vec<Completed<Reply>>,
-    refused: Vec<Done>,
+    refused: Vec<RecordResult>,
 }
 
 impl TailsTarget {
@@ -63,11 +63,11 @@ impl TailsTarget {
     }
 
     /// Counts the arrival of a record at one tail.
-    fn arrived(&mut self, payload: &[u8]) -> Option<Done> {
+    fn arrived(&mut self, payload: &[u8]) -> Option<RecordResult> {
         let stamp = payload.first_chunk()?;
         let (tag, lacking) = self.open.get_mut(stamp)?;
         *lacking -= 1;
-        let done = (*lacking == 0).then_some(Done { tag: *tag, outcome: Outcome::Acked })?;
+        let done = (*lacking == 0).then_some(RecordResult { tag: *tag, outcome: Outcome::Acked })?;
         self.open.remove(stamp);
         Some(done)
     }
@@ -78,11 +78,11 @@ impl Target for TailsTarget {
         let stamp = *payload.first_chunk().expect("a payload has a stamp");
         match self.queue.request(tag, ClientRequest::append(self.partition, payload)) {
             Ok(()) => drop(self.open.insert(stamp, (tag, self.tails))),
-            Err(error) => self.refused.push(Done { tag, outcome: outcome_of(&error) }),
+            Err(error) => self.refused.push(RecordResult { tag, outcome: outcome_of(&error) }),
         }
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         done.append(&mut self.refused);
         let mut answers = core::mem::take(&mut self.answers);
         self.queue.wait(Some(until.since(clock::now())), &mut answers);
@@ -93,7 +93,7 @@ impl Target for TailsTarget {
                 self.follow(page.next)?;
             } else if let Err(error) = outcome {
                 self.open.retain(|_, (open, _)| *open != tag);
-                done.push(Done { tag, outcome: outcome_of(&error) });
+                done.push(RecordResult { tag, outcome: outcome_of(&error) });
             }
         }
         self.answers = answers;

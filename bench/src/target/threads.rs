@@ -9,7 +9,7 @@ use super::outcome_of;
 use crate::clock;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::load::{Measured, Outcome};
+use crate::load::{Measurements, Outcome};
 use crate::payload::{Payloads, Stamp};
 use crate::unacknowledged::Errors;
 use crate::usage::Meter;
@@ -34,7 +34,7 @@ pub struct ThreadsTarget {
 }
 
 /// The measurements of one writer.
-struct Seen {
+struct WriterMeasurements {
     latencies: Latencies,
     errors: Errors,
 }
@@ -65,7 +65,7 @@ impl ThreadsTarget {
         meter: &Meter,
         warm: Duration,
         measure: Duration,
-        measured: &mut Measured,
+        measured: &mut Measurements,
     ) -> Result<(), BenchError> {
         let phase = AtomicU8::new(WARM);
         let seen = std::thread::scope(|scope| {
@@ -93,13 +93,13 @@ impl ThreadsTarget {
                 measured.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
             }
             phase.store(OVER, Ordering::Relaxed);
-            let end = |thread: std::thread::ScopedJoinHandle<'_, Seen>| match thread.join() {
+            let end = |thread: std::thread::ScopedJoinHandle<'_, WriterMeasurements>| match thread.join() {
                 Ok(seen) => seen,
                 Err(panic) => std::panic::resume_unwind(panic),
             };
             threads.map(|threads| threads.into_iter().map(end).collect::<Vec<_>>())
         })?;
-        for Seen { latencies, errors } in seen {
+        for WriterMeasurements { latencies, errors } in seen {
             measured.acked += latencies.count();
             measured.latencies.absorb(&latencies);
             measured.errors.add(&errors);
@@ -115,8 +115,8 @@ fn write(
     mut payloads: Payloads,
     phase: &AtomicU8,
     run: Duration,
-) -> Seen {
-    let mut seen = Seen { latencies: Latencies::new(run), errors: Errors::default() };
+) -> WriterMeasurements {
+    let mut seen = WriterMeasurements { latencies: Latencies::new(run), errors: Errors::default() };
     for sequence in 1.. {
         if phase.load(Ordering::Relaxed) == OVER {
             break;

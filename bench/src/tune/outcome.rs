@@ -16,7 +16,7 @@ pub const PROFILE_HEAD: &str = "Written by `tidelog tune`";
 
 /// The result of a search.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Tuned {
+pub struct TuneResult {
     /// The goal and the loads.
     #[serde(flatten)]
     pub options: TuneOptions,
@@ -66,7 +66,7 @@ pub struct Attempt {
     pub values: BTreeMap<&'static str, &'static str>,
     /// How the race ended.
     #[serde(flatten)]
-    pub fate: Fate,
+    pub fate: RaceOutcome,
     /// The figures of the race. Those of a winner tend to overstate it.
     pub figures: Vec<Row>,
 }
@@ -74,7 +74,7 @@ pub struct Attempt {
 /// How a race ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case", tag = "fate", content = "error")]
-pub enum Fate {
+pub enum RaceOutcome {
     /// The candidate was better.
     Won,
     /// The candidate was not clearly better.
@@ -89,9 +89,9 @@ pub enum Fate {
     Failed(String),
 }
 
-impl Tuned {
+impl TuneResult {
     /// The result without a winner. `first` has a round of `base` for each load of the goal.
-    pub(super) fn new(options: TuneOptions, base: &Config, first: &[Report]) -> Tuned {
+    pub(super) fn new(options: TuneOptions, base: &Config, first: &[Report]) -> TuneResult {
         let mut figures = Vec::new();
         for (&kind, report) in options.goal.loops().iter().zip(first) {
             let same = [[report.clone(), report.clone()]];
@@ -100,7 +100,7 @@ impl Tuned {
         }
         let Report { host, build, .. } = first[0].clone();
         let debug = "this is a debug build: tune with `cargo build --release`";
-        Tuned {
+        TuneResult {
             options,
             partitions: base.cluster.partitions,
             conclusion: Conclusion::NoWinner,
@@ -124,7 +124,7 @@ impl Tuned {
     }
 
     fn winners(&self) -> impl DoubleEndedIterator<Item = &Attempt> {
-        self.attempts.iter().filter(|attempt| attempt.fate == Fate::Won)
+        self.attempts.iter().filter(|attempt| attempt.fate == RaceOutcome::Won)
     }
 
     /// Returns the text of the profile file. The measurements are its comments.
@@ -168,17 +168,17 @@ fn assignments<V: Display>(values: &BTreeMap<&str, V>) -> String {
 impl Display for Attempt {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let fate = match &self.fate {
-            Fate::Won => "won",
-            Fate::NoGain => "no gain",
-            Fate::Worse => "worse",
-            Fate::RoundsTooShort => "not tried: its effect needs longer rounds",
-            Fate::OutOfTime => "undecided: out of time",
-            Fate::Failed(error) => &format!("failed: {}", error.lines().next().unwrap_or_default()),
+            RaceOutcome::Won => "won",
+            RaceOutcome::NoGain => "no gain",
+            RaceOutcome::Worse => "worse",
+            RaceOutcome::RoundsTooShort => "not tried: its effect needs longer rounds",
+            RaceOutcome::OutOfTime => "undecided: out of time",
+            RaceOutcome::Failed(error) => &format!("failed: {}", error.lines().next().unwrap_or_default()),
         };
         write!(f, "{}: {fate}", assignments(&self.values))?;
         let decisive = match self.fate {
-            Fate::Won => self.figures.iter().find(|row| row.verdict == Verdict::Better),
-            Fate::Worse => self.figures.iter().find(|row| row.verdict == Verdict::Worse),
+            RaceOutcome::Won => self.figures.iter().find(|row| row.verdict == Verdict::Better),
+            RaceOutcome::Worse => self.figures.iter().find(|row| row.verdict == Verdict::Worse),
             _ => self.figures.first(),
         };
         let change = decisive.and_then(|row| Some((&row.figure, 100.0 * (row.estimate?.ratio - 1.0))));
@@ -186,7 +186,7 @@ impl Display for Attempt {
     }
 }
 
-impl Display for Tuned {
+impl Display for TuneResult {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "goal   {}, searched for {} s", self.options.goal.name(), self.elapsed_s)?;
         self.loads().iter().try_for_each(|flags| writeln!(f, "load   {flags}"))?;
@@ -203,7 +203,7 @@ impl Display for Tuned {
         self.attempts.iter().try_for_each(|attempt| writeln!(f, "  {attempt}"))?;
         writeln!(f)?;
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
-        if self.attempts.iter().any(|attempt| attempt.fate == Fate::OutOfTime) {
+        if self.attempts.iter().any(|attempt| attempt.fate == RaceOutcome::OutOfTime) {
             writeln!(f, "note: more --seconds would decide the remaining candidates")?;
         }
         if self.values.contains_key("node.shards") {

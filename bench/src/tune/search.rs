@@ -6,7 +6,7 @@
 
 use super::arena::Arena;
 use super::candidate::Candidate;
-use super::outcome::{Attempt, Conclusion, Fate, Tuned};
+use super::outcome::{Attempt, Conclusion, RaceOutcome, TuneResult};
 use super::{Goal, Loop};
 use crate::Load;
 use crate::compare::{Row, Verdict};
@@ -52,7 +52,7 @@ impl<'a> Search<'a> {
         Search { goal: arena.options.goal, arena, base, best: base.clone(), progress }
     }
 
-    pub(super) fn run(mut self, mut candidates: Vec<Candidate>) -> Result<Tuned, BenchError> {
+    pub(super) fn run(mut self, mut candidates: Vec<Candidate>) -> Result<TuneResult, BenchError> {
         let loops = self.goal.loops();
         candidates.retain(|one| !one.is_in(self.base) && loops.iter().any(|kind| one.helps.contains(kind)));
         self.progress.stage("measuring the starting configuration", loops.len() as u64);
@@ -61,14 +61,14 @@ impl<'a> Search<'a> {
             first.push(self.arena.calibrate(self.base, kind)?);
             self.progress.step("");
         }
-        let mut tuned = Tuned::new(self.arena.options, self.base, &first);
+        let mut tuned = TuneResult::new(self.arena.options, self.base, &first);
 
         self.progress.stage("trying values", candidates.len() as u64);
         for candidate in &candidates {
             let (fate, figures) = match self.attempt(candidate) {
                 Ok(ended) => ended,
-                Err(Stop::OutOfTime) => (Fate::OutOfTime, Vec::new()),
-                Err(Stop::CandidateFailed(error)) => (Fate::Failed(error.to_string()), Vec::new()),
+                Err(Stop::OutOfTime) => (RaceOutcome::OutOfTime, Vec::new()),
+                Err(Stop::CandidateFailed(error)) => (RaceOutcome::Failed(error.to_string()), Vec::new()),
                 Err(Stop::Fatal(error)) => return Err(error),
             };
             let attempt = Attempt { values: candidate.values.iter().copied().collect(), fate, figures };
@@ -76,7 +76,7 @@ impl<'a> Search<'a> {
             tuned.attempts.push(attempt);
         }
 
-        if tuned.attempts.iter().any(|attempt| attempt.fate == Fate::Won) {
+        if tuned.attempts.iter().any(|attempt| attempt.fate == RaceOutcome::Won) {
             self.confirm(&mut tuned)?;
         }
         tuned.elapsed_s = self.arena.elapsed().as_secs();
@@ -84,9 +84,9 @@ impl<'a> Search<'a> {
     }
 
     /// Lets a candidate race under each load that it can help. A winner becomes part of the best configuration.
-    fn attempt(&mut self, candidate: &Candidate) -> Result<(Fate, Vec<Row>), Stop> {
+    fn attempt(&mut self, candidate: &Candidate) -> Result<(RaceOutcome, Vec<Row>), Stop> {
         let config = candidate.on(&self.best).map_err(|error| Stop::CandidateFailed(error.into()))?;
-        let (mut fate, mut rows) = (Fate::RoundsTooShort, Vec::new());
+        let (mut fate, mut rows) = (RaceOutcome::RoundsTooShort, Vec::new());
         let mut unmeasured = self.goal.loops().to_vec();
         for &kind in self.goal.loops().iter().filter(|kind| candidate.helps.contains(kind)) {
             let load = match candidate.concerns_segments() {
@@ -96,11 +96,11 @@ impl<'a> Search<'a> {
             let Some(load) = load else { continue };
             unmeasured.retain(|other| *other != kind);
             fate = self.race(&config, kind, &load, &mut rows)?;
-            if fate != Fate::NoGain {
+            if fate != RaceOutcome::NoGain {
                 break;
             }
         }
-        if fate != Fate::Won {
+        if fate != RaceOutcome::Won {
             return Ok((fate, rows));
         }
         for kind in unmeasured {
@@ -109,14 +109,20 @@ impl<'a> Search<'a> {
             rows.extend(self.rows(kind, &turns, RACE_ALPHA));
         }
         if rows.iter().any(|row| row.verdict == Verdict::Worse) {
-            return Ok((Fate::Worse, rows));
+            return Ok((RaceOutcome::Worse, rows));
         }
         self.best = config;
-        Ok((Fate::Won, rows))
+        Ok((RaceOutcome::Won, rows))
     }
 
     /// Measures pairs until the result is clear, and adds the figures to `all`.
-    fn race(&mut self, config: &Config, kind: Loop, load: &Load, all: &mut Vec<Row>) -> Result<Fate, Stop> {
+    fn race(
+        &mut self,
+        config: &Config,
+        kind: Loop,
+        load: &Load,
+        all: &mut Vec<Row>,
+    ) -> Result<RaceOutcome, Stop> {
         // A race that cannot end would only take the time of shorter ones.
         self.has_time(self.arena.cost(load) * RACE_MIN as u32)?;
         let mut turns = Vec::new();
@@ -128,11 +134,11 @@ impl<'a> Search<'a> {
             let [gain, gain_max] = rows[0].gain().unwrap_or([0.0; 2]);
             let fate = match early {
                 true if turns.len() < FIRST_LOOK || gain_max >= GAIN_MIN => continue,
-                true => Fate::NoGain,
-                false if rows.iter().any(|row| row.verdict == Verdict::Worse) => Fate::Worse,
-                false if gain < GAIN_MIN => Fate::NoGain,
-                false if rows[0].verdict == Verdict::Better => Fate::Won,
-                false if turns.len() == RACE_MAX => Fate::NoGain,
+                true => RaceOutcome::NoGain,
+                false if rows.iter().any(|row| row.verdict == Verdict::Worse) => RaceOutcome::Worse,
+                false if gain < GAIN_MIN => RaceOutcome::NoGain,
+                false if rows[0].verdict == Verdict::Better => RaceOutcome::Won,
+                false if turns.len() == RACE_MAX => RaceOutcome::NoGain,
                 false => continue,
             };
             all.extend(rows);
@@ -167,7 +173,7 @@ impl<'a> Search<'a> {
     }
 
     /// Measures the best configuration against the starting one, in new rounds.
-    fn confirm(&mut self, tuned: &mut Tuned) -> Result<(), BenchError> {
+    fn confirm(&mut self, tuned: &mut TuneResult) -> Result<(), BenchError> {
         let (loads, cost) = self.confirmation();
         let left = self.arena.budget().saturating_sub(self.arena.elapsed());
         let pairs = (left.div_duration_f64(cost) as usize).clamp(CONFIRMATION_MIN, CONFIRMATION_MAX);

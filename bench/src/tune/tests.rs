@@ -39,7 +39,7 @@ fn options(goal: Goal) -> TuneOptions {
 }
 
 /// Searches among the candidates that begin with one of `keys`.
-fn search(goal: Goal, keys: &[&str], seed: u64, sigma: f64, model: Model) -> Result<Tuned, BenchError> {
+fn search(goal: Goal, keys: &[&str], seed: u64, sigma: f64, model: Model) -> Result<TuneResult, BenchError> {
     let mut device = Synthetic { model, noise: Noise::new(seed, sigma), now: Duration::ZERO };
     let mut candidates = candidate::all();
     candidates.retain(|candidate| keys.iter().any(|key| candidate.values[0].0.starts_with(key)));
@@ -47,7 +47,7 @@ fn search(goal: Goal, keys: &[&str], seed: u64, sigma: f64, model: Model) -> Res
         .run(candidates)
 }
 
-fn fate<'a>(tuned: &'a Tuned, key: &str, value: &str) -> &'a Fate {
+fn fate<'a>(tuned: &'a TuneResult, key: &str, value: &str) -> &'a RaceOutcome {
     &tuned.attempts.iter().find(|attempt| attempt.values.get(key) == Some(&value)).unwrap().fate
 }
 
@@ -89,7 +89,7 @@ fn the_profile_loads_and_has_the_measurements() {
 fn lucky_winners_fail_the_confirmation() {
     let same =
         |seed| search(Goal::Throughput, &["wal.in", "wal.sync", "io.spin"], seed, 0.15, |_, _| Ok([1.0; 3]));
-    let all: Vec<Tuned> = (0..30).map(|seed| same(seed).unwrap()).collect();
+    let all: Vec<TuneResult> = (0..30).map(|seed| same(seed).unwrap()).collect();
     let lucky = all.iter().filter(|tuned| tuned.conclusion != Conclusion::NoWinner).count();
     let kept = all.iter().filter(|tuned| !tuned.values.is_empty()).count();
     assert!(lucky >= 5 && kept <= 1, "{lucky} searches had winners, {kept} kept them");
@@ -111,7 +111,7 @@ fn a_real_gain_is_found_in_noise() {
 fn a_better_median_does_not_excuse_a_worse_tail() {
     let model: Model = |config, _| Ok(if config.wal.in_flight > 1 { [1.0, 1.3, 0.5] } else { [1.0; 3] });
     let tuned = search(Goal::Latency, &["wal.in_flight"], 1, 0.01, model).unwrap();
-    assert!(tuned.values.is_empty() && *fate(&tuned, "wal.in_flight", "2") == Fate::Worse, "{tuned}");
+    assert!(tuned.values.is_empty() && *fate(&tuned, "wal.in_flight", "2") == RaceOutcome::Worse, "{tuned}");
 }
 
 #[test]
@@ -127,9 +127,9 @@ fn segments_that_were_ready_at_the_start_win_nothing() {
     let keys = ["wal.segment_size", "wal.spare_segments"];
     let tuned = search(Goal::Throughput, &keys, 1, 0.01, model).unwrap();
     assert_eq!(tuned.values, [("wal.segment_size", "16MiB")].into(), "{tuned}");
-    assert_eq!(*fate(&tuned, "wal.spare_segments", "4"), Fate::NoGain);
+    assert_eq!(*fate(&tuned, "wal.spare_segments", "4"), RaceOutcome::NoGain);
     let tuned = search(Goal::Latency, &keys, 1, 0.01, model).unwrap();
-    assert!(tuned.attempts.iter().all(|attempt| attempt.fate == Fate::RoundsTooShort), "{tuned}");
+    assert!(tuned.attempts.iter().all(|attempt| attempt.fate == RaceOutcome::RoundsTooShort), "{tuned}");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_candidate_that_fails_is_left_out_but_the_start_must_run() {
         count => Ok([count as f64; 3]),
     };
     let tuned = search(Goal::Throughput, &["wal.in_flight"], 1, 0.01, model).unwrap();
-    assert_eq!(*fate(&tuned, "wal.in_flight", "2"), Fate::Failed("no".into()));
+    assert_eq!(*fate(&tuned, "wal.in_flight", "2"), RaceOutcome::Failed("no".into()));
     assert_eq!(tuned.values, [("wal.in_flight", "4")].into());
     assert!(
         search(Goal::Throughput, &["wal"], 1, 0.01, |_, _| Err(BenchError::Target("no".into()))).is_err()

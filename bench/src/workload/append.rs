@@ -4,13 +4,13 @@ use super::{KEEP_BYTES, check_size, writers};
 use crate::baseline::{self, Baseline};
 use crate::clock;
 use crate::error::BenchError;
-use crate::load::{Done, Driver, Outcome, Pace, Target};
+use crate::load::{LoadDriver, Outcome, Pace, RecordResult, Target};
 use crate::payload::Stamp;
 use crate::report::{Report, Shape, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::{Needs, Site, Subject, prepare, shards};
+use crate::site::{LogRequirements, Site, SystemUnderTest, prepare, shards};
 use crate::target::{ClusterOptions, ClusterTarget, HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
-use crate::workplace::Workplace;
+use crate::workplace::WorkDir;
 use core::time::Duration;
 use tidelog::Partition;
 use tidelog::config::Config;
@@ -24,7 +24,7 @@ const CONNECTIONS: u32 = 4;
 
 /// The way by which records reach the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum AppendPath {
     /// Single appends: futures of one thread for a node in this process, and a client on that thread otherwise.
     Appends,
     /// A [`Writer`](tidelog::Writer) for each partition.
@@ -48,14 +48,14 @@ pub enum Way {
 #[derive(Clone, Copy, Debug)]
 pub struct Append {
     /// The way by which records reach the disk.
-    pub way: Way,
+    pub way: AppendPath,
     /// The rule for when records are sent.
     pub pace: Pace,
     /// Length of each payload.
     pub payload_bytes: usize,
     /// Partitions written to, one after the other.
     pub partitions: u32,
-    /// Connections to each node, for [`Way::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
+    /// Connections to each node, for [`AppendPath::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
     pub connections: Option<u32>,
     /// The bytes that the log keeps, in all partitions together.
     pub keep_bytes: u64,
@@ -65,7 +65,7 @@ impl Append {
     /// Single appends to one partition.
     pub const fn new(pace: Pace, payload_bytes: usize) -> Append {
         Append {
-            way: Way::Appends,
+            way: AppendPath::Appends,
             pace,
             payload_bytes,
             partitions: 1,
@@ -81,14 +81,16 @@ impl Append {
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
         run.check()?;
         self.check(&run.site)?;
-        let mut driver = Driver::new(self.pace, self.payload_bytes)?;
+        let mut driver = LoadDriver::new(self.pace, self.payload_bytes)?;
         let mut shape =
             Shape { partitions: self.partitions.into(), ..shape(self.pace, self.payload_bytes, &[]) };
         if self.keep_bytes != KEEP_BYTES {
             shape.parameters.insert("keep".into(), tidelog::config::unit::size_text(self.keep_bytes));
         }
-        let needs = Needs { partitions: self.partitions, bytes: self.keep_bytes, trims: true };
-        if let (Way::Inline | Way::Baseline { .. }, Site::Embedded(config)) = (self.way, run.site) {
+        let needs = LogRequirements { partitions: self.partitions, bytes: self.keep_bytes, trims: true };
+        if let (AppendPath::Inline | AppendPath::Baseline { .. }, Site::Embedded(config)) =
+            (self.way, run.site)
+        {
             let (workplace, mut target) = self.open_alone(config, needs)?;
             wait_ready(&mut *target, self.payload_bytes)?;
             let load = (Workload::Append, self.name(), shape);
@@ -99,9 +101,9 @@ impl Append {
         }
         let subject = run.site.open(needs)?;
         shape.connections =
-            (self.way == Way::Appends && subject.engine.is_none()).then(|| self.connections());
+            (self.way == AppendPath::Appends && subject.engine.is_none()).then(|| self.connections());
         let load = (Workload::Append, self.name(), shape);
-        let report = if self.way == Way::Threads {
+        let report = if self.way == AppendPath::Threads {
             let threads = ThreadsTarget::new(
                 subject.partitions.clone(),
                 self.pace.in_flight_max(),
@@ -121,15 +123,19 @@ impl Append {
             return wrong("a log has 1 to 65536 partitions");
         }
         match (self.way, self.pace, site) {
-            (Way::Threads, Pace::Open { .. }, _) => wrong("a thread for each writer needs a closed loop"),
-            (Way::Inline, _, Site::Embedded(config)) if shards(config) > 1 => {
+            (AppendPath::Threads, Pace::Open { .. }, _) => {
+                wrong("a thread for each writer needs a closed loop")
+            }
+            (AppendPath::Inline, _, Site::Embedded(config)) if shards(config) > 1 => {
                 wrong("a node on the load generator's thread has one shard")
             }
-            (Way::Inline | Way::Baseline { .. }, _, Site::Processes { .. } | Site::Cluster { .. }) => {
-                wrong("an inline node and a baseline run only in this process")
-            }
+            (
+                AppendPath::Inline | AppendPath::Baseline { .. },
+                _,
+                Site::Processes { .. } | Site::Cluster { .. },
+            ) => wrong("an inline node and a baseline run only in this process"),
             // The run's other client needs a connection as well.
-            (Way::Appends, _, Site::Processes { config, .. })
+            (AppendPath::Appends, _, Site::Processes { config, .. })
                 if self.connections() as usize >= config.limits.client_connections =>
             {
                 wrong(
@@ -142,12 +148,12 @@ impl Append {
 
     fn name(&self) -> &'static str {
         match self.way {
-            Way::Appends => "tidelog",
-            Way::Writer => "tidelog-writer",
-            Way::Queue => "tidelog-queue",
-            Way::Threads => "tidelog-threads",
-            Way::Inline => "tidelog-inline",
-            Way::Baseline { which, .. } => which.name(),
+            AppendPath::Appends => "tidelog",
+            AppendPath::Writer => "tidelog-writer",
+            AppendPath::Queue => "tidelog-queue",
+            AppendPath::Threads => "tidelog-threads",
+            AppendPath::Inline => "tidelog-inline",
+            AppendPath::Baseline { which, .. } => which.name(),
         }
     }
 
@@ -159,10 +165,14 @@ impl Append {
     }
 
     /// Opens a target that writes to the disk by itself.
-    fn open_alone(&self, config: &Config, needs: Needs) -> Result<(Workplace, Box<dyn Target>), BenchError> {
-        if let Way::Baseline { which, depth } = self.way {
+    fn open_alone(
+        &self,
+        config: &Config,
+        needs: LogRequirements,
+    ) -> Result<(WorkDir, Box<dyn Target>), BenchError> {
+        if let AppendPath::Baseline { which, depth } = self.way {
             let workplace =
-                Workplace::new(&config.node.data_dir, baseline::FILE_BYTES + crate::device::FILE_BYTES)?;
+                WorkDir::new(&config.node.data_dir, baseline::FILE_BYTES + crate::device::FILE_BYTES)?;
             let plan = tidelog::io_plan(config);
             let target = which.open(workplace.path(), plan.back_end, plan.options.sync, depth)?;
             return Ok((workplace, target));
@@ -173,11 +183,11 @@ impl Append {
     }
 
     /// Opens a target that appends to the log of `subject`.
-    pub(super) fn target(&self, subject: &Subject) -> Result<Box<dyn Target>, BenchError> {
+    pub(super) fn target(&self, subject: &SystemUnderTest) -> Result<Box<dyn Target>, BenchError> {
         let (partitions, in_flight_max) = (subject.partitions.clone(), self.pace.in_flight_max());
         let mut target: Box<dyn Target> = match self.way {
-            Way::Writer => Box::new(writers(subject, self.pace, self.payload_bytes)?),
-            Way::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
+            AppendPath::Writer => Box::new(writers(subject, self.pace, self.payload_bytes)?),
+            AppendPath::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
             _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions)),
             _ => Box::new(ClusterTarget::open(&ClusterOptions {
                 client: subject.options.clone(),
@@ -197,7 +207,7 @@ impl Append {
 fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), BenchError> {
     let mut payloads = super::payloads(payload_bytes)?;
     let limit = clock::now().after(READY_WITHIN);
-    let (mut done, mut sequence) = (Vec::<Done>::new(), 0);
+    let (mut done, mut sequence) = (Vec::<RecordResult>::new(), 0);
     while clock::now() < limit {
         sequence += 1;
         // No load uses this writer, and the tag's high half differs from that of every load.

@@ -3,10 +3,10 @@
 use super::{KEEP_BYTES, processes, writers};
 use crate::clock::{self, Moment};
 use crate::error::{BenchError, cannot};
-use crate::load::{Done, Driver, Outcome, Pace, Target};
+use crate::load::{LoadDriver, Outcome, Pace, RecordResult, Target};
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::{Needs, Processes, Site};
+use crate::site::{LogRequirements, Processes, Site};
 use bytes::Bytes;
 use core::time::Duration;
 use nix::sys::signal::Signal;
@@ -50,8 +50,8 @@ impl Failover {
             ));
         }
         let pace = Pace::open(self.per_second);
-        let mut driver = Driver::new(pace, self.payload_bytes)?;
-        let subject = run.site.open(Needs { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
+        let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
+        let subject = run.site.open(LogRequirements { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
         let (partition, nodes) = (&subject.partitions[0], processes(&subject));
         let mut writer = writers(&subject, pace, self.payload_bytes)?;
         let fate = if self.freezes { "frozen" } else { "killed" };
@@ -61,7 +61,7 @@ impl Failover {
             let described = partition.describe().wait().map_err(cannot("find the leader"))?;
             let (leader, at) = (described.leader, clock::now().after(span.warm + span.measure / 4));
             let mut target =
-                Killing { writer: &mut writer, nodes, leader, freezes: self.freezes, at, gap: None };
+                LeaderKiller { writer: &mut writer, nodes, leader, freezes: self.freezes, at, gap: None };
             span.drive(&mut driver, &mut target)?;
             // A writer that has failed gets no acknowledgement that would end its gap.
             let failed = span.measured.errors.total();
@@ -88,7 +88,7 @@ impl Failover {
 }
 
 /// A target that kills the leader at a set time, and then watches the acknowledgements.
-struct Killing<'a> {
+struct LeaderKiller<'a> {
     writer: &'a mut dyn Target,
     nodes: &'a dyn Processes,
     leader: NodeId,
@@ -105,12 +105,12 @@ struct Gap {
     longest: Duration,
 }
 
-impl Target for Killing<'_> {
+impl Target for LeaderKiller<'_> {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         self.writer.submit(tag, payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError> {
+    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         if self.gap.is_none() && clock::now() >= self.at {
             self.gap = Some(Gap { since: clock::now(), longest: Duration::ZERO });
             // A wait for the end of the process would delay the old leader's last answers, and so split the gap.

@@ -4,10 +4,10 @@ use super::append::Append;
 use super::read::{Freshness, Read};
 use super::record_bytes;
 use crate::error::BenchError;
-use crate::load::{Driver, Measured, Pace};
+use crate::load::{LoadDriver, Measurements, Pace};
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::Needs;
+use crate::site::LogRequirements;
 use crate::usage::{Meter, ratio};
 use tidelog::config::unit::size_text;
 
@@ -40,10 +40,10 @@ impl Mixed {
             payload_bytes,
             scan_bytes: Some(scan_bytes),
         };
-        let (mut driver, mut scan_driver) = (Driver::new(append.pace, payload_bytes)?, read.driver()?);
+        let (mut driver, mut scan_driver) = (LoadDriver::new(append.pace, payload_bytes)?, read.driver()?);
         let seconds = run.seconds + run.warm_seconds * f64::from(run.rounds);
         let appended = (per_second * seconds * record_bytes(payload_bytes) as f64) as u64;
-        let subject = run.site.open(Needs {
+        let subject = run.site.open(LogRequirements {
             partitions: 1,
             bytes: read.log_bytes(run).saturating_add(appended),
             trims: false,
@@ -53,7 +53,7 @@ impl Mixed {
         let parameters = [("readers", readers.to_string()), ("scan", size_text(scan_bytes))];
         let load = (Workload::Mixed, "tidelog", shape(append.pace, payload_bytes, &parameters));
         let mut report = run.measure(load, Some(&subject), |span| {
-            let (warm, measure, mut scanned) = (span.warm, span.measure, Measured::new(span.measure));
+            let (warm, measure, mut scanned) = (span.warm, span.measure, Measurements::new(span.measure));
             std::thread::scope(|scope| {
                 let meter = Meter::new(None, Vec::new());
                 let (driver_of_scans, scans, scanned) = (&mut scan_driver, &mut scans, &mut scanned);

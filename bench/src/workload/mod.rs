@@ -11,7 +11,7 @@ use crate::error::{BenchError, cannot};
 use crate::load::Pace;
 use crate::payload::{Payloads, Stamp};
 use crate::progress::Progress;
-use crate::site::{Processes, Subject};
+use crate::site::{Processes, SystemUnderTest};
 use crate::target::HandleTarget;
 use tidelog::config::unit::size_text;
 use tidelog::{Offsets, Partition, WriterOptions};
@@ -63,7 +63,11 @@ fn payloads(bytes: usize) -> Result<Payloads, BenchError> {
 }
 
 /// Takes over the partitions with writers whose buffers hold all records in flight.
-fn writers(subject: &Subject, pace: Pace, payload_bytes: usize) -> Result<HandleTarget<Offsets>, BenchError> {
+fn writers(
+    subject: &SystemUnderTest,
+    pace: Pace,
+    payload_bytes: usize,
+) -> Result<HandleTarget<Offsets>, BenchError> {
     let buffer_bytes = (pace.in_flight_max() as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
     let options = || WriterOptions::take_over().buffer_bytes(buffer_bytes);
     let opening: Vec<_> =
@@ -73,6 +77,6 @@ fn writers(subject: &Subject, pace: Pace, payload_bytes: usize) -> Result<Handle
 }
 
 /// Returns the processes of a subject that a workload kills.
-fn processes(subject: &Subject) -> &dyn Processes {
+fn processes(subject: &SystemUnderTest) -> &dyn Processes {
     subject.processes.as_deref().expect("the workload has checked its site")
 }

@@ -2,11 +2,11 @@
 
 use super::{check_size, fill, payloads, record_bytes};
 use crate::error::{BenchError, cannot};
-use crate::load::{Driver, Pace};
+use crate::load::{LoadDriver, Pace};
 use crate::payload::{STAMP_BYTES, Stamp};
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::{Needs, Subject};
+use crate::site::{LogRequirements, SystemUnderTest};
 use crate::target::{Reads, ReadsTarget};
 use core::time::Duration;
 use tidelog::config::Switch;
@@ -53,7 +53,8 @@ impl Read {
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
         run.check()?;
         let mut driver = self.driver()?;
-        let subject = run.site.open(Needs { partitions: 1, bytes: self.log_bytes(run), trims: false })?;
+        let subject =
+            run.site.open(LogRequirements { partitions: 1, bytes: self.log_bytes(run), trims: false })?;
         let (mut target, records_each) = self.target(run, &subject)?;
         let level = match self.freshness {
             Freshness::Stale(most) => format!("stale {}", duration_text(most)),
@@ -81,10 +82,10 @@ impl Read {
     }
 
     /// Checks the options, and returns the driver of the readers.
-    pub(super) fn driver(&self) -> Result<Driver, BenchError> {
+    pub(super) fn driver(&self) -> Result<LoadDriver, BenchError> {
         payloads(self.payload_bytes)?;
         self.scan_bytes.map_or(Ok(()), check_size)?;
-        Driver::new(Pace::Closed { writers: self.readers }, STAMP_BYTES)
+        LoadDriver::new(Pace::Closed { writers: self.readers }, STAMP_BYTES)
     }
 
     /// Returns the payload bytes of the log: those that are scanned, and later ones that push them out of the cache.
@@ -107,7 +108,11 @@ impl Read {
     }
 
     /// Fills the log. Returns the readers, and the records of one read.
-    pub(super) fn target(&self, run: &Run<'_>, subject: &Subject) -> Result<(ReadsTarget, u64), BenchError> {
+    pub(super) fn target(
+        &self,
+        run: &Run<'_>,
+        subject: &SystemUnderTest,
+    ) -> Result<(ReadsTarget, u64), BenchError> {
         let (partition, mut payloads) = (&subject.partitions[0], payloads(self.payload_bytes)?);
         if self.scan_bytes.is_some() {
             fill(partition, &mut payloads, self.fill_bytes(run), run.progress)?;

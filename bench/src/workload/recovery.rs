@@ -4,12 +4,12 @@ use super::append::Append;
 use super::{check_size, fill, payloads, processes};
 use crate::clock;
 use crate::error::{BenchError, cannot};
-use crate::load::{Driver, Pace};
+use crate::load::{LoadDriver, Pace};
 use crate::own_log::connect;
 use crate::payload::Stamp;
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::{Needs, Site};
+use crate::site::{LogRequirements, Site};
 use tidelog::NodeId;
 use tidelog::config::unit::size_text;
 
@@ -39,14 +39,14 @@ impl Recovery {
         };
         let append = Append::new(Pace::open(self.per_second), self.payload_bytes);
         let (mut driver, mut payloads) =
-            (Driver::new(append.pace, self.payload_bytes)?, payloads(self.payload_bytes)?);
+            (LoadDriver::new(append.pace, self.payload_bytes)?, payloads(self.payload_bytes)?);
         let record_bytes = super::record_bytes(self.payload_bytes) as f64;
         let seconds = run.seconds + run.warm_seconds * f64::from(run.rounds);
         let records = self.log_bytes as f64 / self.payload_bytes as f64 + self.per_second * seconds;
         // Each restart leaves a segment partly filled.
         let bytes =
             ((records * record_bytes) as u64).saturating_add(u64::from(run.rounds) * config.wal.segment_size);
-        let subject = run.site.open(Needs { partitions: 1, bytes, trims: false })?;
+        let subject = run.site.open(LogRequirements { partitions: 1, bytes, trims: false })?;
         let (mut partition, nodes) = (subject.partitions[0].clone(), processes(&subject));
         fill(&partition, &mut payloads, self.log_bytes, run.progress)?;
         let shape = shape(append.pace, self.payload_bytes, &[("size", size_text(self.log_bytes))]);

@@ -2,11 +2,11 @@
 
 use super::{KEEP_BYTES, payloads};
 use crate::error::{BenchError, cannot};
-use crate::load::{Driver, Pace};
+use crate::load::{LoadDriver, Pace};
 use crate::payload::Stamp;
 use crate::report::{Report, Round, Workload};
 use crate::rounds::{Run, shape};
-use crate::site::Needs;
+use crate::site::LogRequirements;
 use crate::target::TailsTarget;
 use tidelog::{Level, NodeId, Target};
 
@@ -38,8 +38,8 @@ impl Tail {
             return Err(BenchError::Options(format!("{} tails: 1 to {TAILS_MAX} are possible", self.tails)));
         }
         let pace = Pace::open(self.per_second);
-        let mut driver = Driver::new(pace, self.payload_bytes)?;
-        let subject = run.site.open(Needs { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
+        let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
+        let subject = run.site.open(LogRequirements { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
         let (partition, node) = (&subject.partitions[0], self.node.map_or(Target::Leader, Target::Node));
         let first =
             partition.append(payloads(self.payload_bytes)?.make(Stamp { writer: 0, sequence: 0 })).wait();

@@ -4,7 +4,7 @@
 use core::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog_bench::workload::append::{Append, Way};
+use tidelog_bench::workload::append::{Append, AppendPath};
 use tidelog_bench::workload::read::{Freshness, Read};
 use tidelog_bench::workload::{failover::Failover, mixed::Mixed, recovery::Recovery, tail::Tail};
 use tidelog_bench::{Baseline, BenchError, OwnLog, Pace, Report, Results, Run, Site, Spacing};
@@ -56,10 +56,10 @@ fn measure(mut run: Run<'_>, workload: impl Fn(&Run<'_>) -> Result<Report, Bench
 fn every_way_into_an_embedded_node() {
     let (_dir, config) = small();
     for (way, name) in [
-        (Way::Appends, "tidelog"),
-        (Way::Writer, "tidelog-writer"),
-        (Way::Queue, "tidelog-queue"),
-        (Way::Threads, "tidelog-threads"),
+        (AppendPath::Appends, "tidelog"),
+        (AppendPath::Writer, "tidelog-writer"),
+        (AppendPath::Queue, "tidelog-queue"),
+        (AppendPath::Threads, "tidelog-threads"),
     ] {
         let report =
             measure(short(Site::Embedded(&config)), |run| Append { way, partitions: 2, ..CLOSED }.run(run));
@@ -76,7 +76,7 @@ fn every_way_into_an_embedded_node() {
 fn an_inline_node_in_several_rounds_beside_the_device_and_through_a_file() {
     let (dir, config) = small();
     let run = Run { rounds: 2, device: true, ..short(Site::Embedded(&config)) };
-    let report = measure(run, |run| Append { way: Way::Inline, partitions: 5, ..CLOSED }.run(run));
+    let report = measure(run, |run| Append { way: AppendPath::Inline, partitions: 5, ..CLOSED }.run(run));
     assert_eq!((report.device.as_ref().unwrap().rounds, report.rounds.len()), (2, 2));
     assert!(report.rounds.iter().all(|round| round.device.is_some()) && !report.timeline.is_empty());
     let file = dir.path().join("results.json");
@@ -103,7 +103,7 @@ fn a_run_that_waits_for_a_roll_is_bounded_and_says_what_it_lacks() {
 #[test]
 fn a_baseline() {
     let (_dir, config) = small();
-    let way = Way::Baseline { which: Baseline::Blocking, depth: 1 };
+    let way = AppendPath::Baseline { which: Baseline::Blocking, depth: 1 };
     let report = measure(short(Site::Embedded(&config)), |run| Append { way, ..CLOSED }.run(run));
     assert!(report.batches.unwrap() > 0 && report.name == "blocking");
 }
@@ -158,7 +158,7 @@ fn options_that_do_not_fit_are_refused_before_anything_is_made() {
         Append { partitions: 0, ..CLOSED }.run(&run),
         Append { keep_bytes: 0, ..CLOSED }.run(&run),
         Append { pace: Pace::Closed { writers: 0 }, ..CLOSED }.run(&run),
-        Append { way: Way::Threads, pace: open, ..CLOSED }.run(&run),
+        Append { way: AppendPath::Threads, pace: open, ..CLOSED }.run(&run),
         Read { payload_bytes: 0, ..READ }.run(&run),
         Read { scan_bytes: Some(u64::MAX), ..READ }.run(&run),
         Tail { per_second: 1.0, payload_bytes: 300, tails: 0, node: None }.run(&run),

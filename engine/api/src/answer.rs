@@ -17,37 +17,37 @@ use std::task::{Context, Poll, Waker};
 use tidelog_protocol::{Reply, RequestError, Response};
 use tidelog_types::Monotonic;
 
-type Finished = Result<Reply, Error>;
+type RequestResult = Result<Reply, Error>;
 
 /// The most places for answers that a thread keeps for its next requests.
 const SPARES_MAX: usize = 1024;
 
 thread_local! {
     /// Empty places of answers that this thread has taken.
-    static SPARES: RefCell<Vec<Arc<One>>> = const { RefCell::new(Vec::new()) };
+    static SPARES: RefCell<Vec<Arc<AnswerSlot>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A back-end's handle for answering one request.
 #[derive(Debug)]
 pub struct Responder {
     /// `None` once the request is answered.
-    to: Option<To>,
+    to: Option<AnswerSink>,
 }
 
 #[derive(Debug)]
-enum To {
-    One(Arc<One>),
-    Queue { tag: u64, queue: Arc<Queue> },
+enum AnswerSink {
+    One(Arc<AnswerSlot>),
+    Queue { tag: u64, queue: Arc<AnswerQueue> },
 }
 
 #[derive(Debug, Default)]
-struct One {
-    outcome: OnceLock<Finished>,
+struct AnswerSlot {
+    outcome: OnceLock<RequestResult>,
     waiting: AtomicWaker,
 }
 
 #[derive(Debug)]
-struct Queue {
+struct AnswerQueue {
     /// Has room for the maximum number of unanswered requests, so it is never full.
     answers: Sender<Completed<Reply>>,
     waiting: AtomicWaker,
@@ -65,14 +65,14 @@ impl Responder {
     /// Stores the outcome, as [`Self::answer`] does.
     #[must_use = "somebody waits"]
     #[inline]
-    pub fn finish(self, outcome: Finished) -> Option<Waker> {
+    pub fn finish(self, outcome: RequestResult) -> Option<Waker> {
         self.finish_at(outcome, Monotonic(0))
     }
 
     /// Stores the outcome with the time of its arrival.
     #[must_use = "somebody waits"]
     #[inline]
-    pub fn finish_at(mut self, outcome: Finished, at: Monotonic) -> Option<Waker> {
+    pub fn finish_at(mut self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
         self.to.take()?.put(outcome, at)
     }
 
@@ -86,8 +86,8 @@ impl Responder {
     /// Whether the receiver of the answer still exists.
     pub fn is_awaited(&self) -> bool {
         match &self.to {
-            Some(To::One(one)) => Arc::strong_count(one) > 1,
-            Some(To::Queue { queue, .. }) => !queue.is_gone.load(Ordering::Relaxed),
+            Some(AnswerSink::One(one)) => Arc::strong_count(one) > 1,
+            Some(AnswerSink::Queue { queue, .. }) => !queue.is_gone.load(Ordering::Relaxed),
             None => false,
         }
     }
@@ -103,20 +103,22 @@ impl Drop for Responder {
     }
 }
 
-impl To {
+impl AnswerSink {
     #[inline]
-    fn put(self, outcome: Finished, at: Monotonic) -> Option<Waker> {
+    fn put(self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
         match self {
-            To::One(one) => {
+            AnswerSink::One(one) => {
                 let stored = one.outcome.set(outcome);
                 assert!(stored.is_ok(), "an asker is answered once: answering consumes it");
                 one.waiting.take()
             }
-            To::Queue { tag, queue } => match queue.answers.try_send(Completed { tag, outcome, at }) {
-                // Disconnected means that the owner is gone and nobody waits.
-                Ok(()) | Err(TrySendError::Disconnected(_)) => queue.waiting.take(),
-                Err(TrySendError::Full(_)) => panic!("a queue has room for every unanswered request"),
-            },
+            AnswerSink::Queue { tag, queue } => {
+                match queue.answers.try_send(Completed { tag, outcome, at }) {
+                    // Disconnected means that the owner is gone and nobody waits.
+                    Ok(()) | Err(TrySendError::Disconnected(_)) => queue.waiting.take(),
+                    Err(TrySendError::Full(_)) => panic!("a queue has room for every unanswered request"),
+                }
+            }
         }
     }
 }
@@ -125,20 +127,20 @@ impl To {
 #[derive(Debug)]
 pub struct Answer {
     /// `None` once the answer was taken and its place was kept for another one.
-    one: Option<Arc<One>>,
+    one: Option<Arc<AnswerSlot>>,
 }
 
 /// Creates both ends for one answer.
 #[inline]
 pub fn channel() -> (Responder, Answer) {
     let one = SPARES.try_with(|spares| spares.borrow_mut().pop()).ok().flatten().unwrap_or_default();
-    (Responder { to: Some(To::One(Arc::clone(&one))) }, Answer { one: Some(one) })
+    (Responder { to: Some(AnswerSink::One(Arc::clone(&one))) }, Answer { one: Some(one) })
 }
 
 impl Answer {
     /// Returns the answer if it has arrived. Otherwise `cx` is woken when it arrives.
     #[inline]
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Finished> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<RequestResult> {
         if let Some(outcome) = self.take() {
             return Poll::Ready(outcome);
         }
@@ -153,7 +155,7 @@ impl Answer {
     }
 
     #[inline]
-    fn take(&mut self) -> Option<Finished> {
+    fn take(&mut self) -> Option<RequestResult> {
         let shared = self.one.as_mut().filter(|one| one.outcome.get().is_some())?;
         // The `Responder` drops its reference a moment after it has stored the outcome.
         let Some(one) = Arc::get_mut(shared) else { return shared.outcome.get().cloned() };
@@ -172,22 +174,22 @@ impl Answer {
 /// The caller's end for many requests.
 #[derive(Debug)]
 pub struct Answers {
-    queue: Arc<Queue>,
+    queue: Arc<AnswerQueue>,
     arrived: Receiver<Completed<Reply>>,
 }
 
 /// Creates an answer queue. Its owner must keep at most `unanswered_max` requests outstanding.
 pub fn queue(unanswered_max: usize) -> Answers {
     let (answers, arrived) = crossbeam_channel::bounded(unanswered_max);
-    let queue = Queue { answers, waiting: AtomicWaker::new(), is_gone: AtomicBool::new(false) };
+    let queue = AnswerQueue { answers, waiting: AtomicWaker::new(), is_gone: AtomicBool::new(false) };
     Answers { queue: Arc::new(queue), arrived }
 }
 
 impl Answers {
     /// Returns a `Responder` that puts its answer into this queue under `tag`.
     #[inline]
-    pub fn asker(&self, tag: u64) -> Responder {
-        Responder { to: Some(To::Queue { tag, queue: Arc::clone(&self.queue) }) }
+    pub fn responder_for(&self, tag: u64) -> Responder {
+        Responder { to: Some(AnswerSink::Queue { tag, queue: Arc::clone(&self.queue) }) }
     }
 
     /// The number of queued answers.
@@ -227,11 +229,11 @@ mod tests {
     use std::task::Wake;
     use std::time::Duration;
 
-    fn wait(answer: Answer) -> Finished {
+    fn wait(answer: Answer) -> RequestResult {
         crate::Pending::new(answer, Ok).wait()
     }
 
-    fn at(leads: u64) -> Finished {
+    fn at(leads: u64) -> RequestResult {
         Ok(Reply::Admin(tidelog_protocol::AdminReply::Drained { leads }))
     }
 
@@ -286,7 +288,7 @@ mod tests {
         let mut cx = Context::from_waker(&waker);
         let answers = queue(3);
         let next = || answers.take().map(|done| (done.tag, done.outcome));
-        let mut askers = (0..3).map(|tag| answers.asker(tag)).collect::<Vec<_>>().into_iter();
+        let mut askers = (0..3).map(|tag| answers.responder_for(tag)).collect::<Vec<_>>().into_iter();
         assert_eq!(answers.take_or_wake(&mut cx), None);
         let wakers: Vec<_> = askers.by_ref().take(2).map(|asker| asker.finish(at(1))).collect();
         assert!(wakers[0].is_some() && wakers[1].is_none());
@@ -296,7 +298,7 @@ mod tests {
         assert_eq!(count.0.load(Ordering::Relaxed), 1);
         assert_eq!(next(), Some((2, Err(RequestError::Unknown.into()))));
         // An owner that is gone is not answered.
-        let asker = answers.asker(3);
+        let asker = answers.responder_for(3);
         drop(answers);
         assert!(asker.finish(at(1)).is_none());
     }

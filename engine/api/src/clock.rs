@@ -10,17 +10,17 @@ use tidelog_types::Monotonic;
 /// The source of time and of random numbers. The default is the operating system's; it runs a thread only while a
 /// timer is set.
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Arc<Shared>);
+pub struct Clock(Arc<ClockState>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    driven: Option<Driven>,
+struct ClockState {
+    driven: Option<ManualTime>,
     timers: Mutex<Timers>,
     changed: Condvar,
 }
 
 #[derive(Debug)]
-struct Driven {
+struct ManualTime {
     now: AtomicU64,
     seed: u64,
     drawn: AtomicU64,
@@ -43,8 +43,8 @@ pub(crate) struct Timer {
 impl Clock {
     /// A clock that moves only by [`Self::advance`], with numbers that follow from `seed`.
     pub fn driven(now: Monotonic, seed: u64) -> Clock {
-        let driven = Driven { now: AtomicU64::new(now.0), seed, drawn: AtomicU64::new(0) };
-        Clock(Arc::new(Shared { driven: Some(driven), ..Shared::default() }))
+        let driven = ManualTime { now: AtomicU64::new(now.0), seed, drawn: AtomicU64::new(0) };
+        Clock(Arc::new(ClockState { driven: Some(driven), ..ClockState::default() }))
     }
 
     /// The current time.

@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     fn open(&self, name: &str, level: Level) -> Pending<Log> {
-        let (call, name) = (Call { level, ..self.call() }, name.parse::<LogName>());
+        let (call, name) = (CoreCall { level, ..self.call() }, name.parse::<LogName>());
         Pending::started(async move {
             let name = name?;
             let info =
@@ -221,7 +221,7 @@ impl Cluster {
     }
 
     /// Bars further partitions of a log, and returns the log with all that it has.
-    pub(crate) async fn bar_partitions(&self, log: LogId) -> Result<LogInfo, Error> {
+    pub(crate) async fn freeze_partition_count(&self, log: LogId) -> Result<LogInfo, Error> {
         Ok(self.call().command(Command::SealLog { log }).await?.info)
     }
 
@@ -230,9 +230,9 @@ impl Cluster {
         Pending::started(async move { call.ask(query).await })
     }
 
-    fn call(&self) -> Call {
+    fn call(&self) -> CoreCall {
         let core = Arc::clone(&self.backend).for_partition(PartitionId::CORE);
-        Call {
+        CoreCall {
             cluster: self.clone(),
             core,
             level: Level::Linearizable,
@@ -242,14 +242,14 @@ impl Cluster {
 }
 
 /// The requests of one call to the consistent core. They share a deadline, and each is safe to repeat.
-struct Call {
+struct CoreCall {
     cluster: Cluster,
     core: Arc<dyn Backend>,
     level: Level,
     until: Monotonic,
 }
 
-impl Call {
+impl CoreCall {
     fn left(&self) -> Duration {
         self.until.since(self.core.clock().now())
     }

@@ -10,7 +10,7 @@ use tidelog_types::InvalidName;
 #[non_exhaustive]
 pub enum Error {
     /// A node refused the request. A client has already tried again where that helps; an embedded node has not, see
-    /// [`Error::is_passing`].
+    /// [`Error::is_transient`].
     #[error(transparent)]
     Refused(RequestError),
     /// The request was sent, and no answer said whether it took effect: the record may or may not be in the
@@ -72,7 +72,7 @@ pub enum Error {
 impl Error {
     /// Whether the error is transient: there was no leader, or the nodes were busy. Nothing was done, and the same
     /// request may succeed later.
-    pub const fn is_passing(&self) -> bool {
+    pub const fn is_transient(&self) -> bool {
         use RequestError::{Busy, NotLeader, Unavailable};
         matches!(
             self,
@@ -96,7 +96,7 @@ impl Error {
     }
 
     /// Whether a request that is safe to repeat, such as a read or a trim, should be sent again after a pause. Unlike
-    /// [`Self::is_passing`], this includes unknown outcomes and partitions that a node does not know yet. It excludes an
+    /// [`Self::is_transient`], this includes unknown outcomes and partitions that a node does not know yet. It excludes an
     /// embedded node that has stopped.
     ///
     /// # Examples
@@ -111,7 +111,7 @@ impl Error {
             Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }) => false,
             Error::Refused(RequestError::NoSuchPartition(_) | RequestError::Checksum) => true,
             Error::Unknown { .. } | Error::Full => true,
-            _ => self.is_passing(),
+            _ => self.is_transient(),
         }
     }
 

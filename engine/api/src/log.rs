@@ -136,7 +136,7 @@ impl Log {
             if by != Authority::Force {
                 log.check_authority(by).await?;
             }
-            let info = log.cluster.bar_partitions(log.id()).await?;
+            let info = log.cluster.freeze_partition_count(log.id()).await?;
             log.layout.learn(Some(&info), info.version);
             log.each(move |partition| partition.seal_with(by)).await
         })

@@ -1,7 +1,7 @@
 //! [`Partition`]: the handle to one ordered sequence of records.
 
 use crate::backend::{Backend, Via, send};
-use crate::pending::Map;
+use crate::pending::ReplyMapper;
 use crate::{Error, LogPosition, Pending, Reader, Tail, Target, Writer, WriterOptions};
 use bytes::Bytes;
 use core::ops::RangeBounds;
@@ -398,11 +398,11 @@ impl Partition {
     /// Sends a request of the protocol.
     #[doc(hidden)]
     #[inline]
-    pub fn request<T>(&self, request: Request, map: Map<T>) -> Pending<T> {
+    pub fn request<T>(&self, request: Request, map: ReplyMapper<T>) -> Pending<T> {
         send(self.backend(), request, &self.via, map)
     }
 
-    fn operate<T>(&self, operation: Operation, map: Map<T>) -> Pending<T> {
+    fn operate<T>(&self, operation: Operation, map: ReplyMapper<T>) -> Pending<T> {
         self.request(Request::Write(Write::Operate { partition: self.id, operation }), map)
     }
 

@@ -10,7 +10,7 @@ use core::time::Duration;
 use tidelog_io::wait_on_this_thread;
 use tidelog_protocol::{Reply, RequestError, UnavailableReason};
 
-pub(crate) type Map<T> = fn(Reply) -> Result<T, Error>;
+pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 
 /// The pending result of a call: a future that any executor can run or spawn. `.await` it, or [`Pending::wait`] for
 /// it without an executor. Dropping it does not cancel a write. A call that takes several requests sends the later
@@ -40,13 +40,13 @@ pub(crate) type Map<T> = fn(Reply) -> Result<T, Error>;
 /// ```
 #[must_use = "nothing is known of the request's outcome before this is awaited"]
 pub struct Pending<T> {
-    source: Source<T>,
+    source: PendingSource<T>,
     /// Makes the error for a wait whose time is up.
     late: fn(Duration) -> Error,
 }
 
-enum Source<T> {
-    Answer(Answer, Map<T>),
+enum PendingSource<T> {
+    Answer(Answer, ReplyMapper<T>),
     Steps(Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>),
 }
 
@@ -59,8 +59,8 @@ impl<T> core::fmt::Debug for Pending<T> {
 impl<T> Pending<T> {
     /// The result of one request.
     #[doc(hidden)]
-    pub fn new(answer: Answer, map: Map<T>) -> Pending<T> {
-        Pending { source: Source::Answer(answer, map), late: |_| RequestError::Unknown.into() }
+    pub fn new(answer: Answer, map: ReplyMapper<T>) -> Pending<T> {
+        Pending { source: PendingSource::Answer(answer, map), late: |_| RequestError::Unknown.into() }
     }
 
     /// The result of a sequence of steps. Nothing happens before the first poll.
@@ -69,19 +69,19 @@ impl<T> Pending<T> {
         let late = |time| Error::Unknown {
             why: format!("there was no answer within {time:?}, and the call may still take effect"),
         };
-        Pending { source: Source::Steps(Box::pin(steps)), late }
+        Pending { source: PendingSource::Steps(Box::pin(steps)), late }
     }
 
     /// Sets the error for a wait whose time is up.
     #[doc(hidden)]
-    pub fn when_late(self, late: fn(Duration) -> Error) -> Pending<T> {
+    pub fn with_timeout_error(self, late: fn(Duration) -> Error) -> Pending<T> {
         Pending { late, ..self }
     }
 
     /// Marks the request as one that writes nothing to the log.
     #[doc(hidden)]
     pub fn without_effect(self) -> Pending<T> {
-        self.when_late(|time| {
+        self.with_timeout_error(|time| {
             RequestError::unavailable(UnavailableReason::Late, format!("there was no answer within {time:?}"))
                 .into()
         })
@@ -113,7 +113,7 @@ impl<T> Pending<T> {
     fn wait_for(mut self, time_max: Option<Duration>) -> Result<T, Error> {
         assert_may_wait("Pending::wait");
         wait_on_this_thread(time_max, |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
-            if let Source::Answer(answer, _) = &self.source {
+            if let PendingSource::Answer(answer, _) = &self.source {
                 answer.give_up();
             }
             Err((self.late)(time_max.unwrap_or_default()))
@@ -142,8 +142,8 @@ impl<T> Future for Pending<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.source {
-            Source::Answer(answer, map) => answer.poll(cx).map(|outcome| outcome.and_then(*map)),
-            Source::Steps(steps) => steps.as_mut().poll(cx),
+            PendingSource::Answer(answer, map) => answer.poll(cx).map(|outcome| outcome.and_then(*map)),
+            PendingSource::Steps(steps) => steps.as_mut().poll(cx),
         }
     }
 }

@@ -36,8 +36,8 @@ use tidelog_types::{At, Offset, ReplicatedMs};
 #[derive(Debug)]
 #[must_use = "nothing is read before it is polled"]
 pub struct Reader {
-    fetcher: Fetcher,
-    progress: Progress,
+    fetcher: PageFetcher,
+    progress: ReadProgress,
     to: Option<Offset>,
     level: Level,
     bytes_max: u32,
@@ -48,7 +48,7 @@ pub struct Reader {
 impl Reader {
     pub(crate) fn new(partition: Partition, from: Start, to: Option<Offset>) -> Reader {
         let (bytes_max, level) = (partition.read_bytes_max(), Level::Linearizable);
-        let (fetcher, progress) = (Fetcher::new(partition), Progress::new(from));
+        let (fetcher, progress) = (PageFetcher::new(partition), ReadProgress::new(from));
         Reader { fetcher, progress, to, level, bytes_max, is_fetched: false }
     }
 
@@ -169,14 +169,14 @@ impl<S: Stream + Unpin> Iterator for Blocking<S> {
 
 /// The sender of a stream's reads, one at a time. Dropping it cancels the read in flight.
 #[derive(Debug)]
-pub(crate) struct Fetcher {
+pub(crate) struct PageFetcher {
     pub(crate) partition: Partition,
     asked: Option<Pending<Page>>,
 }
 
-impl Fetcher {
-    pub(crate) fn new(partition: Partition) -> Fetcher {
-        Fetcher { partition, asked: None }
+impl PageFetcher {
+    pub(crate) fn new(partition: Partition) -> PageFetcher {
+        PageFetcher { partition, asked: None }
     }
 
     /// Polls the read in flight. Sends one first if there is none.
@@ -195,7 +195,7 @@ impl Fetcher {
     }
 }
 
-impl Drop for Fetcher {
+impl Drop for PageFetcher {
     fn drop(&mut self) {
         if self.asked.take().is_some() {
             self.partition.backend().note_dropped(self.partition.id());
@@ -205,7 +205,7 @@ impl Drop for Fetcher {
 
 /// The records that a stream has fetched and not returned, and the place of the next ones.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ReadProgress {
     pub(crate) from: Start,
     pub(crate) records: VecDeque<Record>,
     /// Whether a page has arrived.
@@ -214,10 +214,10 @@ pub(crate) struct Progress {
     since: ReplicatedMs,
 }
 
-impl Progress {
-    pub(crate) fn new(from: Start) -> Progress {
+impl ReadProgress {
+    pub(crate) fn new(from: Start) -> ReadProgress {
         let since = if let Start::Time(time) = from { time } else { ReplicatedMs(0) };
-        Progress { from, records: VecDeque::new(), has_begun: false, since }
+        ReadProgress { from, records: VecDeque::new(), has_begun: false, since }
     }
 
     /// The place of the next read, once it is known.

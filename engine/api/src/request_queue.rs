@@ -7,7 +7,7 @@
 use crate::answer::{self, Answers};
 use crate::backend::{Backend, Via};
 use crate::own_thread::assert_may_wait;
-use crate::pending::Map;
+use crate::pending::ReplyMapper;
 use crate::{Batch, Error, Partition};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -61,30 +61,30 @@ pub struct Completed<T = Appended> {
 pub struct RequestQueue<T = Appended> {
     backend: Arc<dyn Backend>,
     answers: Answers,
-    map: Map<T>,
+    map: ReplyMapper<T>,
     in_flight: usize,
     in_flight_max: usize,
-    unwoken: Unwoken,
+    unwoken: PendingWakeups,
 }
 
 /// The threads of the back-end that have got requests since the last flush.
 #[derive(Debug, Default)]
-struct Unwoken(Vec<Thread>);
+struct PendingWakeups(Vec<BackendThread>);
 
 #[derive(Debug)]
-struct Thread {
+struct BackendThread {
     /// The address of the back-end's own waker, which tells the threads apart.
     address: usize,
     waker: Waker,
     requests: usize,
 }
 
-impl Unwoken {
+impl PendingWakeups {
     #[inline]
     fn add(&mut self, waker: &Waker) {
         let address = core::ptr::from_ref(waker).addr();
         let Some(thread) = self.0.iter_mut().find(|thread| thread.address == address) else {
-            return self.0.push(Thread { address, waker: waker.clone(), requests: 1 });
+            return self.0.push(BackendThread { address, waker: waker.clone(), requests: 1 });
         };
         thread.requests += 1;
         if thread.requests >= FLUSH_AT {
@@ -100,9 +100,9 @@ impl Unwoken {
 
 impl<T> RequestQueue<T> {
     #[doc(hidden)]
-    pub fn new(backend: Arc<dyn Backend>, in_flight_max: usize, map: Map<T>) -> RequestQueue<T> {
+    pub fn new(backend: Arc<dyn Backend>, in_flight_max: usize, map: ReplyMapper<T>) -> RequestQueue<T> {
         let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_LIMIT);
-        let (answers, unwoken) = (answer::queue(in_flight_max), Unwoken::default());
+        let (answers, unwoken) = (answer::queue(in_flight_max), PendingWakeups::default());
         RequestQueue { backend, answers, map, in_flight: 0, in_flight_max, unwoken }
     }
 
@@ -143,7 +143,9 @@ impl<T> RequestQueue<T> {
     ) -> Result<(), Error> {
         self.count()?;
         let request = Request::append(partition.id(), options, batch.into());
-        if let Some(waker) = partition.backend().submit(request, partition.via(), self.answers.asker(tag)) {
+        if let Some(waker) =
+            partition.backend().submit(request, partition.via(), self.answers.responder_for(tag))
+        {
             self.unwoken.add(waker);
         }
         Ok(())
@@ -218,7 +220,7 @@ impl RequestQueue<Reply> {
     pub fn request(&mut self, tag: u64, request: impl Into<(Request, Via)>) -> Result<(), Error> {
         self.count()?;
         let (request, via) = request.into();
-        if let Some(waker) = self.backend.submit(request, &via, self.answers.asker(tag)) {
+        if let Some(waker) = self.backend.submit(request, &via, self.answers.responder_for(tag)) {
             self.unwoken.add(waker);
         }
         Ok(())

@@ -3,7 +3,7 @@
 //! A tail that has nothing to read asks for its next record, and lets the node wait for it.
 
 use crate::backend::Via;
-use crate::reader::{Fetcher, Progress, unreadable};
+use crate::reader::{PageFetcher, ReadProgress, unreadable};
 use crate::{Blocking, Error, Partition, Target};
 use core::future::poll_fn;
 use core::pin::Pin;
@@ -94,13 +94,13 @@ pub enum TailError {
 #[derive(Debug)]
 #[must_use = "nothing is read before it is polled"]
 pub struct Tail {
-    fetcher: Fetcher,
-    state: State,
+    fetcher: PageFetcher,
+    state: TailState,
 }
 
 impl Tail {
     pub(crate) fn new(partition: Partition, from: Start) -> Tail {
-        Tail { fetcher: Fetcher::new(partition), state: State::new(from) }
+        Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from) }
     }
 
     /// Lets each request of the tail take this long before it fails. A request that waits for the next record has up to
@@ -190,8 +190,8 @@ enum CatchUp {
 
 /// The decisions of a tail.
 #[derive(Debug)]
-struct State {
-    progress: Progress,
+struct TailState {
+    progress: ReadProgress,
     /// The highest end that any node has reported.
     end: Offset,
     /// The era that a node has reported last.
@@ -204,10 +204,10 @@ struct State {
     has_ended: bool,
 }
 
-impl State {
-    fn new(from: Start) -> State {
-        let (progress, catching) = (Progress::new(from), CatchUp::Unconfirmed);
-        State {
+impl TailState {
+    fn new(from: Start) -> TailState {
+        let (progress, catching) = (ReadProgress::new(from), CatchUp::Unconfirmed);
+        TailState {
             progress,
             end: Offset::ZERO,
             era: None,
@@ -428,7 +428,7 @@ mod tests {
         }
 
         /// Returns the tail's next item that is not a record.
-        fn next(&mut self, tail: &mut State) -> Result<TailEvent, TailError> {
+        fn next(&mut self, tail: &mut TailState) -> Result<TailEvent, TailError> {
             loop {
                 match tail.pop() {
                     Some(TailEvent::Record(_)) => {}
@@ -440,13 +440,13 @@ mod tests {
         }
     }
 
-    fn position(tail: &State) -> Option<u64> {
+    fn position(tail: &TailState) -> Option<u64> {
         tail.progress.position().map(|at| at.offset.0)
     }
 
     #[test]
     fn a_tail_says_once_that_it_has_caught_up_and_then_waits() {
-        let (mut log, mut tail) = (Log { start: 5, end: 9, ..Log::default() }, State::new(Start::First));
+        let (mut log, mut tail) = (Log { start: 5, end: 9, ..Log::default() }, TailState::new(Start::First));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(log.asked, [(None, false), END], "what was never there is not missed");
         assert_eq!(position(&tail), Some(9));
@@ -459,14 +459,15 @@ mod tests {
     /// A follower that had not heard of two acknowledged records yet made a tail say that it had caught up.
     #[test]
     fn a_tail_has_not_caught_up_before_it_has_given_what_was_acknowledged() {
-        let (mut log, mut tail) = (Log { end: 9, lacks: 2, ..Log::default() }, State::new(Start::First));
+        let (mut log, mut tail) = (Log { end: 9, lacks: 2, ..Log::default() }, TailState::new(Start::First));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(log.asked, [(None, false), END, (Some(7), true)]);
     }
 
     #[test]
     fn a_tail_reads_on_while_no_leader_confirms_the_end() {
-        let (mut log, mut tail) = (Log { end: 9, leaderless: 2, ..Log::default() }, State::new(Start::First));
+        let (mut log, mut tail) =
+            (Log { end: 9, leaderless: 2, ..Log::default() }, TailState::new(Start::First));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(log.asked, [(None, false), END, (Some(9), true), END, (Some(9), true), END]);
     }
@@ -474,7 +475,7 @@ mod tests {
     /// After a recovery, a tail that was ahead of the new log said nothing until that log had passed it.
     #[test]
     fn a_tail_that_is_ahead_of_a_shorter_log_is_told() {
-        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Start::First));
+        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, TailState::new(Start::First));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         (log.end, log.recovered_at) = (4, Some(4));
         assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
@@ -483,7 +484,7 @@ mod tests {
 
     #[test]
     fn a_log_that_was_replaced_is_noticed() {
-        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Offset(5).into()));
+        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, TailState::new(Offset(5).into()));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
         assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
@@ -493,17 +494,17 @@ mod tests {
     #[test]
     fn a_replica_that_has_missed_a_recovery_gives_no_record() {
         let (mut log, mut tail) =
-            (Log { end: 9, ..Log::default() }, State::new(At::new(Offset(5), Era(1)).into()));
+            (Log { end: 9, ..Log::default() }, TailState::new(At::new(Offset(5), Era(1)).into()));
         assert!(matches!(log.next(&mut tail), Err(TailError::Failed(_))));
         assert_eq!((position(&tail), tail.pop()), (Some(5), None));
     }
 
     #[test]
     fn a_replica_that_is_behind_does_not_make_it_caught_up() {
-        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, State::new(Start::End));
+        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, TailState::new(Start::End));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(position(&tail), Some(9));
-        let mut tail = State::new(Offset(5).into());
+        let mut tail = TailState::new(Offset(5).into());
         tail.note(Bounds { end: Offset(9), ..Bounds::default() }, true);
         assert_eq!(
             tail.take(Err(RequestError::BeyondEnd { asked: Offset(5), end: Offset(2) }.into())),
@@ -516,11 +517,12 @@ mod tests {
     fn a_tail_beyond_the_confirmed_end_is_refused() {
         for (sealed, leaderless) in [(false, 0), (false, 2), (true, 0), (true, 99)] {
             let mut log = Log { end: 9, sealed, leaderless, ..Log::default() };
-            let mut tail = State::new(Offset(50).into());
+            let mut tail = TailState::new(Offset(50).into());
             let beyond = RequestError::BeyondEnd { asked: Offset(50), end: Offset(9) };
             assert_eq!((log.next(&mut tail), tail.has_ended), (Err(Error::from(beyond).into()), true));
         }
-        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, State::new(Offset(8).into()));
+        let (mut log, mut tail) =
+            (Log { end: 9, lacks: 3, ..Log::default() }, TailState::new(Offset(8).into()));
         assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }), "a replica only lags");
     }
 
@@ -528,7 +530,7 @@ mod tests {
     fn a_tail_that_has_read_nothing_notices_a_replaced_log() {
         for (lacks, leaderless) in [(0, 0), (5, 0), (0, 1), (5, 1)] {
             let mut log = Log { end: 9, lacks, leaderless, ..Log::default() };
-            let mut tail = State::new(Offset(9).into());
+            let mut tail = TailState::new(Offset(9).into());
             while tail.pop().is_some() || tail.read().2.until != Until::FirstRecord {
                 tail.take(log.answer(tail.read()).map_err(Error::from)).unwrap();
                 assert!(log.asked.len() < 100, "the tail never waits");
@@ -541,7 +543,7 @@ mod tests {
     #[test]
     fn a_tail_of_a_sealed_log_ends_behind_its_last_record() {
         for from in [Start::First, Start::End, Offset(9).into()] {
-            let (mut log, mut tail) = (Log { end: 9, sealed: true, ..Log::default() }, State::new(from));
+            let (mut log, mut tail) = (Log { end: 9, sealed: true, ..Log::default() }, TailState::new(from));
             assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
             assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
             assert!(tail.has_ended);

@@ -31,7 +31,7 @@ macro_rules! configuration {
             /// The origin of each key's value.
             pub origins: BTreeMap<&'static str, Origin>,
             /// Complaints about values that are allowed but doubtful.
-            pub warnings: Vec<Complaint>,
+            pub warnings: Vec<Diagnostic>,
         }
 
         $(
@@ -69,19 +69,19 @@ macro_rules! configuration {
     };
 }
 
-/// The `Kind` of a key, with the accessors of its field. The bounds of a number must fit the field's type.
+/// The `ValueKind` of a key, with the accessors of its field. The bounds of a number must fit the field's type.
 macro_rules! kind {
     ($path:tt Count, $min:expr, $max:expr) => {
-        Kind::Count { field: kind!(number $path), min: $min, max: $max }
+        ValueKind::Count { field: kind!(number $path), min: $min, max: $max }
     };
     ($path:tt Size, $min:expr, $max:expr, $step:expr) => {
-        Kind::Size { field: kind!(number $path), min: $min, max: $max, step: $step }
+        ValueKind::Size { field: kind!(number $path), min: $min, max: $max, step: $step }
     };
     ($path:tt Time, $min:expr, $max:expr) => {
-        Kind::Time { field: kind!(field $path), min: $min, max: $max }
+        ValueKind::Time { field: kind!(field $path), min: $min, max: $max }
     };
     ($path:tt $kind:ident $(, $word:expr)?) => {
-        Kind::$kind(kind!(field $path) $(, $word)?)
+        ValueKind::$kind(kind!(field $path) $(, $word)?)
     };
     (number [$($path:tt)+]) => {
         Number {

@@ -1,7 +1,7 @@
 //! Parsing and validation of a configuration's text, in this order: profiles, keys, the environment, missing keys,
-//! relations. Every complaint has its position in the text.
+//! relations. Every diagnostic has its position in the text.
 
-use super::error::{At, Complaint, ConfigError};
+use super::error::{ConfigError, Diagnostic, TextPosition};
 use super::relation::RELATIONS;
 use super::{Config, Environment, Origin, keys, profile, table};
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Maximum characters of a wrong value that a complaint quotes.
+/// Maximum characters of a wrong value that a diagnostic quotes.
 const VALUE_CHARS_MAX: usize = 60;
 
 /// Parses and validates `text`. The paths of profile files begin at `dir`. `listen` overrides `node.listen`.
@@ -22,7 +22,7 @@ pub(super) fn read(
     listen: Option<Address>,
     environment: &Environment,
 ) -> Result<Config, ConfigError> {
-    let mut reading = Reading::new(text, origin, Role::Configuration);
+    let mut reading = DocumentParser::new(text, origin, DocumentKind::Configuration);
     let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
     let mut config = Config::defaults();
     reading.profiles(&mut config, root.get_ref(), dir);
@@ -31,58 +31,58 @@ pub(super) fn read(
             reading.section(&mut config, name.get_ref(), name.span(), value);
         }
     }
-    for (key, complaint) in environment.apply(&mut config) {
+    for (key, diagnostic) in environment.apply(&mut config) {
         reading.wrong.extend(key);
-        reading.complaints.push(complaint);
+        reading.diagnostics.push(diagnostic);
     }
     reading.missing(&config, root.get_ref());
     config.derive_rest();
     config.node.listen = listen.or(config.node.listen);
     reading.relations(&mut config);
     profile::report_conflicts(&mut config);
-    if reading.complaints.is_empty() { Ok(config) } else { Err(reading.refusal()) }
+    if reading.diagnostics.is_empty() { Ok(config) } else { Err(reading.refusal()) }
 }
 
 /// Sets the keys of the profile file `text`, which the configuration calls `name`.
 pub(super) fn read_profile(config: &mut Config, text: &str, name: &str) -> Result<(), ConfigError> {
-    let mut reading = Reading::new(text, name, Role::Profile);
+    let mut reading = DocumentParser::new(text, name, DocumentKind::Profile);
     let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
     for (section, value) in root.get_ref() {
         if section.get_ref() == "profile" {
-            reading.complain("profile", section.span(), false, "a profile cannot name profiles".into());
+            reading.add_diagnostic("profile", section.span(), false, "a profile cannot name profiles".into());
         } else {
             reading.section(config, section.get_ref(), section.span(), value);
         }
     }
-    if reading.complaints.is_empty() { Ok(()) } else { Err(reading.refusal()) }
+    if reading.diagnostics.is_empty() { Ok(()) } else { Err(reading.refusal()) }
 }
 
 /// The kind of a text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum DocumentKind {
     Configuration,
     Profile,
 }
 
-struct Reading<'t> {
+struct DocumentParser<'t> {
     text: &'t str,
     origin: &'t str,
-    role: Role,
-    complaints: Vec<Complaint>,
-    /// Keys with a complaint. Relations that involve them are not checked.
+    role: DocumentKind,
+    diagnostics: Vec<Diagnostic>,
+    /// Keys with a diagnostic. Relations that involve them are not checked.
     wrong: BTreeSet<&'static str>,
 }
 
-impl<'t> Reading<'t> {
-    fn new(text: &'t str, origin: &'t str, role: Role) -> Reading<'t> {
-        Reading { text, origin, role, complaints: Vec::new(), wrong: BTreeSet::new() }
+impl<'t> DocumentParser<'t> {
+    fn new(text: &'t str, origin: &'t str, role: DocumentKind) -> DocumentParser<'t> {
+        DocumentParser { text, origin, role, diagnostics: Vec::new(), wrong: BTreeSet::new() }
     }
 
     /// Parses the text. After a syntax error its meaning is a guess, so the result is `None`.
     fn syntax(&mut self) -> Option<Spanned<DeTable<'t>>> {
         let (root, errors) = DeTable::parse_recoverable(self.text);
         for error in &errors {
-            self.complaints.push(Complaint {
+            self.diagnostics.push(Diagnostic {
                 at: error.span().map(|span| self.at(span.start)),
                 key: String::new(),
                 value: String::new(),
@@ -93,20 +93,20 @@ impl<'t> Reading<'t> {
     }
 
     fn refusal(mut self) -> ConfigError {
-        self.complaints.sort();
-        ConfigError::Invalid { origin: self.origin.into(), complaints: self.complaints }
+        self.diagnostics.sort();
+        ConfigError::Invalid { origin: self.origin.into(), diagnostics: self.diagnostics }
     }
 
-    fn at(&self, offset: usize) -> At {
+    fn at(&self, offset: usize) -> TextPosition {
         let before = self.text.get(..offset).unwrap_or(self.text);
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-        At {
+        TextPosition {
             line: before.matches('\n').count() + 1,
             column: before.get(line_start..).map_or(0, |line| line.chars().count()) + 1,
         }
     }
 
-    fn complain(&mut self, key: impl Into<String>, span: Range<usize>, value: bool, problem: String) {
+    fn add_diagnostic(&mut self, key: impl Into<String>, span: Range<usize>, value: bool, problem: String) {
         let written = if value { self.text.get(span.clone()).unwrap_or("") } else { "" };
         let line = written.lines().next().unwrap_or("");
         let mut shown: String = line.chars().take(VALUE_CHARS_MAX).collect();
@@ -114,7 +114,7 @@ impl<'t> Reading<'t> {
             shown.push_str(" ...");
         }
         let at = Some(self.at(span.start));
-        self.complaints.push(Complaint { at, key: key.into(), value: shown, problem });
+        self.diagnostics.push(Diagnostic { at, key: key.into(), value: shown, problem });
     }
 
     /// Applies the profiles that the text names.
@@ -127,12 +127,12 @@ impl<'t> Reading<'t> {
             }
             _ => {
                 let problem = "must be a list of names such as [\"nvme\", \"tuned.toml\"]".into();
-                return self.complain("profile", value.span(), true, problem);
+                return self.add_diagnostic("profile", value.span(), true, problem);
             }
         };
         for (name, span) in names {
             for problem in profile::apply(config, name, dir).err().unwrap_or_default() {
-                self.complain("profile", span.clone(), true, problem);
+                self.add_diagnostic("profile", span.clone(), true, problem);
             }
         }
     }
@@ -155,11 +155,11 @@ impl<'t> Reading<'t> {
                 let all = sections.into_iter().collect::<Vec<_>>().join(", ");
                 problem = format!("{problem}; there are {all}");
             }
-            self.complain("", span, false, problem);
+            self.add_diagnostic("", span, false, problem);
             return;
         }
         let Some(table) = value.get_ref().as_table() else {
-            self.complain(
+            self.add_diagnostic(
                 section,
                 value.span(),
                 true,
@@ -171,9 +171,9 @@ impl<'t> Reading<'t> {
         for (name, value) in table {
             let full = format!("{section}.{}", name.get_ref());
             match table::find(&full) {
-                Some(key) if self.role == Role::Profile && !key.tunes() => {
+                Some(key) if self.role == DocumentKind::Profile && !key.tunes() => {
                     let problem = "does not tune: only the configuration itself can set it".into();
-                    self.complain(key.name, name.span(), false, problem);
+                    self.add_diagnostic(key.name, name.span(), false, problem);
                 }
                 Some(key) => {
                     let mut problems = Vec::new();
@@ -181,15 +181,15 @@ impl<'t> Reading<'t> {
                     if problems.is_empty() {
                         let (origin, at) = (self.origin.into(), self.at(value.span().start));
                         let origin = match self.role {
-                            Role::Configuration => Origin::Text { origin, at },
-                            Role::Profile => Origin::ProfileFile { file: origin, at },
+                            DocumentKind::Configuration => Origin::Text { origin, at },
+                            DocumentKind::Profile => Origin::ProfileFile { file: origin, at },
                         };
                         config.origins.insert(key.name, origin);
                     } else {
                         self.wrong.insert(key.name);
                     }
                     for (span, problem) in problems {
-                        self.complain(key.name, span, true, problem);
+                        self.add_diagnostic(key.name, span, true, problem);
                     }
                 }
                 None => {
@@ -202,7 +202,7 @@ impl<'t> Reading<'t> {
                     } else {
                         problem = format!("{problem}; there are {}", here.collect::<Vec<_>>().join(", "));
                     }
-                    self.complain("", name.span(), false, problem);
+                    self.add_diagnostic("", name.span(), false, problem);
                 }
             }
         }
@@ -216,7 +216,7 @@ impl<'t> Reading<'t> {
             }
             self.wrong.insert(key.name);
             let section = root.get_key_value(key.section()).map(|(name, _)| self.at(name.span().start));
-            self.complaints.push(Complaint {
+            self.diagnostics.push(Diagnostic {
                 at: section,
                 key: key.name.into(),
                 value: String::new(),
@@ -244,11 +244,11 @@ impl<'t> Reading<'t> {
                     problem = format!("{problem}; {key} comes from {origin}");
                 }
             }
-            let complaint = Complaint { at, key: blamed.into(), value, problem };
+            let diagnostic = Diagnostic { at, key: blamed.into(), value, problem };
             if relation.warning {
-                config.warnings.push(complaint);
+                config.warnings.push(diagnostic);
             } else {
-                self.complaints.push(complaint);
+                self.diagnostics.push(diagnostic);
             }
         }
     }

@@ -3,8 +3,8 @@
 //! A variable that names a section but none of its keys is refused, like an unknown key in a file. Variables that name
 //! no section, such as `TIDELOG_LOG` and `TIDELOG_CLUSTER`, are ignored here.
 
-use super::key::{Key, Kind};
-use super::{Complaint, Config, Origin, keys};
+use super::key::{Key, ValueKind};
+use super::{Config, Diagnostic, Origin, keys};
 use std::collections::BTreeMap;
 use toml::de::DeValue;
 
@@ -37,21 +37,21 @@ impl Environment {
         self.0.keys().map(String::as_str)
     }
 
-    /// Sets the keys. Returns a complaint for each wrong variable, with its key if it has one.
-    pub(super) fn apply(&self, config: &mut Config) -> Vec<(Option<&'static str>, Complaint)> {
-        let mut complaints = Vec::new();
+    /// Sets the keys. Returns a diagnostic for each wrong variable, with its key if it has one.
+    pub(super) fn apply(&self, config: &mut Config) -> Vec<(Option<&'static str>, Diagnostic)> {
+        let mut diagnostics = Vec::new();
         for (name, text) in &self.0 {
             let key = keys().iter().find(|key| key.variable() == *name);
             match key.ok_or_else(|| unknown(name)).and_then(|key| set(key, config, text).map(|()| key)) {
                 Ok(key) => _ = config.origins.insert(key.name, Origin::Environment(name.clone())),
                 Err(problem) => {
-                    let complaint =
-                        Complaint { at: None, key: name.clone(), value: format!("{text:?}"), problem };
-                    complaints.push((key.map(|key| key.name), complaint));
+                    let diagnostic =
+                        Diagnostic { at: None, key: name.clone(), value: format!("{text:?}"), problem };
+                    diagnostics.push((key.map(|key| key.name), diagnostic));
                 }
             }
         }
-        complaints
+        diagnostics
     }
 }
 
@@ -70,7 +70,7 @@ fn unknown(name: &str) -> String {
 
 /// Sets `key` from a variable or a flag. Values have no quotes, but the list of initial members is written as in a file.
 pub(super) fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
-    if !matches!(key.kind, Kind::InitialMembers(_)) {
+    if !matches!(key.kind, ValueKind::InitialMembers(_)) {
         return key.set_text(config, text);
     }
     let value = DeValue::parse(text).map_err(|error| format!("not TOML: {}", error.message()))?;
@@ -128,7 +128,7 @@ mod tests {
         let wrong =
             [("TIDELOG_NODE_ID", "one"), ("TIDELOG_WAL_SINC", "auto"), ("TIDELOG_CLUSTER_NODES", "[")];
         let error = read(&wrong).unwrap_err();
-        let named: Vec<&str> = error.complaints().iter().map(|complaint| complaint.key.as_str()).collect();
+        let named: Vec<&str> = error.diagnostics().iter().map(|diagnostic| diagnostic.key.as_str()).collect();
         assert_eq!(named, ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"], "{error}");
         assert!(error.to_string().contains("TIDELOG_WAL_SYNC"), "{error}");
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// A position in a configuration's text, counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct At {
+pub struct TextPosition {
     /// Line.
     pub line: usize,
     /// Column, in characters.
@@ -14,9 +14,9 @@ pub struct At {
 
 /// One error or warning about a configuration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Complaint {
+pub struct Diagnostic {
     /// The position in the text, or `None` if the key's whole section is missing.
-    pub at: Option<At>,
+    pub at: Option<TextPosition>,
     /// The key, such as `wal.segment_size`; empty for the document as a whole.
     pub key: String,
     /// The value as written; empty if there is none.
@@ -38,36 +38,36 @@ pub enum ConfigError {
         why: String,
     },
     /// The text is invalid.
-    #[error("{} in the configuration{}", counted(.complaints.len()), listed(.origin, .complaints))]
+    #[error("{} in the configuration{}", counted(.diagnostics.len()), listed(.origin, .diagnostics))]
     Invalid {
         /// The name of the text: usually its file.
         origin: String,
         /// All problems, in the order of the text.
-        complaints: Vec<Complaint>,
+        diagnostics: Vec<Diagnostic>,
     },
 }
 
 impl ConfigError {
-    /// The complaints about the text; empty if the file could not be read.
-    pub fn complaints(&self) -> &[Complaint] {
+    /// The diagnostics about the text; empty if the file could not be read.
+    pub fn diagnostics(&self) -> &[Diagnostic] {
         match self {
             ConfigError::Read { .. } => &[],
-            ConfigError::Invalid { complaints, .. } => complaints,
+            ConfigError::Invalid { diagnostics, .. } => diagnostics,
         }
     }
 }
 
-fn counted(complaints: usize) -> String {
-    if complaints == 1 { "1 error".into() } else { format!("{complaints} errors") }
+fn counted(diagnostics: usize) -> String {
+    if diagnostics == 1 { "1 error".into() } else { format!("{diagnostics} errors") }
 }
 
-fn listed(origin: &str, complaints: &[Complaint]) -> String {
-    complaints.iter().map(|c| format!("\n  {origin}:{c}")).collect()
+fn listed(origin: &str, diagnostics: &[Diagnostic]) -> String {
+    diagnostics.iter().map(|c| format!("\n  {origin}:{c}")).collect()
 }
 
-impl fmt::Display for Complaint {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(At { line, column }) = self.at {
+        if let Some(TextPosition { line, column }) = self.at {
             write!(f, "{line}:{column}:")?;
         }
         if !self.key.is_empty() {

@@ -23,8 +23,8 @@ pub struct Key {
     pub scope: Scope,
     /// A human-readable description of the effect.
     pub effect: &'static str,
-    pub(super) kind: Kind,
-    pub(super) default: Default,
+    pub(super) kind: ValueKind,
+    pub(super) default: KeyDefault,
 }
 
 /// The nodes that have to agree on a key's value.
@@ -43,7 +43,7 @@ pub enum Scope {
 
 /// A key's value when neither a profile nor the configuration sets it.
 #[derive(Clone, Copy)]
-pub(super) enum Default {
+pub(super) enum KeyDefault {
     /// There is no default: the configuration has to set the key.
     Required,
     /// The default, as a user would write it.
@@ -52,9 +52,9 @@ pub(super) enum Default {
     Derived { rule: &'static str, derive: fn(&mut Config) },
 }
 
-impl Default {
+impl KeyDefault {
     pub(super) fn given(&self) -> Option<&'static str> {
-        if let Default::Given(text) = self { Some(text) } else { None }
+        if let KeyDefault::Given(text) = self { Some(text) } else { None }
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) struct Field<T: 'static> {
 }
 
 /// The type and bounds of a key's value.
-pub(super) enum Kind {
+pub(super) enum ValueKind {
     Count {
         field: Number,
         min: u64,
@@ -132,8 +132,8 @@ const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)]
 const SYNCS: [(&str, SyncMethod); 3] =
     [("auto", SyncMethod::Auto), ("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
 
-/// Receives a complaint about a range of the text.
-pub(super) type Complain<'a> = &'a mut dyn FnMut(Range<usize>, String);
+/// Receives a diagnostic about a range of the text.
+pub(super) type DiagnosticSink<'a> = &'a mut dyn FnMut(Range<usize>, String);
 
 impl Key {
     /// The section's name.
@@ -149,23 +149,25 @@ impl Key {
     /// Describes the type and unit of the value.
     pub fn unit(&self) -> &'static str {
         match self.kind {
-            Kind::Count { .. } | Kind::NodeId(_) => "a whole number",
-            Kind::Size { .. } => "a size with its unit, such as 16MiB or 1.5GB",
-            Kind::Time { .. } => "a duration with its unit, such as 50ms, 1.5s or 7d",
-            Kind::Shards(_) => "a whole number, or \"auto\"",
-            Kind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
-            Kind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
-            Kind::Address(_, DERIVED) => "IP:port or host:port, or \"auto\"",
-            Kind::Address(..) => "IP:port or host:port, or \"none\"",
-            Kind::Zone(_) => "a name, or \"none\"",
-            Kind::Path(_) => "a path",
-            Kind::File(_) => "a path, or \"none\"",
-            Kind::Clients(_) => "names in one text, separated by commas",
-            Kind::Flag(_) => "true or false",
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) | Kind::Security(_) => {
-                "a word"
-            }
-            Kind::InitialMembers(_) => {
+            ValueKind::Count { .. } | ValueKind::NodeId(_) => "a whole number",
+            ValueKind::Size { .. } => "a size with its unit, such as 16MiB or 1.5GB",
+            ValueKind::Time { .. } => "a duration with its unit, such as 50ms, 1.5s or 7d",
+            ValueKind::Shards(_) => "a whole number, or \"auto\"",
+            ValueKind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
+            ValueKind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
+            ValueKind::Address(_, DERIVED) => "IP:port or host:port, or \"auto\"",
+            ValueKind::Address(..) => "IP:port or host:port, or \"none\"",
+            ValueKind::Zone(_) => "a name, or \"none\"",
+            ValueKind::Path(_) => "a path",
+            ValueKind::File(_) => "a path, or \"none\"",
+            ValueKind::Clients(_) => "names in one text, separated by commas",
+            ValueKind::Flag(_) => "true or false",
+            ValueKind::BackEnd(_)
+            | ValueKind::Sync(_)
+            | ValueKind::Place(_)
+            | ValueKind::Switch(_)
+            | ValueKind::Security(_) => "a word",
+            ValueKind::InitialMembers(_) => {
                 "a list of { id, address } or { id, addresses = [one for each shard] }"
             }
         }
@@ -174,29 +176,29 @@ impl Key {
     /// Describes the allowed values.
     pub fn bounds(&self) -> String {
         match &self.kind {
-            Kind::Count { min, max, .. } => format!("{min} to {max}"),
-            Kind::Size { min, max, step, .. } => {
+            ValueKind::Count { min, max, .. } => format!("{min} to {max}"),
+            ValueKind::Size { min, max, step, .. } => {
                 let range = format!("{} to {}", unit::size_text(*min), unit::size_text(*max));
                 if *step == 1 { range } else { format!("{range}, a multiple of {}", unit::size_text(*step)) }
             }
-            Kind::Time { min, max, .. } => {
+            ValueKind::Time { min, max, .. } => {
                 format!("{} to {}", unit::duration_text(*min), unit::duration_text(*max))
             }
-            Kind::NodeId(_) => format!("1 to {}", NodeId::MAX),
-            Kind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
-            Kind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
-            Kind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
-            Kind::Address(..) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
-            Kind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
-            Kind::Path(_) | Kind::File(_) => "not empty".into(),
-            Kind::Clients(_) => "any number".into(),
-            Kind::Security(_) => words(&MODES),
-            Kind::BackEnd(_) => words(&BACK_ENDS),
-            Kind::Sync(_) => words(&SYNCS),
-            Kind::Place(_) => words(&PLACES),
-            Kind::Switch(_) => words(&SWITCHES),
-            Kind::Flag(_) => "false, true".into(),
-            Kind::InitialMembers(_) => {
+            ValueKind::NodeId(_) => format!("1 to {}", NodeId::MAX),
+            ValueKind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
+            ValueKind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
+            ValueKind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
+            ValueKind::Address(..) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
+            ValueKind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
+            ValueKind::Path(_) | ValueKind::File(_) => "not empty".into(),
+            ValueKind::Clients(_) => "any number".into(),
+            ValueKind::Security(_) => words(&MODES),
+            ValueKind::BackEnd(_) => words(&BACK_ENDS),
+            ValueKind::Sync(_) => words(&SYNCS),
+            ValueKind::Place(_) => words(&PLACES),
+            ValueKind::Switch(_) => words(&SWITCHES),
+            ValueKind::Flag(_) => "false, true".into(),
+            ValueKind::InitialMembers(_) => {
                 format!("1 to {INITIAL_MEMBERS_MAX} nodes, each id and each address once")
             }
         }
@@ -205,15 +207,15 @@ impl Key {
     /// Describes the default.
     pub fn default_text(&self) -> String {
         match self.default {
-            Default::Required => "none; the key must be set".into(),
-            Default::Given(text) => text.into(),
-            Default::Derived { rule, .. } => rule.into(),
+            KeyDefault::Required => "none; the key must be set".into(),
+            KeyDefault::Given(text) => text.into(),
+            KeyDefault::Derived { rule, .. } => rule.into(),
         }
     }
 
     /// Whether the configuration must set this key.
     pub fn required(&self) -> bool {
-        matches!(self.default, Default::Required)
+        matches!(self.default, KeyDefault::Required)
     }
 
     /// Whether the key only tunes speed and the use of resources. Profiles set only such keys.
@@ -230,35 +232,35 @@ impl Key {
     /// Returns the key's value in `config` as TOML, or `None` if it is unset.
     pub fn value(&self, config: &Config) -> Option<String> {
         Some(match &self.kind {
-            Kind::Count { field, .. } => (field.get)(config).to_string(),
-            Kind::Size { field, .. } => quoted(&unit::size_text((field.get)(config))),
-            Kind::Time { field, .. } => quoted(&unit::duration_text(*(field.get)(config))),
-            Kind::NodeId(field) => (field.get)(config).to_string(),
-            Kind::Shards(field) => match (field.get)(config) {
+            ValueKind::Count { field, .. } => (field.get)(config).to_string(),
+            ValueKind::Size { field, .. } => quoted(&unit::size_text((field.get)(config))),
+            ValueKind::Time { field, .. } => quoted(&unit::duration_text(*(field.get)(config))),
+            ValueKind::NodeId(field) => (field.get)(config).to_string(),
+            ValueKind::Shards(field) => match (field.get)(config) {
                 &AUTO => quoted("auto"),
                 shards => shards.to_string(),
             },
-            Kind::Cores(field) => quoted(&core_list((field.get)(config))),
-            Kind::Name(field) => quoted((field.get)(config)),
-            Kind::Address(field, unset) => {
+            ValueKind::Cores(field) => quoted(&core_list((field.get)(config))),
+            ValueKind::Name(field) => quoted((field.get)(config)),
+            ValueKind::Address(field, unset) => {
                 quoted(&(field.get)(config).as_ref().map_or(unset.to_string(), Address::to_string))
             }
-            Kind::Zone(field) => match (field.get)(config).as_str() {
+            ValueKind::Zone(field) => match (field.get)(config).as_str() {
                 "" => quoted(NO_ZONE),
                 zone => quoted(zone),
             },
-            Kind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
-            Kind::File(field) => {
+            ValueKind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
+            ValueKind::File(field) => {
                 quoted(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
             }
-            Kind::Clients(field) => quoted(&(field.get)(config).join(",")),
-            Kind::Security(field) => quoted(word(&MODES, (field.get)(config))),
-            Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
-            Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
-            Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
-            Kind::Flag(field) => (field.get)(config).to_string(),
-            Kind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
-            Kind::InitialMembers(field) => {
+            ValueKind::Clients(field) => quoted(&(field.get)(config).join(",")),
+            ValueKind::Security(field) => quoted(word(&MODES, (field.get)(config))),
+            ValueKind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
+            ValueKind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
+            ValueKind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
+            ValueKind::Flag(field) => (field.get)(config).to_string(),
+            ValueKind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
+            ValueKind::InitialMembers(field) => {
                 let initial_members = (field.get)(config).iter().map(|initial_member| {
                     match initial_member.addresses.as_slice() {
                         [address] => {
@@ -282,7 +284,7 @@ impl Key {
     /// Sets a value from the text that the table and profiles use, which has no quotes.
     pub(super) fn set_text(&self, config: &mut Config, text: &str) -> Result<(), String> {
         match (&self.kind, text.parse::<u64>()) {
-            (Kind::Count { .. } | Kind::Shards(_) | Kind::NodeId(_), Ok(number)) => {
+            (ValueKind::Count { .. } | ValueKind::Shards(_) | ValueKind::NodeId(_), Ok(number)) => {
                 self.set_number(config, number)
             }
             _ => self.set_string(config, text),
@@ -290,15 +292,20 @@ impl Key {
     }
 
     /// Reads a TOML value.
-    pub(super) fn read(&self, config: &mut Config, value: &Spanned<DeValue<'_>>, complain: Complain<'_>) {
+    pub(super) fn read(
+        &self,
+        config: &mut Config,
+        value: &Spanned<DeValue<'_>>,
+        complain: DiagnosticSink<'_>,
+    ) {
         let result = match (value.get_ref(), &self.kind) {
-            (_, Kind::InitialMembers(field)) => {
+            (_, ValueKind::InitialMembers(field)) => {
                 if let Some(initial_members) = initial_members(value, complain) {
                     *(field.set)(config) = initial_members;
                 }
                 return;
             }
-            (DeValue::Boolean(flag), Kind::Flag(_)) => self.set_string(config, &flag.to_string()),
+            (DeValue::Boolean(flag), ValueKind::Flag(_)) => self.set_string(config, &flag.to_string()),
             (DeValue::String(text), _) => self.set_string(config, text),
             (DeValue::Integer(number), _) => match u64::from_str_radix(number.as_str(), number.radix()) {
                 Ok(number) => self.set_number(config, number),
@@ -313,19 +320,19 @@ impl Key {
 
     fn set_number(&self, config: &mut Config, number: u64) -> Result<(), String> {
         match &self.kind {
-            Kind::Count { field, min, max } => {
+            ValueKind::Count { field, min, max } => {
                 self.within(number, *min, *max)?;
                 (field.set)(config, number);
             }
-            Kind::NodeId(field) => {
+            ValueKind::NodeId(field) => {
                 self.within(number, 1, NodeId::MAX.0)?;
                 *(field.set)(config) = NodeId(number);
             }
-            Kind::Shards(field) => {
+            ValueKind::Shards(field) => {
                 self.within(number, 1, u64::from(SHARDS_MAX))?;
                 *(field.set)(config) = u32::try_from(number).unwrap_or(SHARDS_MAX);
             }
-            Kind::Size { .. } | Kind::Time { .. } => {
+            ValueKind::Size { .. } | ValueKind::Time { .. } => {
                 return Err(format!("needs its unit: must be {}, in quotes", self.unit()));
             }
             _ => return Err(format!("must be {}, not a number", self.unit())),
@@ -335,7 +342,7 @@ impl Key {
 
     fn set_string(&self, config: &mut Config, text: &str) -> Result<(), String> {
         match &self.kind {
-            Kind::Size { field, min, max, step } => {
+            ValueKind::Size { field, min, max, step } => {
                 let bytes = unit::size(text).map_err(|e| e.to_string())?;
                 self.within(bytes, *min, *max)?;
                 // Hardly any size in powers of 1000 is a multiple, so those are rounded down.
@@ -344,38 +351,38 @@ impl Key {
                 }
                 (field.set)(config, bytes - bytes % step);
             }
-            Kind::Time { field, min, max } => {
+            ValueKind::Time { field, min, max } => {
                 let duration = unit::duration(text).map_err(|e| e.to_string())?;
                 self.within(duration, *min, *max)?;
                 *(field.set)(config) = duration;
             }
-            Kind::Shards(field) if text == "auto" => *(field.set)(config) = AUTO,
-            Kind::Cores(field) => {
+            ValueKind::Shards(field) if text == "auto" => *(field.set)(config) = AUTO,
+            ValueKind::Cores(field) => {
                 let cores = if text == ANY { Some(Vec::new()) } else { cores(text) };
                 let problem = || format!("must be {}; {}", self.unit(), self.bounds());
                 *(field.set)(config) = cores.ok_or_else(problem)?;
             }
-            Kind::Name(field) => {
+            ValueKind::Name(field) => {
                 let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
                 if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(allowed) {
                     return Err(format!("must be {}, {}", self.unit(), self.bounds()));
                 }
                 *(field.set)(config) = text.into();
             }
-            Kind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
-            Kind::Address(field, _) => *(field.set)(config) = Some(address(text)?),
-            Kind::Zone(field) => {
+            ValueKind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
+            ValueKind::Address(field, _) => *(field.set)(config) = Some(address(text)?),
+            ValueKind::Zone(field) => {
                 if text.is_empty() || text.len() > ZONE_BYTES_MAX || text.chars().any(char::is_control) {
                     return Err(format!("must be {}; {}", self.unit(), self.bounds()));
                 }
                 *(field.set)(config) = if text == NO_ZONE { String::new() } else { text.into() };
             }
-            Kind::Path(_) | Kind::File(_) if text.is_empty() || text.contains('\0') => {
+            ValueKind::Path(_) | ValueKind::File(_) if text.is_empty() || text.contains('\0') => {
                 return Err("must be a path that is not empty and has no NUL in it".into());
             }
-            Kind::Path(field) => *(field.set)(config) = text.into(),
-            Kind::File(field) => *(field.set)(config) = (text != "none").then(|| text.into()),
-            Kind::Clients(field) => {
+            ValueKind::Path(field) => *(field.set)(config) = text.into(),
+            ValueKind::File(field) => *(field.set)(config) = (text != "none").then(|| text.into()),
+            ValueKind::Clients(field) => {
                 let names = text.split_terminator(',').map(str::trim);
                 let names =
                     names.map(|name| tidelog_types::Principal::check_name(name).map(|()| name.to_owned()));
@@ -383,16 +390,19 @@ impl Key {
                     .collect::<Result<_, _>>()
                     .map_err(|why| format!("must be {}: {why}", self.unit()))?;
             }
-            Kind::Security(field) => *(field.set)(config) = chosen(&MODES, text)?,
-            Kind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
-            Kind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
-            Kind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
-            Kind::Flag(field) => {
+            ValueKind::Security(field) => *(field.set)(config) = chosen(&MODES, text)?,
+            ValueKind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
+            ValueKind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
+            ValueKind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
+            ValueKind::Flag(field) => {
                 *(field.set)(config) =
                     text.parse().map_err(|_| format!("must be one of {}", self.bounds()))?
             }
-            Kind::Switch(field) => *(field.set)(config) = chosen(&SWITCHES, text)?,
-            Kind::Count { .. } | Kind::NodeId(_) | Kind::Shards(_) | Kind::InitialMembers(_) => {
+            ValueKind::Switch(field) => *(field.set)(config) = chosen(&SWITCHES, text)?,
+            ValueKind::Count { .. }
+            | ValueKind::NodeId(_)
+            | ValueKind::Shards(_)
+            | ValueKind::InitialMembers(_) => {
                 return Err(format!("must be {}, not text", self.unit()));
             }
         }
@@ -441,7 +451,7 @@ fn core_list(cores: &[u16]) -> String {
 }
 
 /// Parses and sorts the list of initial members. Returns `None` if anything in it is invalid.
-fn initial_members(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<InitialMember>> {
+fn initial_members(value: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> Option<Vec<InitialMember>> {
     let Some(list) = value.get_ref().as_array() else {
         complain(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
         return None;
@@ -478,7 +488,7 @@ fn initial_members(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Opti
     sound.then_some(found)
 }
 
-fn initial_member(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<InitialMember> {
+fn initial_member(item: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> Option<InitialMember> {
     let Some(table) = item.get_ref().as_table() else {
         complain(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
         return None;

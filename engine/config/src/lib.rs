@@ -4,7 +4,7 @@
 //! One table ([`keys`]) declares every key with its name, type, bounds, default and effect. Reading, checking
 //! and explaining a configuration follow that table, and so do the fields of [`Config`] and the page `docs/configuration.md`.
 //!
-//! - **Guarantees.** Unknown keys, values out of bounds and contradictions between keys are refused. All complaints are
+//! - **Guarantees.** Unknown keys, values out of bounds and contradictions between keys are refused. All diagnostics are
 //!   reported at once, each with key, value, bound and position. No profile and no key changes the meaning of an
 //!   acknowledgement (R12).
 //! - **Not checked here.** Whether the addresses can be reached, and whether the directory exists.
@@ -34,7 +34,7 @@ pub mod unit;
 
 pub use builder::ConfigBuilder;
 pub use environment::Environment;
-pub use error::{At, Complaint, ConfigError};
+pub use error::{ConfigError, Diagnostic, TextPosition};
 pub use key::{Key, SHARDS_MAX, Scope};
 pub use page::{Explanation, reference};
 pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
@@ -167,7 +167,7 @@ pub enum Origin {
         /// The file, as the configuration names it.
         file: String,
         /// The position in the file.
-        at: At,
+        at: TextPosition,
     },
     /// [`Config::set`], which a program or a flag calls.
     Set,
@@ -178,7 +178,7 @@ pub enum Origin {
         /// The name of the text.
         origin: String,
         /// The position in the text.
-        at: At,
+        at: TextPosition,
     },
 }
 
@@ -231,7 +231,7 @@ impl Config {
             .map_err(|e| unreadable(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
     }
 
-    /// Parses and validates a text, ignoring the environment. `origin` names the text in complaints and origins.
+    /// Parses and validates a text, ignoring the environment. `origin` names the text in diagnostics and origins.
     /// The paths of profile files begin at the working directory.
     ///
     /// ```
@@ -328,9 +328,9 @@ impl Config {
         let differs = |key: &&Key| {
             let mut default = self.clone();
             match key.default {
-                key::Default::Given(text) => drop(key.set_text(&mut default, text)),
-                key::Default::Derived { derive, .. } => derive(&mut default),
-                key::Default::Required => {}
+                key::KeyDefault::Given(text) => drop(key.set_text(&mut default, text)),
+                key::KeyDefault::Derived { derive, .. } => derive(&mut default),
+                key::KeyDefault::Required => {}
             }
             key.value(&default) != key.value(self)
         };
@@ -420,7 +420,7 @@ impl Config {
     /// Sets keys whose default follows from other keys, unless they have a value of their own.
     fn derive_rest(&mut self) {
         for key in keys() {
-            if let key::Default::Derived { rule, derive } = key.default
+            if let key::KeyDefault::Derived { rule, derive } = key.default
                 && matches!(self.origin(key.name), Origin::Default | Origin::Derived(_))
             {
                 derive(self);
@@ -432,9 +432,9 @@ impl Config {
 
 /// The error for a value that a program has given.
 fn refusal(key: &str, value: &str, problems: Vec<String>) -> ConfigError {
-    let complaint = |problem| Complaint { at: None, key: key.into(), value: format!("{value:?}"), problem };
+    let diagnostic = |problem| Diagnostic { at: None, key: key.into(), value: format!("{value:?}"), problem };
     ConfigError::Invalid {
         origin: "setting".into(),
-        complaints: problems.into_iter().map(complaint).collect(),
+        diagnostics: problems.into_iter().map(diagnostic).collect(),
     }
 }

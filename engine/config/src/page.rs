@@ -120,7 +120,7 @@ pub fn reference() -> String {
 const OPENING: &str = r#"# Configuration
 
 One TOML file configures a node. The file is checked before anything is opened. Unknown keys, values out of bounds, missing
-units and contradictions between keys are refused. All complaints are reported at once, each with key, value, bound, line and column.
+units and contradictions between keys are refused. All diagnostics are reported at once, each with key, value, bound, line and column.
 
 ```
 tidelog config init node.toml                     # a new file, with comments

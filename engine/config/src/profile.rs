@@ -5,7 +5,7 @@
 //! (R12): profiles set only keys that [tune](crate::Key::tunes).
 
 use super::page::one_line;
-use super::{Complaint, Config, ConfigError, Origin, document, table};
+use super::{Config, ConfigError, Diagnostic, Origin, document, table};
 use std::path::Path;
 
 /// Maximum profiles of one configuration.
@@ -139,8 +139,8 @@ fn apply_file(config: &mut Config, name: &str, path: &Path) -> Result<(), Vec<St
     Config::text(path).and_then(|text| document::read_profile(config, &text, name)).map_err(|error| {
         match error {
             ConfigError::Read { why, .. } => vec![format!("cannot read {}: {why}", path.display())],
-            ConfigError::Invalid { complaints, .. } => {
-                complaints.iter().map(|complaint| format!("{}:{complaint}", path.display())).collect()
+            ConfigError::Invalid { diagnostics, .. } => {
+                diagnostics.iter().map(|diagnostic| format!("{}:{diagnostic}", path.display())).collect()
             }
         }
     })
@@ -186,7 +186,7 @@ pub(super) fn report_conflicts(config: &mut Config) {
                 "{:?} and {:?} conflict: {key} is {needed}, as the device needs, and not {wanted}. Set the key to choose",
                 device.name, goal.name
             );
-            config.warnings.push(Complaint {
+            config.warnings.push(Diagnostic {
                 at: None,
                 key: "profile".into(),
                 value: String::new(),

@@ -9,11 +9,11 @@ use tidelog_types::ShardId;
 pub(super) struct Relation {
     /// A human-readable statement of the rule.
     pub(super) rule: &'static str,
-    /// The keys of the relation. A complaint names the first one.
+    /// The keys of the relation. A diagnostic names the first one.
     pub(super) keys: &'static [&'static str],
     /// Whether a violation is only a warning.
     pub(super) warning: bool,
-    /// The complaint, if the relation does not hold.
+    /// The diagnostic, if the relation does not hold.
     pub(super) check: fn(&Config) -> Option<String>,
 }
 

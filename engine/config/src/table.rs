@@ -4,9 +4,9 @@
 //! the step, or the word for no address. The comment of a key is its effect, as users read it.
 
 use super::declare::{configuration, kind};
-use super::key::Default::{Derived, Given, Required};
-use super::key::{Field, INITIAL_MEMBERS_MAX, Key, Kind, Number, Scope};
-use super::{BackEnd, Complaint, InitialMember, Origin, PlaceCheck, SecurityMode, Switch, SyncMethod};
+use super::key::KeyDefault::{Derived, Given, Required};
+use super::key::{Field, INITIAL_MEMBERS_MAX, Key, Number, Scope, ValueKind};
+use super::{BackEnd, Diagnostic, InitialMember, Origin, PlaceCheck, SecurityMode, Switch, SyncMethod};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -234,7 +234,7 @@ configuration! {
 
     /// Replication between nodes.
     replication: ReplicationSection {
-        /// Time between the signs of life of a leader, and of a connection between nodes. Should be the same on all
+        /// Time between the heartbeats of a leader, and of a connection between nodes. Should be the same on all
         /// nodes.
         heartbeat: Duration = Node, Time(ms(5), ms(10_000)), Given("50ms");
 
@@ -314,7 +314,7 @@ configuration! {
     limits: LimitsSection {
         /// Most client connections. Each shard takes an equal part of them. When another client connects, the client
         /// that has been idle longest (for a second at least) is closed with a reason. If none is idle, the new
-        /// client is refused. Peers have places of their own. Each connection takes a descriptor: the node checks at
+        /// client is refused. Peers have slots of their own. Each connection takes a descriptor: the node checks at
         /// its start that connections, WAL and peers fit the limit of the process.
         client_connections: usize = Node, Count(1, 5_000), Given("1024");
 
@@ -342,7 +342,7 @@ configuration! {
         sessions_per_connection: usize = Node, Count(1, 1 << 20), Given("256");
 
         /// Time without an append after which a session expires. From then on its requests are refused, retries
-        /// included, and its place is free. The time is replicated time, so all replicas see the same. The value is
+        /// included, and its slot is free. The time is replicated time, so all replicas see the same. The value is
         /// written into the log with each session when it is opened, and holds for that session's whole life. While a
         /// partition has more than 2048 sessions that cannot be evicted, new ones get a shorter time, down to a
         /// minute. Should be the same on all nodes: the leader's value counts.
@@ -376,7 +376,7 @@ configuration! {
         age: Duration = Bootstrap, Time(ms(0), YEARS), Given("0s");
 
         /// Size of a partition of the log default above which its oldest records are removed, by a later start of the
-        /// log. 0B: no record is removed for the size. The place of a record is known to a 64th of the log, and to an
+        /// log. 0B: no record is removed for the size. The position of a record is known to a 64th of the log, and to an
         /// eighth if the record is older than a restart, so about that much more may stay. The newest records that
         /// fit this size are never removed. After the bootstrap only the command log alter changes it.
         bytes: u64 = Bootstrap, Size(0, 1 << 50, 1), Given("0B");

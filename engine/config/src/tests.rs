@@ -1,6 +1,6 @@
-//! Tests of the key table, the profiles, complaints and their positions, and round trips through TOML.
+//! Tests of the key table, the profiles, diagnostics and their positions, and round trips through TOML.
 
-use super::key::Kind;
+use super::key::ValueKind;
 use super::*;
 use proptest::prelude::*;
 use std::time::Duration;
@@ -17,12 +17,12 @@ fn text(rest: &str) -> String {
 /// Lines before `rest` in [`text`].
 const LINES: usize = 11;
 
-fn complaints(text: &str) -> Vec<Complaint> {
-    Config::parse(text, "node.toml").expect_err("should be refused").complaints().to_vec()
+fn diagnostics(text: &str) -> Vec<Diagnostic> {
+    Config::parse(text, "node.toml").expect_err("should be refused").diagnostics().to_vec()
 }
 
-/// Sets `key = value` in the base text and returns the single resulting complaint.
-fn complaint(key: &Key, value: &str) -> Complaint {
+/// Sets `key = value` in the base text and returns the single resulting diagnostic.
+fn diagnostic(key: &Key, value: &str) -> Diagnostic {
     let base = text("");
     let line = format!("{} = ", key.short());
     let changed = if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions" {
@@ -42,9 +42,9 @@ fn complaint(key: &Key, value: &str) -> Complaint {
         };
         format!("{}{line}{value}{}", &base[..start], &base[end.unwrap()..])
     };
-    let found = complaints(&changed);
+    let found = diagnostics(&changed);
     let place = changed.lines().position(|l| l.starts_with(&format!("{line}{value}"))).unwrap() + 1;
-    let about: Vec<&Complaint> = found.iter().filter(|c| c.key == key.name).collect();
+    let about: Vec<&Diagnostic> = found.iter().filter(|c| c.key == key.name).collect();
     assert_eq!(about.len(), 1, "{} = {value}: {found:?}", key.name);
     assert_eq!(found.len(), 1, "nothing else is wrong: {found:?}");
     let at = about[0].at.expect("a place");
@@ -58,22 +58,24 @@ fn complaint(key: &Key, value: &str) -> Complaint {
 fn every_key_refuses_a_wrong_type() {
     for key in keys() {
         for wrong in ["1.5", "{ a = 1 }", "1979-05-27"] {
-            complaint(key, wrong);
+            diagnostic(key, wrong);
         }
-        if !matches!(key.kind, Kind::Flag(_)) {
-            complaint(key, "true");
+        if !matches!(key.kind, ValueKind::Flag(_)) {
+            diagnostic(key, "true");
         }
-        if !matches!(key.kind, Kind::InitialMembers(_)) {
-            complaint(key, "[]");
+        if !matches!(key.kind, ValueKind::InitialMembers(_)) {
+            diagnostic(key, "[]");
         }
         match key.kind {
-            Kind::Count { .. } | Kind::NodeId(_) | Kind::Shards(_) => drop(complaint(key, "\"many\"")),
-            Kind::Size { .. } | Kind::Time { .. } => {
-                assert!(complaint(key, "5").problem.contains("unit"));
-                assert!(complaint(key, "\"5\"").problem.contains("unit"));
-                assert!(complaint(key, "\"5 parsecs\"").problem.contains("unit"));
+            ValueKind::Count { .. } | ValueKind::NodeId(_) | ValueKind::Shards(_) => {
+                drop(diagnostic(key, "\"many\""))
             }
-            _ => drop(complaint(key, "5")),
+            ValueKind::Size { .. } | ValueKind::Time { .. } => {
+                assert!(diagnostic(key, "5").problem.contains("unit"));
+                assert!(diagnostic(key, "\"5\"").problem.contains("unit"));
+                assert!(diagnostic(key, "\"5 parsecs\"").problem.contains("unit"));
+            }
+            _ => drop(diagnostic(key, "5")),
         }
     }
 }
@@ -85,7 +87,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
     let millisecond = Duration::from_millis(1);
     for key in keys() {
         let wrong = match &key.kind {
-            Kind::Count { min, max, .. } => {
+            ValueKind::Count { min, max, .. } => {
                 vec![
                     (i128::from(*min) - 1).to_string(),
                     (max + 1).to_string(),
@@ -93,51 +95,55 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                     u128::MAX.to_string(),
                 ]
             }
-            Kind::Size { min, max, step, .. } => {
+            ValueKind::Size { min, max, step, .. } => {
                 let mut wrong = vec![size(max + step)];
                 wrong.extend(min.checked_sub(*step).map(size));
                 if *step > 1 {
-                    assert!(complaint(key, &size(min + 1)).problem.contains("multiple"));
+                    assert!(diagnostic(key, &size(min + 1)).problem.contains("multiple"));
                 }
                 wrong
             }
-            Kind::Time { min, max, .. } => {
+            ValueKind::Time { min, max, .. } => {
                 let below = min.checked_sub(millisecond).map(time);
                 below.into_iter().chain([time(*max + millisecond)]).collect()
             }
-            Kind::NodeId(_) => vec!["0".into(), "-1".into()],
-            Kind::Shards(_) => vec!["0".into(), "65".into(), "-1".into()],
-            Kind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
-            Kind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
-            Kind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
-            Kind::Address(..) => {
-                assert!(complaint(key, "\"db\"").problem.contains("host:port"));
+            ValueKind::NodeId(_) => vec!["0".into(), "-1".into()],
+            ValueKind::Shards(_) => vec!["0".into(), "65".into(), "-1".into()],
+            ValueKind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
+            ValueKind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
+            ValueKind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
+            ValueKind::Address(..) => {
+                assert!(diagnostic(key, "\"db\"").problem.contains("host:port"));
                 vec![]
             }
-            Kind::Clients(_) => {
-                assert!(complaint(key, "\"a,b c\"").problem.contains("letters"));
+            ValueKind::Clients(_) => {
+                assert!(diagnostic(key, "\"a,b c\"").problem.contains("letters"));
                 vec![]
             }
-            Kind::Path(_) | Kind::File(_) => {
-                assert!(complaint(key, "\"\"").problem.contains("not empty"));
+            ValueKind::Path(_) | ValueKind::File(_) => {
+                assert!(diagnostic(key, "\"\"").problem.contains("not empty"));
                 vec![]
             }
-            Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) | Kind::Security(_) => {
+            ValueKind::BackEnd(_)
+            | ValueKind::Sync(_)
+            | ValueKind::Place(_)
+            | ValueKind::Switch(_)
+            | ValueKind::Security(_) => {
                 vec!["\"magic\"".into()]
             }
-            Kind::Flag(_) => vec!["\"yes\"".into()],
-            Kind::InitialMembers(_) => {
-                complaint(key, "[]");
+            ValueKind::Flag(_) => vec!["\"yes\"".into()],
+            ValueKind::InitialMembers(_) => {
+                diagnostic(key, "[]");
                 vec![]
             }
         };
         for value in wrong {
             if value.len() > 30 && !value.starts_with('"') {
-                // A value beyond TOML's integers still gives one complaint with its position.
-                complaint(key, &value);
+                // A value beyond TOML's integers still gives one diagnostic with its position.
+                diagnostic(key, &value);
             } else {
-                let complaint = complaint(key, &value);
-                assert!(complaint.problem.contains(&key.bounds()), "{}: {}", key.name, complaint.problem);
+                let diagnostic = diagnostic(key, &value);
+                assert!(diagnostic.problem.contains(&key.bounds()), "{}: {}", key.name, diagnostic.problem);
             }
         }
     }
@@ -145,14 +151,14 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
 
 #[test]
 fn required_keys_are_asked_for() {
-    let found = complaints("");
+    let found = diagnostics("");
     let missing: Vec<&str> = keys().iter().filter(|k| k.required()).map(|k| k.name).collect();
     let mut asked: Vec<&str> = found.iter().map(|c| c.key.as_str()).collect();
     asked.sort_by_key(|name| keys().iter().position(|k| k.name == *name));
     assert_eq!(asked, missing);
-    let found = complaints(&text("").replace("id = 1\ndata_dir", "data_dir"));
+    let found = diagnostics(&text("").replace("id = 1\ndata_dir", "data_dir"));
     assert_eq!(found.len(), 1);
-    assert_eq!((found[0].key.as_str(), found[0].at), ("node.id", Some(At { line: 1, column: 2 })));
+    assert_eq!((found[0].key.as_str(), found[0].at), ("node.id", Some(TextPosition { line: 1, column: 2 })));
 }
 
 #[test]
@@ -167,18 +173,18 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wall]\n", 1, 2, "is [wal] meant?"),
         ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
     ] {
-        let found = complaints(&text(rest));
+        let found = diagnostics(&text(rest));
         assert_eq!(found.len(), 1, "{rest}: {found:?}");
-        assert_eq!(found[0].at, Some(At { line: LINES + line, column }), "{rest}");
+        assert_eq!(found[0].at, Some(TextPosition { line: LINES + line, column }), "{rest}");
         assert!(found[0].problem.contains("unknown") && found[0].problem.contains(expected), "{}", found[0]);
     }
-    let found = complaints(&format!("heartbeat = \"50ms\"\n{}", text("")));
+    let found = diagnostics(&format!("heartbeat = \"50ms\"\n{}", text("")));
     assert!(found[0].problem.contains("stands in [replication]"), "{}", found[0]);
 }
 
 #[test]
 fn all_complaints_come_at_once_in_the_order_of_the_text() {
-    let found = complaints(&text(
+    let found = diagnostics(&text(
         "replication = 12\n[wal]\nsegment_size = \"1MiB\"\nsync = \"never\"\n[replication]\nheartbeat = 50\nelection = 1\n",
     ));
     let places: Vec<(usize, &str)> =
@@ -203,11 +209,11 @@ fn all_complaints_come_at_once_in_the_order_of_the_text() {
 #[test]
 fn text_that_is_not_toml_is_refused_with_its_place() {
     for (broken, line) in [("[node\nid = 1\n", 1), ("[node]\nid = \n", 2), ("[node]\nid = 1\nid = 2\n", 3)] {
-        let found = complaints(broken);
+        let found = diagnostics(broken);
         assert!(found.iter().any(|c| c.at.is_some_and(|at| at.line == line)), "{broken}: {found:?}");
     }
     // This nesting would overflow the stack if the parser followed it.
-    complaints(&format!("a = {}", "[".repeat(200_000)));
+    diagnostics(&format!("a = {}", "[".repeat(200_000)));
 }
 
 #[test]
@@ -236,14 +242,14 @@ fn founders_are_judged_one_by_one() {
         (format!("{one}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "cannot be dialled"),
         (format!("{one}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "cannot be dialled"),
     ] {
-        let found = complaints(&with(&nodes));
+        let found = diagnostics(&with(&nodes));
         assert_eq!(found.len(), 1, "{nodes}: {found:?}");
         assert_eq!(found[0].at.unwrap().line, 8, "{nodes}");
         assert!(found[0].problem.contains(expected), "{nodes}: {}", found[0]);
     }
     let many: Vec<String> =
         (1..=65).map(|n| format!("{{ id = {n}, address = \"127.0.0.1:{}\" }}", 7100 + n)).collect();
-    assert!(complaints(&with(&many.join(",")))[0].problem.contains("has 65"));
+    assert!(diagnostics(&with(&many.join(",")))[0].problem.contains("has 65"));
 
     // A single node may listen on any free port, and on all interfaces.
     let alone = Config::parse(&with("{ id = 1, address = \"0.0.0.0:0\" }"), "alone").unwrap();
@@ -290,13 +296,13 @@ fn relations_are_judged() {
             "lists 2 addresses for node 1",
         ),
     ] {
-        let found = complaints(&text(rest).replacen(from, to, 1));
+        let found = diagnostics(&text(rest).replacen(from, to, 1));
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].key, key);
         assert!(found[0].at.is_some() && found[0].problem.contains(expected), "{}", found[0]);
     }
     // A relation is not checked if one of its keys is invalid by itself.
-    let found = complaints(&text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
+    let found = diagnostics(&text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
     assert_eq!(found.len(), 1, "{found:?}");
 }
 
@@ -348,9 +354,9 @@ fn profiles_that_do_not_go_together() {
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {
-        let found = complaints(&format!("profile = {profile}\n{}", text("")));
+        let found = diagnostics(&format!("profile = {profile}\n{}", text("")));
         assert_eq!(found.len(), 1, "{profile}: {found:?}");
-        assert_eq!(found[0].at, Some(At { line: 1, column }), "{profile}");
+        assert_eq!(found[0].at, Some(TextPosition { line: 1, column }), "{profile}");
         assert!(found[0].problem.contains(expected), "{}", found[0]);
     }
 }
@@ -503,7 +509,7 @@ fn a_configuration_put_together_by_a_program() {
     config.wal.segment_size = 1;
     config.cluster.partitions = 0;
     let error = config.checked().unwrap_err();
-    let wrong: Vec<&str> = error.complaints().iter().map(|c| c.key.as_str()).collect();
+    let wrong: Vec<&str> = error.diagnostics().iter().map(|c| c.key.as_str()).collect();
     assert_eq!(wrong, ["cluster.partitions", "wal.segment_size"]);
 }
 
@@ -537,9 +543,9 @@ fn shards_of_a_node_need_ports_of_their_own() {
     assert_eq!(Config::parse(&text("\"auto\""), "node.toml").unwrap().node.shards, 0);
     let auto = Config::parse(&text("\"auto\""), "node.toml").unwrap();
     assert!(auto.check_shards(1).is_ok() && auto.check_shards(2).is_err());
-    let overlap = &complaints(&text("2"))[0];
+    let overlap = &diagnostics(&text("2"))[0];
     assert!(overlap.key == "cluster.nodes" && overlap.problem.contains("127.0.0.1:7102"), "{overlap:?}");
-    let none = &complaints(&apart("3").replace("7101", "65534"))[0];
+    let none = &diagnostics(&apart("3").replace("7101", "65534"))[0];
     assert!(none.problem.contains("no port for shard 2"), "{none:?}");
 }
 
@@ -572,7 +578,7 @@ fn cores_are_a_list() {
         "\"all\"",
         "2",
     ] {
-        assert_eq!(complaints(&apart(wrong))[0].key, "node.cores", "{wrong}");
+        assert_eq!(diagnostics(&apart(wrong))[0].key, "node.cores", "{wrong}");
     }
 }
 
@@ -584,7 +590,7 @@ fn a_node_lists_each_address_once() {
         let text = text("").replacen("[node]\n", "[node]\nshards = 2\n", 1);
         text.replacen(one, &format!("addresses = [{addresses}]"), 1)
     };
-    let twice = &complaints(&list("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
+    let twice = &diagnostics(&list("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
     assert!(twice.key == "cluster.nodes" && twice.problem.contains("there twice"), "{twice:?}");
     assert!(Config::parse(&list("\"127.0.0.1:7001\", \"127.0.0.1:7002\""), "node.toml").is_ok());
 }
@@ -631,7 +637,7 @@ proptest! {
         let _ = Config::parse(&text, "any");
     }
 
-    /// A valid text with a piece replaced never causes a panic, and each complaint's position lies within the text.
+    /// A valid text with a piece replaced never causes a panic, and each diagnostic's position lies within the text.
     #[test]
     fn a_damaged_text_is_an_answer(
         from in 0usize..400, len in 0usize..12, with in "[ -~\n]{0,12}", cut in proptest::bool::ANY,
@@ -644,8 +650,8 @@ proptest! {
         match Config::parse(&damaged, "damaged") {
             Ok(config) => assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap()),
             Err(error) => {
-                prop_assert!(!error.complaints().is_empty());
-                for at in error.complaints().iter().filter_map(|c| c.at) {
+                prop_assert!(!error.diagnostics().is_empty());
+                for at in error.diagnostics().iter().filter_map(|c| c.at) {
                     prop_assert!(at.line <= damaged.matches('\n').count() + 1, "{error}");
                 }
             }

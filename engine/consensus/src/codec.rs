@@ -20,13 +20,13 @@ pub enum DecodeError {
 }
 
 /// A reader of consecutive numbers.
-pub(crate) struct Input<'a> {
+pub(crate) struct NumberReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Input<'a> {
-    pub(crate) const fn new(bytes: &'a [u8]) -> Input<'a> {
-        Input { rest: bytes }
+impl<'a> NumberReader<'a> {
+    pub(crate) const fn new(bytes: &'a [u8]) -> NumberReader<'a> {
+        NumberReader { rest: bytes }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {

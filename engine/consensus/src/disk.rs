@@ -4,7 +4,7 @@
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
 )]
-pub enum Health {
+pub enum DiskHealth {
     /// The disk keeps up with its writes.
     #[default]
     Steady,
@@ -16,9 +16,9 @@ pub enum Health {
 
 /// The state of a WAL's disk, as measured by its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct Disk {
+pub struct DiskState {
     /// Age of the oldest write that is not durable, in milliseconds.
     pub oldest_ms: u64,
     /// The disk's health.
-    pub health: Health,
+    pub health: DiskHealth,
 }

@@ -1,7 +1,7 @@
 //! The effects of a step: everything that a replica asks its shard to do.
 
 use crate::membership::Member;
-use crate::message::{Asserting, Free};
+use crate::message::{AssertingMessage, FreeMessage};
 use crate::no_transfer::NoTransfer;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, Ticket};
 
@@ -97,7 +97,7 @@ pub enum ReadOutcome {
 
 /// An event to report to the operator. The shard also acts on some of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trouble {
+pub enum TroubleEvent {
     /// A leader's entries conflict with entries that this replica knows to be committed. The replica does not follow
     /// it: some replica has violated the protocol, and following would lose acknowledged entries.
     Contradicted {
@@ -142,12 +142,12 @@ pub enum Trouble {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
     /// Messages to send at once.
-    pub send_now: Vec<Outgoing<Free>>,
+    pub send_now: Vec<Outgoing<FreeMessage>>,
     /// Steps to write to the WAL, in this order.
     pub append: Vec<LogOp>,
     /// Messages to send, in this order, once their ticket is durable. The shard drops them if the replica's generation
     /// has changed by then. Ticket 0 is always durable.
-    pub send_when_durable: Vec<(Ticket, Outgoing<Asserting>)>,
+    pub send_when_durable: Vec<(Ticket, Outgoing<AssertingMessage>)>,
     /// The new high-water mark. The shard applies entries and answers requests up to it.
     pub committed: Option<Index>,
     /// Answers to read-index requests, by the caller's number.
@@ -163,7 +163,7 @@ pub struct Effects {
     /// The reason why a planned leadership transfer was aborted. This replica remains the leader.
     pub transfer_aborted: Option<NoTransfer>,
     /// Events that an operator should know of.
-    pub trouble: Vec<Trouble>,
+    pub trouble: Vec<TroubleEvent>,
 }
 
 impl Effects {

@@ -81,7 +81,7 @@
 //! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.
 //! ```
 //! use core::time::Duration;
-//! use tidelog_consensus::{Admitted, Config, Configuration, Effects, Proposal, Replica, Restored};
+//! use tidelog_consensus::{Admitted, Config, Configuration, Effects, Proposal, Replica, RestoredState};
 //! use tidelog_types::{BatchHead, Clock, Index, NodeId, Offset, PartitionId};
 //!
 //! let config = Config {
@@ -101,7 +101,7 @@
 //! };
 //! let clock = Clock::default();
 //! let mut effects = Effects::default();
-//! let mut replica = Replica::new(config, Restored::new(), clock);
+//! let mut replica = Replica::new(config, RestoredState::new(), clock);
 //!
 //! replica.tick(clock, &mut effects); // a promise
 //! while let Some(op) = effects.append.pop() {
@@ -135,22 +135,22 @@ mod state;
 
 pub use codec::DecodeError;
 pub use config::Config;
-pub use disk::{Disk, Health};
-pub use effects::{Effects, LogOp, LogOpKind, Outgoing, ReadOutcome, Trouble};
+pub use disk::{DiskHealth, DiskState};
+pub use effects::{Effects, LogOp, LogOpKind, Outgoing, ReadOutcome, TroubleEvent};
 pub use membership::{Change, ChangeRefused, Configuration, JoinedNode, Member, Reconfiguration};
-pub use message::{Append, Asserting, Entries, Free, Message, Repair};
+pub use message::{Append, AssertingMessage, Entries, FreeMessage, Message, RepairMessage};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease,
-    Marks, NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES,
-    Status,
+    AnsweredHeartbeat, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease, Marks,
+    NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES,
+    SharedValues, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;
 pub use state::damage::DamagedRange;
 pub use state::log::Log;
 pub use state::partition::{Cursor, ImportedState, Lineage, PartitionState};
-pub use state::restored::{RestoreFault, Restored};
-pub use state::sessions::{FENCES_MAX, Fault, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
+pub use state::restored::{RestoreFault, RestoredState};
+pub use state::sessions::{FENCES_MAX, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX, SessionFault};
 pub use state::snapshot_meta::SnapshotMeta;

@@ -1,19 +1,19 @@
 //! The messages between the replicas of a partition.
 //!
-//! Messages for the replica have two types, so that the compiler enforces the protocol's most important rule: [`Free`]
-//! messages may be sent at once, and [`Asserting`] messages only when a ticket is durable locally. [`Repair`] messages
+//! Messages for the replica have two types, so that the compiler enforces the protocol's most important rule: [`FreeMessage`]
+//! messages may be sent at once, and [`AssertingMessage`] messages only when a ticket is durable locally. [`RepairMessage`] messages
 //! request and return the bytes of damaged entries. The shard handles them, because it has the bytes.
 //!
 //! The order of variants and fields is part of the wire format (`docs/formats/wire.md`). New variants come last.
 
-use crate::disk::Disk;
+use crate::disk::DiskState;
 use crate::membership::Reconfiguration;
 use crate::state::base::Base;
 use tidelog_types::{EntryMeta, Generation, Index, Position, WallMs};
 
 /// A message that may be sent at once, because it asserts nothing that is not durable already.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum Free {
+pub enum FreeMessage {
     /// Asks whether the receiver would vote for the sender in `generation`. Changes no state on either side.
     PreVote {
         /// The generation that the sender would campaign in (its own plus one).
@@ -63,16 +63,16 @@ pub enum Free {
     /// Asks the leader for a read index, so that a follower can serve linearizable reads.
     ReadIndex {
         /// Identifies this run of the asking replica. A later run never has the same value.
-        life: u64,
+        run_id: u64,
         /// The number of the request in that run, from 1.
         number: u64,
     },
-    /// The answer to [`Free::ReadIndex`].
+    /// The answer to [`FreeMessage::ReadIndex`].
     ReadIndexReply {
         /// The leader's generation, or zero if the responder is not the leader.
         generation: Generation,
         /// Copied from the request.
-        life: u64,
+        run_id: u64,
         /// Copied from the request.
         number: u64,
         /// A committed index that covers everything acknowledged before the request arrived. Zero if the responder is
@@ -98,7 +98,7 @@ pub enum Free {
 
 /// A message that is sent only when its ticket is durable locally.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum Asserting {
+pub enum AssertingMessage {
     /// A vote request. It is sent once the candidate's hard state is durable.
     Vote {
         /// The generation campaigned in.
@@ -153,14 +153,14 @@ pub enum Asserting {
         /// The responder's wall clock.
         wall: WallMs,
         /// The state of the responder's disk.
-        disk: Disk,
+        disk: DiskState,
     },
 }
 
 /// Requests for the bytes of damaged entries, and the answers. They assert nothing about leadership, need no leader,
 /// and may be sent at once: index and generation determine an entry's bytes on every replica (invariant 3).
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum Repair {
+pub enum RepairMessage {
     /// Requests the bytes of entries that are damaged at the sender.
     Fetch {
         /// Their generation.
@@ -206,10 +206,10 @@ pub enum Repair {
 /// A message for the replica.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Message {
-    /// See [`Free`].
-    Free(Free),
-    /// See [`Asserting`].
-    Asserting(Asserting),
+    /// See [`FreeMessage`].
+    Free(FreeMessage),
+    /// See [`AssertingMessage`].
+    Asserting(AssertingMessage),
 }
 
 /// The entries after `prev`, or none for a probe. Their bytes are attached, and are the same on every replica.
@@ -257,8 +257,8 @@ impl Message {
     /// Whether the message counts towards a majority at the receiver, so that only members may send it.
     pub(crate) fn is_counted(&self) -> bool {
         match self {
-            Message::Free(m) => matches!(m, Free::PreVoteReply { .. }),
-            Message::Asserting(m) => !matches!(m, Asserting::Vote { .. }),
+            Message::Free(m) => matches!(m, FreeMessage::PreVoteReply { .. }),
+            Message::Asserting(m) => !matches!(m, AssertingMessage::Vote { .. }),
         }
     }
 
@@ -266,27 +266,27 @@ impl Message {
     pub fn generation(&self) -> Generation {
         match self {
             Message::Free(m) => match m {
-                Free::PreVote { generation, .. }
-                | Free::PreVoteReply { generation, .. }
-                | Free::Lost { generation, .. }
-                | Free::Heartbeat { generation, .. }
-                | Free::Base { generation, .. }
-                | Free::TransferLeadership { generation, .. }
-                | Free::ReadIndexReply { generation, .. }
-                | Free::TransferRefused { generation, .. } => *generation,
-                Free::Removed { by } => by.generation,
-                Free::ReadIndex { .. } => Generation::ZERO,
-                Free::Append(a) => a.generation,
+                FreeMessage::PreVote { generation, .. }
+                | FreeMessage::PreVoteReply { generation, .. }
+                | FreeMessage::Lost { generation, .. }
+                | FreeMessage::Heartbeat { generation, .. }
+                | FreeMessage::Base { generation, .. }
+                | FreeMessage::TransferLeadership { generation, .. }
+                | FreeMessage::ReadIndexReply { generation, .. }
+                | FreeMessage::TransferRefused { generation, .. } => *generation,
+                FreeMessage::Removed { by } => by.generation,
+                FreeMessage::ReadIndex { .. } => Generation::ZERO,
+                FreeMessage::Append(a) => a.generation,
             },
             Message::Asserting(m) => m.generation(),
         }
     }
 }
 
-impl Asserting {
+impl AssertingMessage {
     /// Whether `newer` makes this message redundant, if both are sent to the same peer at the same moment.
-    pub fn is_superseded_by(&self, newer: &Asserting) -> bool {
-        use Asserting::{AppendRefused, AppendReply, HeartbeatReply, VoteReply};
+    pub fn is_superseded_by(&self, newer: &AssertingMessage) -> bool {
+        use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply, VoteReply};
         let older_is_less = match (self, newer) {
             (AppendReply { matched, round, .. }, AppendReply { matched: more, round: later, .. })
             | (HeartbeatReply { matched, round, .. }, HeartbeatReply { matched: more, round: later, .. }) => {
@@ -303,11 +303,11 @@ impl Asserting {
     /// The generation that the message asserts.
     pub fn generation(&self) -> Generation {
         match self {
-            Asserting::Vote { generation, .. }
-            | Asserting::VoteReply { generation, .. }
-            | Asserting::AppendReply { generation, .. }
-            | Asserting::AppendRefused { generation, .. }
-            | Asserting::HeartbeatReply { generation, .. } => *generation,
+            AssertingMessage::Vote { generation, .. }
+            | AssertingMessage::VoteReply { generation, .. }
+            | AssertingMessage::AppendReply { generation, .. }
+            | AssertingMessage::AppendRefused { generation, .. }
+            | AssertingMessage::HeartbeatReply { generation, .. } => *generation,
         }
     }
 }

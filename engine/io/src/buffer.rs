@@ -35,12 +35,12 @@ const BUSY_IDLE_BYTES_MIN: usize = 8 * LARGE_SLAB_BYTES;
 /// A pool of page-aligned buffers in power-of-two classes. Clones share it; it may be used from any thread.
 #[derive(Clone, Debug)]
 pub struct BufferPool {
-    shared: Arc<Shared>,
+    shared: Arc<PoolState>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    idle: Mutex<Idle>,
+struct PoolState {
+    idle: Mutex<IdleBuffers>,
     /// Maximum bytes of idle buffers that are kept for reuse.
     idle_bytes_max: usize,
     /// Bytes of buffers that are in use.
@@ -51,12 +51,12 @@ struct Shared {
 
 /// The buffers that wait to be used again.
 #[derive(Debug, Default)]
-struct Idle {
+struct IdleBuffers {
     classes: [Vec<Region>; CLASSES],
     bytes: usize,
 }
 
-impl Idle {
+impl IdleBuffers {
     fn take(&mut self, class: usize) -> Option<Region> {
         let region = self.classes[class].pop()?;
         self.bytes -= region.capacity;
@@ -174,7 +174,7 @@ impl BufferPool {
 
     fn with(idle_bytes_max: usize, arena: Option<Mutex<Arena>>) -> BufferPool {
         let live = AtomicUsize::new(0);
-        BufferPool { shared: Arc::new(Shared { idle: Mutex::default(), idle_bytes_max, live, arena }) }
+        BufferPool { shared: Arc::new(PoolState { idle: Mutex::default(), idle_bytes_max, live, arena }) }
     }
 
     /// The total capacity in bytes of the buffers in use, owned or frozen.

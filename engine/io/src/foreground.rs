@@ -16,7 +16,7 @@ pub struct Foreground<'a> {
 
 /// A handle to a started operation.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Begun(u64);
+pub struct OpHandle(u64);
 
 impl<'a> Foreground<'a> {
     /// Wraps `io`.
@@ -34,12 +34,12 @@ impl<'a> Foreground<'a> {
 
     /// Starts an operation, for which [`Self::result_of`] waits. It reaches the device at the next wait, or with
     /// [`Self::hand_over`].
-    pub fn begin(&mut self, op: Op) -> Begun {
+    pub fn begin(&mut self, op: Op) -> OpHandle {
         let value = self.next;
         self.next += 1;
         self.begun.insert(value, None);
         self.io.submit(IoTag { class: IoClass::Foreground, value }, op);
-        Begun(value)
+        OpHandle(value)
     }
 
     /// Submits the started operations to the device and collects completions, without waiting.
@@ -51,7 +51,7 @@ impl<'a> Foreground<'a> {
     ///
     /// # Errors
     /// If the operation fails.
-    pub fn result_of(&mut self, Begun(value): Begun) -> Result<Output, IoError> {
+    pub fn result_of(&mut self, OpHandle(value): OpHandle) -> Result<Output, IoError> {
         while self.begun.get(&value).is_some_and(Option::is_none) {
             self.poll(Wait::Forever);
         }
@@ -59,7 +59,7 @@ impl<'a> Foreground<'a> {
     }
 
     /// Whether a started operation had succeeded as of the last poll. This does not poll.
-    pub fn has_succeeded(&self, Begun(value): &Begun) -> bool {
+    pub fn has_succeeded(&self, OpHandle(value): &OpHandle) -> bool {
         matches!(self.begun.get(value), Some(Some(Ok(_))))
     }
 

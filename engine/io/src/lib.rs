@@ -64,13 +64,13 @@ pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, pin_to_core, unpin};
 #[cfg(feature = "testing")]
 pub use file_calls::{FileCall, watch_file_calls};
-pub use foreground::{Begun, Foreground};
-pub use guest::{Guest, Next, Visit, wait_readable};
+pub use foreground::{Foreground, OpHandle};
+pub use guest::{Guest, GuestHandle, Next, wait_readable};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
 pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};
 pub use op::{
-    Completion, ConnId, FileId, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode, Output,
-    PIECES_MAX, Pieces, Place, Wait,
+    Completion, ConnId, FileId, FileIdentity, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode,
+    Output, PIECES_MAX, Pieces, Wait,
 };
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{on_this_thread, wait_on_this_thread};

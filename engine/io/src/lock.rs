@@ -35,7 +35,7 @@ impl Drop for DirectoryLock {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LockError {
     /// The lock is held, by another process or by this one.
-    #[error("{} is {}", directory.display(), LockError::use_by(*holder))]
+    #[error("{} is {}", directory.display(), LockError::in_use_message(*holder))]
     Held {
         /// The directory.
         directory: PathBuf,
@@ -49,7 +49,7 @@ pub enum LockError {
 
 impl LockError {
     /// Says who uses a directory whose lock names `holder`, and what to do.
-    pub fn use_by(holder: Option<u32>) -> String {
+    pub fn in_use_message(holder: Option<u32>) -> String {
         let who = match holder {
             // Each container may have a process with this id.
             Some(pid) if pid == std::process::id() => format!("this process, or another with its pid {pid}"),

@@ -284,7 +284,7 @@ pub enum Output {
         bytes: usize,
     },
     /// The identity of a file.
-    Located(Place),
+    Located(FileIdentity),
     /// Names in a directory, sorted.
     Names(Vec<String>),
     /// Space of a file system.
@@ -317,7 +317,7 @@ pub enum Output {
 ///
 /// The file system's own id is left out: some derive it from the device's number, which a reboot may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Place {
+pub struct FileIdentity {
     /// The inode number. A file system may reuse it after the file is removed.
     pub inode: u64,
     /// The inode's creation time in nanoseconds since 1970, or `None` if the file system does not record it.

@@ -115,7 +115,7 @@ impl Parker {
             waited = sys::monotonic().since(began);
         }
         match until {
-            Some(_) => policy.looked(in_time),
+            Some(_) => policy.note_spin_result(in_time),
             None => policy.slept(waited, time_max.is_none_or(|time| waited < time)),
         }
         self.policy.set(policy);

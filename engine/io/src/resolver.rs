@@ -16,10 +16,10 @@ const LOOKUPS_MAX: usize = 128;
 const WAITING_MAX: usize = 256;
 
 /// A name, and its addresses or the reason why it has none.
-type Answer = (String, Result<Vec<SocketAddr>, String>);
+type Resolution = (String, Result<Vec<SocketAddr>, String>);
 
 /// An operation whose address is a host name.
-struct Named {
+struct UnresolvedOp {
     tag: IoTag,
     listens: bool,
     address: Address,
@@ -27,7 +27,7 @@ struct Named {
     untried: Vec<SocketAddr>,
 }
 
-impl Named {
+impl UnresolvedOp {
     fn failure(&self, message: String) -> Completion {
         let operation = if self.listens { "listen" } else { "connect" };
         Completion { tag: self.tag, result: Err(misuse(operation, &self.address, message)) }
@@ -37,10 +37,10 @@ impl Named {
 /// Resolves the host names of operations on background threads.
 pub(crate) struct Resolver {
     look_up: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
-    answers: (Sender<Answer>, Receiver<Answer>),
-    waiting: BTreeMap<String, Vec<Named>>,
+    answers: (Sender<Resolution>, Receiver<Resolution>),
+    waiting: BTreeMap<String, Vec<UnresolvedOp>>,
     /// Operations in flight in the back-end that still have untried addresses.
-    trying: Vec<Named>,
+    trying: Vec<UnresolvedOp>,
     /// The number of connects so far. Connects start at different addresses, so that an unresponsive address does not
     /// hold up all of them.
     connects: usize,
@@ -92,7 +92,7 @@ impl Resolver {
             thread.spawn(work).map_err(|error| refuse(error.to_string()))?;
         }
         let waiting = self.waiting.entry(name.to_owned()).or_default();
-        waiting.push(Named { tag, listens, address, untried: Vec::new() });
+        waiting.push(UnresolvedOp { tag, listens, address, untried: Vec::new() });
         Ok(None)
     }
 
@@ -139,7 +139,7 @@ impl Resolver {
         next.into_iter().filter_map(|named| self.try_next(named)).collect()
     }
 
-    fn try_next(&mut self, mut named: Named) -> Option<(IoTag, Op)> {
+    fn try_next(&mut self, mut named: UnresolvedOp) -> Option<(IoTag, Op)> {
         let address = Address::from(named.untried.pop()?).with_port(named.address.port());
         if named.listens {
             // An address in use must be reported. Trying another address of the name would hide the process that holds

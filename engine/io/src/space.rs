@@ -77,7 +77,7 @@ impl SpaceQuery {
 
 /// Ignores SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) fails with EFBIG instead of killing the
 /// process. A handler that the program has installed stays.
-pub(crate) fn outlive_the_file_size_limit() {
+pub(crate) fn ignore_sigxfsz() {
     // SAFETY: an all-zero sigaction is a valid value.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     // SAFETY: `action` is valid for writing during the call; nothing is set.

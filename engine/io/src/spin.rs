@@ -55,11 +55,11 @@ impl SpinPolicy {
     /// Records a sleep without polling that lasted `time`. `awaited` says whether it was ended by an event that
     /// is worth polling for.
     pub(crate) fn slept(&mut self, time: Duration, awaited: bool) {
-        self.looked(awaited && time.saturating_sub(WAKING) <= self.limit);
+        self.note_spin_result(awaited && time.saturating_sub(WAKING) <= self.limit);
     }
 
     /// Records whether polling paid off.
-    pub(crate) fn looked(&mut self, good: bool) {
+    pub(crate) fn note_spin_result(&mut self, good: bool) {
         self.score = if good { (self.score + 1).min(SCORE_MAX) } else { self.score.saturating_sub(2) };
     }
 }
@@ -92,11 +92,11 @@ mod tests {
         }
         assert_eq!(lookout.until(NOW), Some(NOW.after(DEFAULT)));
         for _ in 0..100 {
-            lookout.looked(true);
+            lookout.note_spin_result(true);
         }
         let looks = (0..100).take_while(|_| {
             let looks = lookout.until(NOW).is_some();
-            lookout.looked(false);
+            lookout.note_spin_result(false);
             looks
         });
         assert_eq!(looks.count(), 3);

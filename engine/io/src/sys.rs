@@ -332,7 +332,7 @@ pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result
 /// Refuses a TCP self-connection. A socket that dials an ephemeral port on its own host may get that very port and
 /// connect to itself. Nobody listens there, and nobody could while the connection lasts, so it is ended without leaving
 /// the port in use.
-pub(crate) fn refuse_itself(fd: RawFd, peer: SocketAddr) -> Result<(), IoError> {
+pub(crate) fn refuse_self_connection(fd: RawFd, peer: SocketAddr) -> Result<(), IoError> {
     let failed = |errno| socket_error(errno, "connect", peer);
     if local_address(fd).map_err(failed)? != peer {
         return Ok(());
@@ -390,7 +390,7 @@ pub(crate) fn file_bytes(fd: RawFd) -> Result<u64, Errno> {
 }
 
 /// The file's inode number and creation time. Fails with `ENOENT` if the file has no name any more.
-pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
+pub(crate) fn place(fd: RawFd) -> Result<crate::FileIdentity, Errno> {
     // SAFETY: an all-zero statx is a valid value.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
     let mask = libc::STATX_INO | libc::STATX_BTIME | libc::STATX_NLINK;
@@ -403,7 +403,7 @@ pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
     let born_ns = born.and_then(|at| {
         u64::try_from(at.tv_sec).ok()?.checked_mul(1_000_000_000)?.checked_add(u64::from(at.tv_nsec))
     });
-    Ok(crate::Place { inode: stat.stx_ino, born_ns })
+    Ok(crate::FileIdentity { inode: stat.stx_ino, born_ns })
 }
 
 /// Turns direct I/O on, and access times off. Returns `false` if the file system has no direct I/O.

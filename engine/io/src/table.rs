@@ -2,7 +2,7 @@
 
 /// A table of up to 65,536 values. An id holds the slot index (low 16 bits) and a running number (the rest), so a
 /// lookup is one index operation and one comparison.
-pub(crate) struct Table<T> {
+pub(crate) struct HandleTable<T> {
     places: Vec<Option<(u64, T)>>,
     free: Vec<u16>,
     capacity: usize,
@@ -16,9 +16,9 @@ pub(crate) fn place(id: u64) -> usize {
     usize::from(id as u16)
 }
 
-impl<T> Table<T> {
-    pub(crate) fn new(capacity: u16) -> Table<T> {
-        Table { places: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), made: 0 }
+impl<T> HandleTable<T> {
+    pub(crate) fn new(capacity: u16) -> HandleTable<T> {
+        HandleTable { places: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), made: 0 }
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn ids_are_never_used_twice_and_the_bound_holds() {
-        let mut table = Table::new(2);
+        let mut table = HandleTable::new(2);
         let a = table.insert('a').unwrap();
         let b = table.insert('b').unwrap();
         assert!(table.is_full());

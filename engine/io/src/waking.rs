@@ -14,17 +14,17 @@ mod atomic {
 /// The polling thread's side of the wake-up mechanism.
 #[derive(Clone)]
 pub(crate) struct WakeFd {
-    shared: Arc<Shared>,
+    shared: Arc<WakeState>,
     /// The waker that is handed out instead of this one's.
     redirected: Option<Waker>,
 }
 
-struct Shared {
-    rest: rest::Rest,
+struct WakeState {
+    rest: rest::SleepState,
     event: OwnedFd,
 }
 
-impl Shared {
+impl WakeState {
     fn signal(&self) {
         let one = 1u64.to_ne_bytes();
         // The write cannot fail: the counter is read long before it is full, and a write of 8 bytes is never short.
@@ -40,7 +40,7 @@ impl WakeFd {
         let fd = sys::check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | flags) })?;
         // SAFETY: the descriptor is new and has no other owner.
         let event = unsafe { OwnedFd::from_raw_fd(fd) };
-        Ok(WakeFd { shared: Arc::new(Shared { rest: rest::Rest::new(), event }), redirected: None })
+        Ok(WakeFd { shared: Arc::new(WakeState { rest: rest::SleepState::new(), event }), redirected: None })
     }
 
     /// The eventfd, which becomes readable when the sleeping thread is woken.
@@ -58,25 +58,25 @@ impl WakeFd {
     }
 
     /// Resets the eventfd, which must be non-blocking.
-    pub(crate) fn silence(&self) {
+    pub(crate) fn reset(&self) {
         let mut word = [0u8; 8];
         // SAFETY: `word` is valid for writing its 8 bytes during the call. An empty counter is fine.
         unsafe { libc::read(self.fd(), word.as_mut_ptr().cast(), word.len()) };
     }
 
     /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
-    pub(crate) fn rang(&self) -> bool {
-        self.shared.rest.rang()
+    pub(crate) fn take_wakeup(&self) -> bool {
+        self.shared.rest.take_wakeup()
     }
 
     /// Announces a wait. Returns `false` if there was a wake-up, in which case the caller must not wait.
-    pub(crate) fn lie_down(&self) -> bool {
-        self.shared.rest.lie_down()
+    pub(crate) fn begin_sleep(&self) -> bool {
+        self.shared.rest.begin_sleep()
     }
 
     /// Ends the announced wait. Returns `true` if there was a wake-up.
-    pub(crate) fn get_up(&self) -> bool {
-        self.shared.rest.get_up()
+    pub(crate) fn end_sleep(&self) -> bool {
+        self.shared.rest.end_sleep()
     }
 
     /// Makes [`Self::waker`] return `waker`, for a back-end that never waits itself.
@@ -107,18 +107,18 @@ mod tests {
     fn a_wake_up_is_seen_once_and_never_lost() {
         let bell = WakeFd::new(libc::EFD_NONBLOCK).unwrap();
         let waker = bell.waker();
-        assert!(!bell.rang());
+        assert!(!bell.take_wakeup());
         waker.wake();
         waker.wake();
-        assert!(bell.rang());
-        assert!(!bell.rang());
+        assert!(bell.take_wakeup());
+        assert!(!bell.take_wakeup());
         waker.wake();
-        assert!(!bell.lie_down(), "a wake-up before the wait");
-        assert!(bell.lie_down());
-        assert!(!bell.get_up());
-        assert!(bell.lie_down());
+        assert!(!bell.begin_sleep(), "a wake-up before the wait");
+        assert!(bell.begin_sleep());
+        assert!(!bell.end_sleep());
+        assert!(bell.begin_sleep());
         waker.wake();
-        assert!(bell.get_up());
-        assert!(!bell.rang());
+        assert!(bell.end_sleep());
+        assert!(!bell.take_wakeup());
     }
 }

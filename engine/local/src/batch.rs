@@ -8,7 +8,7 @@ pub(crate) const OVERHEAD_BYTES: usize = 128;
 
 /// One change of one group. The journal stores it as it is, so the order of variants and fields is part of the format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub(crate) enum GroupChange {
     /// `count` entries from the index `first` on. Each of them is stored in `chunks` records of the WAL.
     Append {
         first: u64,
@@ -43,7 +43,7 @@ pub(crate) enum Change {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     /// Each change with its group.
-    pub(crate) changes: Vec<(u64, Change)>,
+    pub(crate) changes: Vec<(u64, GroupChange)>,
     /// The entries of all appends, in order.
     pub(crate) entries: Vec<Bytes>,
     /// The size of changes and entries, with their overhead.
@@ -72,40 +72,40 @@ impl Batch {
         }
         let (count, bytes) =
             (added.len() as u64, added.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
-        self.push(group, Change::Append { first: first_index, count, chunks: 1 }, bytes)
+        self.push(group, GroupChange::Append { first: first_index, count, chunks: 1 }, bytes)
     }
 
     /// Removes the entries from `index` on, if there are any. Their space is reclaimed when a purge has passed them.
     pub fn truncate_from(&mut self, group: u64, index: u64) -> &mut Batch {
-        self.push(group, Change::TruncateFrom { index }, 0)
+        self.push(group, GroupChange::TruncateFrom { index }, 0)
     }
 
     /// Removes the entries below `index` for good, and lets the log reclaim their space. If `index` lies beyond the
     /// group's end, the group continues at `index`.
     pub fn purge_to(&mut self, group: u64, index: u64) -> &mut Batch {
-        self.push(group, Change::PurgeTo { index }, 0)
+        self.push(group, GroupChange::PurgeTo { index }, 0)
     }
 
     /// Sets a key of the group. Keys and values stay in memory, within [`METADATA_BYTES_MAX`](crate::METADATA_BYTES_MAX).
     pub fn put(&mut self, group: u64, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Batch {
         let (key, value) = (key.into(), value.into());
         let bytes = key.len() + value.len();
-        self.push(group, Change::Put { key, value }, bytes)
+        self.push(group, GroupChange::Put { key, value }, bytes)
     }
 
     /// Removes a key of the group, if it is there.
     pub fn remove(&mut self, group: u64, key: impl Into<Vec<u8>>) -> &mut Batch {
         let key = key.into();
         let bytes = key.len();
-        self.push(group, Change::Remove { key }, bytes)
+        self.push(group, GroupChange::Remove { key }, bytes)
     }
 
     /// Removes the group with its entries and keys. A later change begins a new group of that number.
     pub fn drop_group(&mut self, group: u64) -> &mut Batch {
-        self.push(group, Change::DropGroup, 0)
+        self.push(group, GroupChange::DropGroup, 0)
     }
 
-    fn push(&mut self, group: u64, change: Change, bytes: usize) -> &mut Batch {
+    fn push(&mut self, group: u64, change: GroupChange, bytes: usize) -> &mut Batch {
         self.changes.push((group, change));
         self.bytes += bytes + OVERHEAD_BYTES;
         self
@@ -117,8 +117,8 @@ impl Batch {
         for (group, change) in later.changes.drain(..) {
             match (self.changes.last_mut(), &change) {
                 (
-                    Some((last_group, Change::Append { count, chunks, .. })),
-                    Change::Append { count: more, chunks: each, .. },
+                    Some((last_group, GroupChange::Append { count, chunks, .. })),
+                    GroupChange::Append { count: more, chunks: each, .. },
                 ) if (*last_group, *chunks) == (group, *each) => *count += more,
                 _ => self.changes.push((group, change)),
             }
@@ -135,7 +135,7 @@ impl Batch {
         let chunks_of = |entry: &Bytes| entry.len().div_ceil(chunk_bytes).max(1) as u64;
         let mut rest = self.entries.as_slice();
         for (group, change) in std::mem::take(&mut self.changes) {
-            let Change::Append { mut first, count, .. } = change else {
+            let GroupChange::Append { mut first, count, .. } = change else {
                 self.changes.push((group, change));
                 continue;
             };
@@ -143,7 +143,7 @@ impl Batch {
             (own, rest) = rest.split_at(count as usize);
             for run in own.chunk_by(|a, b| chunks_of(a) == chunks_of(b)) {
                 let count = run.len() as u64;
-                self.changes.push((group, Change::Append { first, count, chunks: chunks_of(&run[0]) }));
+                self.changes.push((group, GroupChange::Append { first, count, chunks: chunks_of(&run[0]) }));
                 // The run before an overflow is refused, and the batch with it.
                 first = first.saturating_add(count);
             }

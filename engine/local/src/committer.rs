@@ -7,8 +7,8 @@
 //! - A checkpoint is taken only between two commits.
 
 use crate::Error;
-use crate::front::Writes;
-use crate::journal::{self, Committed, JOURNAL};
+use crate::front::MergedWrites;
+use crate::journal::{self, CommittedState, JOURNAL};
 use crate::table::{Effect, Release};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -25,12 +25,12 @@ struct Commit {
 
 pub(crate) struct Committer {
     /// The groups after the writes that were begun, and the last record of the journal.
-    state: Committed,
+    state: CommittedState,
     chunk_bytes: usize,
     /// The remains of the last opening: each partition with the last record that counts.
     cuts: VecDeque<(PartitionId, Index)>,
     /// The writes that are not begun yet.
-    queue: VecDeque<Writes>,
+    queue: VecDeque<MergedWrites>,
     /// The chunks of the write that was begun last which the WAL has not taken yet, each with its place.
     chunks: VecDeque<(PartitionId, u64, Bytes)>,
     /// The numbers of the last write that was accepted, of the last one that was begun, and of the last one whose commit is
@@ -50,7 +50,7 @@ pub(crate) struct Committer {
 
 impl Committer {
     /// Continues after an opening that has found `state`.
-    pub(crate) fn new(state: Committed, wal: &Wal, chunk_bytes: usize) -> Result<Committer, Error> {
+    pub(crate) fn new(state: CommittedState, wal: &Wal, chunk_bytes: usize) -> Result<Committer, Error> {
         let mut ends = BTreeMap::from([(JOURNAL, state.record)]);
         // The last run may have ended before it wrote its releases.
         let mut due = BTreeMap::from([(JOURNAL, Release::Below(state.record + 1))]);
@@ -67,7 +67,7 @@ impl Committer {
         let mut cuts = VecDeque::new();
         for partition in wal.partitions() {
             match ends.get(&partition).copied() {
-                None if state.table.has_given(partition) => _ = due.insert(partition, Release::All),
+                None if state.table.was_assigned(partition) => _ = due.insert(partition, Release::All),
                 end if wal.last(partition).index.0 <= end.unwrap_or(0) => {}
                 end if wal.low_water(partition).0 > end.unwrap_or(0) + 1 => {
                     return Err(Error::damaged("the WAL lacks a commit that was durable"));
@@ -93,7 +93,7 @@ impl Committer {
         })
     }
 
-    pub(crate) fn accept(&mut self, writes: impl Iterator<Item = Writes>) {
+    pub(crate) fn accept(&mut self, writes: impl Iterator<Item = MergedWrites>) {
         self.queue.extend(writes.inspect(|writes| self.accepted += writes.count));
     }
 
@@ -117,7 +117,7 @@ impl Committer {
     }
 
     /// The state for a checkpoint, if it describes exactly what the WAL was given.
-    pub(crate) fn between_commits(&self) -> Option<&Committed> {
+    pub(crate) fn between_commits(&self) -> Option<&CommittedState> {
         (self.cuts.is_empty() && self.begun == self.committed).then_some(&self.state)
     }
 
@@ -135,7 +135,7 @@ impl Committer {
             }
             // A commit takes no more than its batch holds. The next batch then begins between two commits, where a
             // checkpoint is possible.
-            let joins = |next: &mut Writes| {
+            let joins = |next: &mut MergedWrites| {
                 self.begun == self.committed || self.changes_put == 0 && next.batch.bytes <= wal.room()
             };
             let Some(writes) = self.queue.pop_front_if(joins) else { return Ok(()) };
@@ -143,7 +143,7 @@ impl Committer {
         }
     }
 
-    fn begin(&mut self, Writes { batch, count }: Writes) {
+    fn begin(&mut self, MergedWrites { batch, count }: MergedWrites) {
         self.begun += count;
         let mut entries = batch.entries.into_iter();
         for change in &batch.changes {

@@ -2,11 +2,11 @@
 
 use crate::Error;
 use crate::committer::Committer;
-use crate::front::{Front, Work};
-use crate::identity::Identity;
+use crate::front::{DriverWork, Front};
+use crate::identity::StoreIdentity;
 use crate::journal::{JOURNAL, Journal};
 use crate::options::Options;
-use crate::reader::Reader;
+use crate::reader::EntryReader;
 use crate::space::SpaceWatch;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub struct Driver {
     wal: Wal,
     io: Box<dyn Io>,
     committer: Committer,
-    reader: Reader,
+    reader: EntryReader,
     delay: CommitDelay,
     /// The number of the last write that `delay` has counted.
     counted: u64,
@@ -40,7 +40,7 @@ pub struct Driver {
     release_at: Monotonic,
     has_ended: bool,
     // These are kept for their memory.
-    work: Work,
+    work: DriverWork,
     completions: Vec<Completion>,
     events: Vec<WalEvent>,
 }
@@ -48,7 +48,7 @@ pub struct Driver {
 impl Driver {
     /// Opens the log in a directory that exists and that nobody else uses.
     pub(crate) fn open(mut io: Box<dyn Io>, options: &Options) -> Result<Driver, Error> {
-        let identity = Identity::establish(&mut *io, options)?;
+        let identity = StoreIdentity::establish(&mut *io, options)?;
         let (store, segment_bytes) = (Incarnation(identity.store), identity.segment_bytes);
         let batch_bytes_max = BATCH_BYTES_MAX.min(segment_bytes as usize / 4) / PAGE_BYTES * PAGE_BYTES;
         let settings = tidelog_wal::Options {
@@ -72,13 +72,13 @@ impl Driver {
         let mut driver = Driver {
             front,
             committer: Committer::new(state, &wal, chunk_bytes)?,
-            reader: Reader::default(),
+            reader: EntryReader::default(),
             delay: CommitDelay::new(DELAY_MAX, DELAYED_BYTES_MAX),
             counted: 0,
             space: SpaceWatch::new(&options.dir),
             release_at: io.clock().now,
             has_ended: false,
-            work: Work::default(),
+            work: DriverWork::default(),
             completions: Vec::new(),
             events: Vec::new(),
             wal,
@@ -119,7 +119,7 @@ impl Driver {
         {
             self.has_ended = true;
             self.front.end(reason);
-            self.reader = Reader::default();
+            self.reader = EntryReader::default();
             // This waits for the writes in flight, which must end before the directory is unlocked.
             self.wal.close(&mut *self.io);
         }
@@ -154,7 +154,7 @@ impl Driver {
         let Driver { wal, committer, .. } = self;
         let (now, may_submit) = (self.io.clock().now, wal.stats().in_flight == 0);
         let mut is_refused = committer.put_chunks(wal).is_err();
-        self.delay.came(now, committer.accepted() - self.counted);
+        self.delay.note_arrival(now, committer.accepted() - self.counted);
         self.counted = committer.accepted();
         let delayed = self.delay.wait(now, wal.growing_bytes());
         if may_submit {

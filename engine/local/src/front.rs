@@ -7,8 +7,8 @@ use crate::Error;
 use crate::batch::Batch;
 use crate::journal::RECORD_BYTES_MAX;
 use crate::options::{Options, READS_MAX};
-use crate::recent::Recent;
-use crate::table::{Effect, Extent, Table};
+use crate::recent::RecentEntries;
+use crate::table::{Effect, Extent, GroupTable};
 use bytes::Bytes;
 use futures_channel::oneshot;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ pub(crate) type Entries = Result<Vec<Bytes>, Error>;
 
 /// The front of one log.
 pub(crate) struct Front {
-    state: Mutex<State>,
+    state: Mutex<FrontState>,
     /// The last write that is durable. It changes under the lock, and is also read without it.
     durable: AtomicU64,
     /// Wakes the log's thread.
@@ -37,14 +37,14 @@ pub(crate) struct Front {
     pending_bytes_max: usize,
 }
 
-struct State {
+struct FrontState {
     /// The groups after all writes, durable or not.
-    table: Table,
-    recent: Recent,
+    table: GroupTable,
+    recent: RecentEntries,
     /// The work that the log's thread has not taken yet.
-    work: Work,
+    work: DriverWork,
     /// The size and the waiter of each write after the last durable one.
-    pending: VecDeque<(usize, Option<Waiter>)>,
+    pending: VecDeque<(usize, Option<WriteWaiter>)>,
     pending_bytes: usize,
     /// The writers that wait for fewer pending bytes.
     blocked: Vec<Waker>,
@@ -57,8 +57,8 @@ struct State {
 
 /// Work for the log's thread.
 #[derive(Default)]
-pub(crate) struct Work {
-    pub(crate) writes: Vec<Writes>,
+pub(crate) struct DriverWork {
+    pub(crate) writes: Vec<MergedWrites>,
     pub(crate) reads: Vec<DiskRead>,
     /// Whether no further work will come.
     pub(crate) closing: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Work {
 
 /// Consecutive writes, joined into one batch. The log's thread then handles few batches, and does not free the lists of
 /// every caller, for which the two threads would contend in the allocator.
-pub(crate) struct Writes {
+pub(crate) struct MergedWrites {
     pub(crate) batch: Batch,
     pub(crate) count: u64,
 }
@@ -91,30 +91,30 @@ pub(crate) enum Lookup {
 }
 
 /// The party that waits for a write.
-pub(crate) enum Waiter {
+pub(crate) enum WriteWaiter {
     Task(Waker),
     Callback(Callback),
 }
 
-impl Waiter {
-    pub(crate) fn tell(self, result: Result<(), Error>) {
+impl WriteWaiter {
+    pub(crate) fn notify(self, result: Result<(), Error>) {
         match self {
-            Waiter::Task(waker) => waker.wake(),
-            Waiter::Callback(callback) => callback(result),
+            WriteWaiter::Task(waker) => waker.wake(),
+            WriteWaiter::Callback(callback) => callback(result),
         }
     }
 }
 
 /// The entries of a read so far. They stay within a number of bytes, except for the first.
 #[derive(Debug)]
-pub(crate) struct Gathered {
+pub(crate) struct GatheredEntries {
     pub(crate) entries: Vec<Bytes>,
     pub(crate) bytes_left: usize,
 }
 
-impl Gathered {
-    pub(crate) const fn new(bytes_max: usize) -> Gathered {
-        Gathered { entries: Vec::new(), bytes_left: bytes_max }
+impl GatheredEntries {
+    pub(crate) const fn new(bytes_max: usize) -> GatheredEntries {
+        GatheredEntries { entries: Vec::new(), bytes_left: bytes_max }
     }
 
     /// Adds the entry if it fits. Returns whether it did.
@@ -130,11 +130,16 @@ impl Gathered {
 
 impl Front {
     /// The front of a log that the calling thread drives.
-    pub(crate) fn new(table: Table, options: &Options, chunk_bytes: usize, bell: tidelog_io::Waker) -> Front {
-        let state = State {
+    pub(crate) fn new(
+        table: GroupTable,
+        options: &Options,
+        chunk_bytes: usize,
+        bell: tidelog_io::Waker,
+    ) -> Front {
+        let state = FrontState {
             table,
-            recent: Recent::new(options.cache_bytes),
-            work: Work::default(),
+            recent: RecentEntries::new(options.cache_bytes),
+            work: DriverWork::default(),
             pending: VecDeque::new(),
             pending_bytes: 0,
             blocked: Vec::new(),
@@ -152,12 +157,12 @@ impl Front {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FrontState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the state of a log that still takes calls.
-    fn lock_open(&self) -> Result<MutexGuard<'_, State>, Error> {
+    fn lock_open(&self) -> Result<MutexGuard<'_, FrontState>, Error> {
         let state = self.lock();
         match &state.ended {
             Some(error) => Err(error.clone()),
@@ -213,7 +218,7 @@ impl Front {
                 last.batch.absorb(batch);
                 last.count += 1;
             }
-            _ => state.work.writes.push(Writes { batch: std::mem::take(batch), count: 1 }),
+            _ => state.work.writes.push(MergedWrites { batch: std::mem::take(batch), count: 1 }),
         }
         drop(guard);
         if is_first {
@@ -223,7 +228,7 @@ impl Front {
     }
 
     /// Leaves `waiter` with a write. If the write has ended, its result is returned with the waiter.
-    pub(crate) fn wait(&self, write: u64, waiter: Waiter) -> Option<(Waiter, Result<(), Error>)> {
+    pub(crate) fn wait(&self, write: u64, waiter: WriteWaiter) -> Option<(WriteWaiter, Result<(), Error>)> {
         let mut state = self.lock();
         let Some(at) = write.checked_sub(self.durable.load(Ordering::Relaxed) + 1) else {
             return Some((waiter, Ok(())));
@@ -238,7 +243,7 @@ impl Front {
     }
 
     /// Looks at the groups as they are after all writes.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&Table) -> T) -> Result<T, Error> {
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&GroupTable) -> T) -> Result<T, Error> {
         Ok(look(&self.lock_open()?.table))
     }
 
@@ -253,7 +258,7 @@ impl Front {
             return Err(Error::Purged { group: id, first: group.bounds().start });
         }
         let (partition, mut extents, mut found) =
-            (group.partition(), VecDeque::new(), Gathered::new(bytes_max));
+            (group.partition(), VecDeque::new(), GatheredEntries::new(bytes_max));
         for extent in group.extents(range) {
             let mut recent = state.recent.of(partition, extent);
             let older = extent.count - recent.len() as u64;
@@ -301,7 +306,7 @@ impl Front {
     // The calls of the log's thread.
 
     /// Exchanges the new work for `empty`, whose memory is used again.
-    pub(crate) fn take_work(&self, empty: &mut Work) {
+    pub(crate) fn take_work(&self, empty: &mut DriverWork) {
         let work = &mut self.lock().work;
         std::mem::swap(work, empty);
         work.closing = empty.closing;
@@ -327,9 +332,9 @@ impl Front {
             state.pending_bytes -= bytes;
             waiters.extend(waiter);
         }
-        waiters.extend(state.blocked.drain(..).map(Waiter::Task));
+        waiters.extend(state.blocked.drain(..).map(WriteWaiter::Task));
         drop(guard);
-        tell(waiters, &Ok(()));
+        notify(waiters, &Ok(()));
         awaited
     }
 
@@ -339,19 +344,19 @@ impl Front {
         let state = &mut *guard;
         let error = state.ended.get_or_insert(error).clone();
         let mut waiters: Vec<_> = state.pending.drain(..).filter_map(|(_, waiter)| waiter).collect();
-        waiters.extend(state.blocked.drain(..).map(Waiter::Task));
+        waiters.extend(state.blocked.drain(..).map(WriteWaiter::Task));
         let unserved =
-            (std::mem::take(&mut state.work), std::mem::replace(&mut state.recent, Recent::new(0)));
+            (std::mem::take(&mut state.work), std::mem::replace(&mut state.recent, RecentEntries::new(0)));
         drop(guard);
         drop(unserved);
-        tell(waiters, &Err(error));
+        notify(waiters, &Err(error));
     }
 }
 
 /// Tells the waiters in order. A callback that panics keeps no other waiter from its result.
-fn tell(waiters: Vec<Waiter>, result: &Result<(), Error>) {
+fn notify(waiters: Vec<WriteWaiter>, result: &Result<(), Error>) {
     for waiter in waiters {
-        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| waiter.tell(result.clone()))).is_err() {
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| waiter.notify(result.clone()))).is_err() {
             tracing::error!("a callback of a local log has panicked");
         }
     }

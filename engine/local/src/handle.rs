@@ -1,7 +1,7 @@
 //! The handle of a log, its thread, and the futures of its calls.
 
 use crate::driver::Driver;
-use crate::front::{Front, Lookup, Waiter};
+use crate::front::{Front, Lookup, WriteWaiter};
 use crate::{Batch, Error, Options, identity};
 use bytes::Bytes;
 use std::ops::Range;
@@ -21,10 +21,10 @@ const IDLE_WAIT: Duration = Duration::from_secs(60);
 /// The log has one thread, which uses io_uring where that is allowed. Its futures work with any executor. The
 /// [crate's page](crate) has the guarantees and an example.
 #[derive(Clone, Debug)]
-pub struct LocalLog(Arc<Owner>);
+pub struct LocalLog(Arc<LogOwner>);
 
 #[derive(Debug)]
-struct Owner {
+struct LogOwner {
     front: Arc<Front>,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// The process that has the thread. A forked child must not wait for it.
@@ -55,7 +55,11 @@ impl LocalLog {
             std::thread::Builder::new().name("tidelog-local".into()).spawn(run).map_err(Error::io)?;
         let front =
             result.recv().map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
-        Ok(LocalLog(Arc::new(Owner { front, thread: Mutex::new(Some(thread)), process: std::process::id() })))
+        Ok(LocalLog(Arc::new(LogOwner {
+            front,
+            thread: Mutex::new(Some(thread)),
+            process: std::process::id(),
+        })))
     }
 
     /// Applies a batch, which every reader sees on return. The result tells when it is durable; the write goes on if that
@@ -147,7 +151,7 @@ impl LocalLog {
     }
 }
 
-impl Owner {
+impl LogOwner {
     fn close(&self) -> Result<(), Error> {
         if self.process != std::process::id() {
             return Err(Error::io("the log belongs to the parent of this forked process"));
@@ -167,7 +171,7 @@ impl Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for LogOwner {
     fn drop(&mut self) {
         // Each write has reported its own result.
         let _ = self.close();
@@ -192,7 +196,7 @@ pub fn open_unlocked(mut io: Box<dyn Io>, options: &Options) -> Result<(LocalLog
     identity::create_directory(&mut *io, &options.dir)?;
     let driver = Driver::open(io, options)?;
     Ok((
-        LocalLog(Arc::new(Owner {
+        LocalLog(Arc::new(LogOwner {
             front: driver.front(),
             thread: Mutex::new(None),
             process: std::process::id(),
@@ -238,8 +242,9 @@ impl Durable {
     /// # Ok(()) }
     /// ```
     pub fn then(self, callback: impl FnOnce(Result<(), Error>) + Send + 'static) {
-        if let Some((waiter, result)) = self.front.wait(self.write, Waiter::Callback(Box::new(callback))) {
-            waiter.tell(result);
+        if let Some((waiter, result)) = self.front.wait(self.write, WriteWaiter::Callback(Box::new(callback)))
+        {
+            waiter.notify(result);
         }
     }
 }
@@ -251,7 +256,7 @@ impl Future for Durable {
         if self.front.is_durable(self.write) {
             return Poll::Ready(Ok(()));
         }
-        let ended = self.front.wait(self.write, Waiter::Task(cx.waker().clone()));
+        let ended = self.front.wait(self.write, WriteWaiter::Task(cx.waker().clone()));
         ended.map_or(Poll::Pending, |(_, result)| Poll::Ready(result))
     }
 }

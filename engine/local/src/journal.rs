@@ -7,12 +7,12 @@
 //! the last batch of the WAL can lack any of them, because the WAL refuses to open after other damage.
 
 use crate::Error;
-use crate::batch::Change;
-use crate::table::{Effect, Table};
+use crate::batch::GroupChange;
+use crate::table::{Effect, GroupTable};
 use serde::Serialize;
 use std::ops::Range;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
-use tidelog_wal::{Lost, Replay};
+use tidelog_wal::{LostEntries, Replay};
 
 pub(crate) const JOURNAL: PartitionId = PartitionId(0);
 /// The kind of the journal's records. The WAL reserves space for it, so that a purge can be committed on a full disk.
@@ -35,22 +35,22 @@ pub(crate) fn record(rest: &[u8]) -> (Vec<u8>, usize) {
 
 /// The state after a commit.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedState {
     /// The index of the commit's last record.
     pub(crate) record: u64,
-    pub(crate) table: Table,
+    pub(crate) table: GroupTable,
 }
 
-impl Committed {
+impl CommittedState {
     /// Encodes the state for a checkpoint.
     pub(crate) fn save(&self, out: &mut Vec<u8>) {
         encode(&(self.record, &self.table), out);
     }
 
-    fn load(bytes: &[u8]) -> Result<Committed, Error> {
+    fn load(bytes: &[u8]) -> Result<CommittedState, Error> {
         let (record, table) = postcard::from_bytes(bytes)
             .map_err(|error| Error::damaged(format!("the table of groups in the checkpoint: {error}")))?;
-        Ok(Committed { record, table })
+        Ok(CommittedState { record, table })
     }
 }
 
@@ -66,8 +66,9 @@ pub(crate) struct Journal {
 
 impl Journal {
     /// Returns the state after the last commit that counts.
-    pub(crate) fn finish(self) -> Result<Committed, Error> {
-        let mut state = self.checkpoint.as_deref().map_or(Ok(Committed::default()), Committed::load)?;
+    pub(crate) fn finish(self) -> Result<CommittedState, Error> {
+        let mut state =
+            self.checkpoint.as_deref().map_or(Ok(CommittedState::default()), CommittedState::load)?;
         // A torn commit shows only while it is applied, so a trial finds the end first.
         let end = if self.torn.is_empty() { u64::MAX } else { self.replay(&mut state.clone(), u64::MAX)? };
         self.replay(&mut state, end)?;
@@ -76,7 +77,7 @@ impl Journal {
 
     /// Applies the commits up to the record `end`, and stops within the first one that has a torn chunk. Returns the last
     /// record of the last commit that counts.
-    fn replay(&self, state: &mut Committed, end: u64) -> Result<u64, Error> {
+    fn replay(&self, state: &mut CommittedState, end: u64) -> Result<u64, Error> {
         let mut commit = Vec::new();
         for (expected, (index, record)) in (state.record + 1..=end).zip(&self.records) {
             if *index != expected {
@@ -94,7 +95,7 @@ impl Journal {
             }
             let mut rest = commit.as_slice();
             while !rest.is_empty() {
-                let change: (u64, Change);
+                let change: (u64, GroupChange);
                 (change, rest) = postcard::take_from_bytes(rest).map_err(|error| invalid(&error))?;
                 state.table.check(std::slice::from_ref(&change)).map_err(|error| invalid(&error))?;
                 if self.is_torn(state.table.apply(change.0, &change.1)) {
@@ -136,7 +137,7 @@ impl Replay for Journal {
     }
 
     /// A torn record of the journal needs no note, because it leaves a gap in `records`.
-    fn damaged(&mut self, partition: PartitionId, lost: Lost) {
+    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
         if partition != JOURNAL {
             self.torn.push((partition, lost.first.0..lost.last.0 + 1));
         }
@@ -155,14 +156,14 @@ mod tests {
     #[test]
     fn the_formats_of_a_commit_and_of_the_table_are_fixed() {
         let changes = [
-            (9, Change::Append { first: 5, count: 3, chunks: 2 }),
-            (9, Change::TruncateFrom { index: 7 }),
-            (9, Change::PurgeTo { index: 6 }),
-            (9, Change::Put { key: b"k".into(), value: b"v".into() }),
-            (9, Change::Remove { key: b"x".into() }),
-            (300, Change::DropGroup),
+            (9, GroupChange::Append { first: 5, count: 3, chunks: 2 }),
+            (9, GroupChange::TruncateFrom { index: 7 }),
+            (9, GroupChange::PurgeTo { index: 6 }),
+            (9, GroupChange::Put { key: b"k".into(), value: b"v".into() }),
+            (9, GroupChange::Remove { key: b"x".into() }),
+            (300, GroupChange::DropGroup),
         ];
-        let (mut state, mut commit, mut saved) = (Committed::default(), Vec::new(), Vec::new());
+        let (mut state, mut commit, mut saved) = (CommittedState::default(), Vec::new(), Vec::new());
         for change in &changes {
             encode(change, &mut commit);
             state.table.apply(change.0, &change.1);
@@ -174,7 +175,7 @@ mod tests {
         state.save(&mut saved);
         assert_eq!(saved, [1, 2, 0xc2, 2, 1, 9, 1, 6, 6, 6, 7, 1, 6, 1, 3, 2, 1, 1, b'k', 1, b'v']);
         let journal = Journal { records: vec![(1, expected.to_vec())], ..Journal::default() };
-        assert_eq!(journal.finish().unwrap().table, Committed::load(&saved).unwrap().table);
+        assert_eq!(journal.finish().unwrap().table, CommittedState::load(&saved).unwrap().table);
     }
 
     #[test]

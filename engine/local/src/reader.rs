@@ -1,12 +1,12 @@
 //! The reader serves the reads that need the disk. It joins chunks to entries.
 
 use crate::Error;
-use crate::front::{DiskRead, Entries, Gathered};
+use crate::front::{DiskRead, Entries, GatheredEntries};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId, record};
-use tidelog_wal::{ReadError, ReadId, Run, Wal};
+use tidelog_wal::{ReadError, ReadId, RecordRun, Wal};
 
 /// Maximum reads that the WAL has at once. With those of its compaction, they stay below its limit.
 const IN_FLIGHT_MAX: usize = 16;
@@ -17,26 +17,26 @@ const STEP_BYTES_MAX: usize = 1 << 20;
 const REPEATS_MAX: u32 = 16;
 
 #[derive(Default)]
-pub(crate) struct Reader {
-    waiting: VecDeque<Job>,
-    in_flight: BTreeMap<ReadId, Job>,
+pub(crate) struct EntryReader {
+    waiting: VecDeque<EntryReadJob>,
+    in_flight: BTreeMap<ReadId, EntryReadJob>,
     next_id: u64,
 }
 
-struct Job {
+struct EntryReadJob {
     /// Its extents are those that are left to read.
     read: DiskRead,
-    found: Gathered,
+    found: GatheredEntries,
     /// The bytes so far of the first entry that is left, and the number of their chunks.
     part: Vec<u8>,
     part_chunks: u64,
     repeats: u32,
 }
 
-impl Reader {
+impl EntryReader {
     pub(crate) fn accept(&mut self, reads: impl Iterator<Item = DiskRead>) {
-        self.waiting.extend(reads.map(|read| Job {
-            found: Gathered::new(read.bytes_max),
+        self.waiting.extend(reads.map(|read| EntryReadJob {
+            found: GatheredEntries::new(read.bytes_max),
             read,
             part: Vec::new(),
             part_chunks: 0,
@@ -51,7 +51,7 @@ impl Reader {
     /// The first chunk of each partition that a read still needs.
     pub(crate) fn needed(&self) -> BTreeMap<PartitionId, u64> {
         let mut needed = BTreeMap::new();
-        for Job { read, .. } in self.waiting.iter().chain(self.in_flight.values()) {
+        for EntryReadJob { read, .. } in self.waiting.iter().chain(self.in_flight.values()) {
             let first = needed.entry(read.partition).or_insert(u64::MAX);
             *first = read.extents[0].chunk.min(*first);
         }
@@ -76,7 +76,7 @@ impl Reader {
     pub(crate) fn complete(
         &mut self,
         id: ReadId,
-        result: Result<Run, ReadError>,
+        result: Result<RecordRun, ReadError>,
     ) -> Option<(DiskRead, Entries)> {
         let mut job = self.in_flight.remove(&id)?;
         let ended = match result {
@@ -95,7 +95,7 @@ impl Reader {
     }
 }
 
-impl Job {
+impl EntryReadJob {
     /// Translates an error about chunks into one about entries.
     fn explain(&self, error: ReadError) -> Error {
         let (group, extent) = (self.read.group, self.read.extents[0]);
@@ -107,7 +107,7 @@ impl Job {
     }
 
     /// Takes the next chunks. Returns whether the read has all its entries.
-    fn take(&mut self, run: &Run) -> Result<bool, Error> {
+    fn take(&mut self, run: &RecordRun) -> Result<bool, Error> {
         self.repeats = 0;
         let extent = &mut self.read.extents[0];
         for chunk in record::in_pieces(&run.pieces) {

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use tidelog_types::{FixedMap, PartitionId};
 
 #[derive(Debug)]
-pub(crate) struct Recent {
+pub(crate) struct RecentEntries {
     /// The entries of each partition, each with its first chunk, in ascending order.
     entries: FixedMap<PartitionId, VecDeque<(u64, Bytes)>>,
     /// The write and the partition of each entry, oldest first.
@@ -19,9 +19,9 @@ pub(crate) struct Recent {
     bytes_max: usize,
 }
 
-impl Recent {
-    pub(crate) fn new(bytes_max: usize) -> Recent {
-        Recent { entries: FixedMap::default(), order: VecDeque::new(), bytes: 0, bytes_max }
+impl RecentEntries {
+    pub(crate) fn new(bytes_max: usize) -> RecentEntries {
+        RecentEntries { entries: FixedMap::default(), order: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Adds the entries of an extent of the write with the number `write`.

@@ -8,7 +8,7 @@
 //! its fields is part of the format.
 
 use crate::Error;
-use crate::batch::Change;
+use crate::batch::GroupChange;
 use crate::options::METADATA_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -22,7 +22,7 @@ const KEY_BYTES: usize = 64;
 
 /// All groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Table {
+pub(crate) struct GroupTable {
     /// The highest partition that a group ever had. Groups get them from 1 on, and none twice.
     partitions: u64,
     /// The bytes that count against [`METADATA_BYTES_MAX`].
@@ -80,7 +80,7 @@ pub(crate) enum Release {
     All,
 }
 
-impl Table {
+impl GroupTable {
     pub(crate) fn group(&self, group: u64) -> Option<&Group> {
         self.groups.get(&group)
     }
@@ -91,17 +91,17 @@ impl Table {
     }
 
     /// Whether a group has this partition, or once had it.
-    pub(crate) fn has_given(&self, partition: PartitionId) -> bool {
+    pub(crate) fn was_assigned(&self, partition: PartitionId) -> bool {
         partition.0 <= self.partitions
     }
 
     /// Checks that each append continues its group, as the changes before it leave the group.
-    pub(crate) fn check(&self, changes: &[(u64, Change)]) -> Result<(), Error> {
+    pub(crate) fn check(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
         let mut changed = BTreeMap::new();
         for (at, (group, change)) in changes.iter().enumerate() {
             let known = changed.get(group).copied().or_else(|| self.group(*group).map(|it| it.bounds));
             let bounds = known.unwrap_or_default();
-            if let Change::Append { first, count, .. } = *change {
+            if let GroupChange::Append { first, count, .. } = *change {
                 if first != bounds.next && bounds != Bounds::default() {
                     return Err(Error::NotNext { group: *group, index: first, expected: bounds.next });
                 }
@@ -116,13 +116,13 @@ impl Table {
     }
 
     /// Checks that the metadata stays within its limit. Space that the changes free does not count.
-    pub(crate) fn check_size(&self, changes: &[(u64, Change)]) -> Result<(), Error> {
+    pub(crate) fn check_size(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
         let mut bytes = self.metadata_bytes;
         for run in changes.chunk_by(|a, b| a.0 == b.0) {
             let group = self.group(run[0].0);
             bytes += if group.is_none() { GROUP_BYTES } else { 0 };
             for (_, change) in run {
-                if let Change::Put { key, value } = change {
+                if let GroupChange::Put { key, value } = change {
                     let old = group.and_then(|group| group.get(key)).map_or(0, |old| key_bytes(key, old));
                     bytes += key_bytes(key, value).saturating_sub(old);
                 }
@@ -132,7 +132,7 @@ impl Table {
     }
 
     /// Applies a change that has passed [`Self::check`].
-    pub(crate) fn apply(&mut self, id: u64, change: &Change) -> Effect {
+    pub(crate) fn apply(&mut self, id: u64, change: &GroupChange) -> Effect {
         let group = self.groups.entry(id).or_insert_with(|| {
             self.partitions += 1;
             self.metadata_bytes += GROUP_BYTES;
@@ -141,24 +141,24 @@ impl Table {
         group.bounds = group.bounds.after(change);
         let partition = group.partition();
         match change {
-            &Change::Append { first, count, chunks } => {
+            &GroupChange::Append { first, count, chunks } => {
                 let extent = Extent { first, count, chunk: group.last_chunk + 1, chunks };
                 group.extend(extent);
                 return Effect::Placed(partition, extent);
             }
-            Change::TruncateFrom { .. } | Change::PurgeTo { .. } => {
+            GroupChange::TruncateFrom { .. } | GroupChange::PurgeTo { .. } => {
                 group.clip();
                 return Effect::Released(partition, Release::Below(group.first_chunk()));
             }
-            Change::Put { key, value } => {
+            GroupChange::Put { key, value } => {
                 self.metadata_bytes += key_bytes(key, value);
                 let old = group.keys.insert(key.clone(), value.clone());
                 self.metadata_bytes -= old.map_or(0, |old| key_bytes(key, &old));
             }
-            Change::Remove { key } => {
+            GroupChange::Remove { key } => {
                 self.metadata_bytes -= group.keys.remove(key).map_or(0, |old| key_bytes(key, &old));
             }
-            Change::DropGroup => {
+            GroupChange::DropGroup => {
                 let keys: usize = group.keys.iter().map(|(key, value)| key_bytes(key, value)).sum();
                 self.metadata_bytes -= GROUP_BYTES + keys;
                 self.groups.remove(&id);
@@ -235,16 +235,16 @@ impl Group {
 }
 
 impl Bounds {
-    fn after(self, change: &Change) -> Bounds {
+    fn after(self, change: &GroupChange) -> Bounds {
         let Bounds { purged, first, next } = self;
         let (purged, first, next) = match *change {
-            Change::Append { first: from, count, .. } => {
+            GroupChange::Append { first: from, count, .. } => {
                 (purged, if first < next { first } else { from }, from + count)
             }
-            Change::TruncateFrom { index } => (purged, first, next.min(index)),
-            Change::PurgeTo { index } => (purged.max(index), first.max(index), next),
-            Change::Put { .. } | Change::Remove { .. } => return self,
-            Change::DropGroup => return Bounds::default(),
+            GroupChange::TruncateFrom { index } => (purged, first, next.min(index)),
+            GroupChange::PurgeTo { index } => (purged.max(index), first.max(index), next),
+            GroupChange::Put { .. } | GroupChange::Remove { .. } => return self,
+            GroupChange::DropGroup => return Bounds::default(),
         };
         if first < next {
             Bounds { purged, first, next }

@@ -239,9 +239,9 @@ impl Access {
 
 /// The number of things that each client owns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Owned(BTreeMap<PrincipalId, u64>);
+pub(crate) struct OwnershipCounts(BTreeMap<PrincipalId, u64>);
 
-impl Owned {
+impl OwnershipCounts {
     pub(crate) fn count(&mut self, owner: PrincipalId, step: i64) {
         match self.by(owner).saturating_add_signed(step) {
             0 => self.0.remove(&owner),

@@ -4,7 +4,7 @@
 //! `Delete` entry, and reports when the entry is committed. Until then the partition is *pending*.
 
 use crate::ids::PartitionIds;
-use crate::pages::Pages;
+use crate::pages::PagedMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -202,9 +202,9 @@ pub fn check_log_name(name: &str) -> Result<(), LogRefusal> {
 pub(crate) struct Catalog {
     /// A snapshot has them in parts of their own.
     #[serde(skip)]
-    logs: Pages<LogInfo, LogId>,
+    logs: PagedMap<LogInfo, LogId>,
     #[serde(skip)]
-    names: Pages<LogId>,
+    names: PagedMap<LogId>,
     /// The logs that were deleted last, the oldest first.
     deleted: Arc<VecDeque<LogId>>,
     /// The version of the map that last added partitions to an existing log.
@@ -272,13 +272,13 @@ impl Catalog {
     }
 
     /// The logs, for a snapshot.
-    pub(crate) fn pages(&self) -> &Pages<LogInfo, LogId> {
+    pub(crate) fn pages(&self) -> &PagedMap<LogInfo, LogId> {
         &self.logs
     }
 
     /// Takes the logs of a snapshot.
-    pub(crate) fn restore(&mut self, logs: Pages<LogInfo, LogId>) {
-        self.names = Pages::default();
+    pub(crate) fn restore(&mut self, logs: PagedMap<LogInfo, LogId>) {
+        self.names = PagedMap::default();
         logs.iter().for_each(|(id, log)| self.names.insert(log.name.clone().into_bytes(), *id));
         self.logs = logs;
     }

@@ -6,10 +6,10 @@ use crate::access::AccountChange;
 use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec, OrphanPartition};
 use crate::groups::Assignment;
 use crate::machines::MachineReport;
-use crate::map::{Map, Members};
-use crate::plan::{Planned, Site};
+use crate::map::{Members, PartitionMap};
+use crate::plan::{PlacementNode, PlannedChange};
 use crate::query::LogView;
-use crate::register::Stated;
+use crate::register::DirectoryStatement;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, PrincipalId, ResourceId};
@@ -24,13 +24,13 @@ pub enum Command {
     /// Reports the members of partitions, as their leaders know them. Only nodes send it.
     Report(Vec<(PartitionId, Members)>),
     /// Stores planned membership changes. Only the core's leader sends it.
-    Plan(Vec<Planned>),
+    Plan(Vec<PlannedChange>),
     /// Records that a leaving node holds no replicas and has left the core. Only the core's leader sends it.
     Left(NodeId),
     /// Records that an admitted node has become a member of the core. Only the core's leader sends it.
     Joined(NodeId),
     /// Records the nodes' statements about themselves. Only the core's leader sends it.
-    Record(Vec<Stated>),
+    Record(Vec<DirectoryStatement>),
     /// Drains a node of its replicas and leaderships, or ends the drain.
     Drain {
         /// The node.
@@ -126,7 +126,7 @@ pub enum Command {
     /// Admits a node to the cluster, replacing any data directory that it had. Only the core's leader sends it.
     Admit {
         /// The node, its data directory and its statement.
-        stated: Stated,
+        stated: DirectoryStatement,
         /// The directory that the sender's register has for the node. If it has another one by now, nothing changes.
         replaces: Option<Incarnation>,
     },
@@ -144,7 +144,7 @@ pub enum Command {
         /// Its shape.
         spec: LogSpec,
         /// The nodes of the cluster. The core's leader fills them in.
-        sites: BTreeMap<NodeId, Site>,
+        sites: BTreeMap<NodeId, PlacementNode>,
     },
     /// Alters a log. See [`Command::alter_log`].
     AlterLog {
@@ -155,7 +155,7 @@ pub enum Command {
         /// Its new shape.
         spec: LogSpec,
         /// The nodes of the cluster. The core's leader fills them in.
-        sites: BTreeMap<NodeId, Site>,
+        sites: BTreeMap<NodeId, PlacementNode>,
     },
     /// Deletes a log. It is gone when each of its partitions has committed a `Delete` entry.
     DeleteLog {
@@ -183,7 +183,7 @@ pub enum Command {
         /// Its new shape.
         spec: LogSpec,
         /// The nodes of the cluster. The core's leader fills them in.
-        sites: BTreeMap<NodeId, Site>,
+        sites: BTreeMap<NodeId, PlacementNode>,
         /// The cursors with which the added partitions begin.
         cursors: FirstCursors,
     },
@@ -238,7 +238,7 @@ impl Command {
     }
 
     /// The nodes of the cluster, if this command may place partitions.
-    pub fn sites_mut(&mut self) -> Option<&mut BTreeMap<NodeId, Site>> {
+    pub fn sites_mut(&mut self) -> Option<&mut BTreeMap<NodeId, PlacementNode>> {
         match self {
             Command::CreateLog { sites, .. }
             | Command::AlterLog { sites, .. }
@@ -298,22 +298,22 @@ impl Command {
 
     /// Returns the part of a report that the node `from` may make: about itself, and about partitions that it can lead.
     /// The map may be older than the sender's leadership, so a report of members counts if these include the sender.
-    pub fn reported_by(mut self, from: NodeId, map: &Map) -> Option<Command> {
+    pub fn reported_by(mut self, from: NodeId, map: &PartitionMap) -> Option<Command> {
         let has_replica = |partition: PartitionId| {
             map.held(partition).is_some_and(|held| held.members.has(from))
                 || map.order(partition).is_some_and(|order| order.names(from))
         };
-        fn any_left<T>(items: &mut Vec<T>, keeps: impl Fn(&T) -> bool) -> bool {
+        fn retain_any<T>(items: &mut Vec<T>, keeps: impl Fn(&T) -> bool) -> bool {
             items.retain(keeps);
             !items.is_empty()
         }
         let counts = match &mut self {
             Command::ReportDisk { node, .. } | Command::ReportMachines { node, .. } => *node == from,
             Command::Report(items) => {
-                any_left(items, |(id, members)| members.voters.contains(&from) || has_replica(*id))
+                retain_any(items, |(id, members)| members.voters.contains(&from) || has_replica(*id))
             }
-            Command::Confirm(items) => any_left(items, |(id, _)| has_replica(*id)),
-            Command::Attained(items) => any_left(items, |(id, _)| has_replica(*id)),
+            Command::Confirm(items) => retain_any(items, |(id, _)| has_replica(*id)),
+            Command::Attained(items) => retain_any(items, |(id, _)| has_replica(*id)),
             _ => false,
         };
         counts.then_some(self)

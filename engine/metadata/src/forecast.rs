@@ -4,8 +4,8 @@
 //! choose other partitions among equals. Nodes that fail or return meanwhile are not foreseen.
 
 use crate::command::{Command, Outcome};
-use crate::map::{Map, Members};
-use crate::plan::{Site, plan};
+use crate::map::{Members, PartitionMap};
+use crate::plan::{PlacementNode, plan};
 use crate::query::{NodeView, PartitionView};
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId, Position};
@@ -22,7 +22,7 @@ pub struct Forecast {
     /// Partitions move only off drained nodes.
     pub frozen: bool,
     /// The nodes of the cluster.
-    pub sites: BTreeMap<NodeId, Site>,
+    pub sites: BTreeMap<NodeId, PlacementNode>,
 }
 
 /// A partition whose final nodes differ from its current ones.
@@ -42,7 +42,7 @@ impl Forecast {
     /// # Errors
     /// The reason, if the core would refuse a command.
     pub fn after(&self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Relocation>, String> {
-        let mut map = Map::of(self);
+        let mut map = PartitionMap::of(self);
         let before = map.clone();
         for command in commands {
             if let Outcome::Refused(why) | Outcome::NotYet(why) = map.apply(command) {
@@ -85,7 +85,7 @@ mod tests {
             replicas: 3,
             ..PartitionView::default()
         };
-        let sites = (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect();
+        let sites = (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
         Forecast { partitions: (0..8).map(view).collect(), sites, ..Forecast::default() }
     }
 

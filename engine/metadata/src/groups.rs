@@ -7,7 +7,9 @@
 //! Every task is a resource with tokens of its own: see [`crate::leases`].
 
 use crate::command::{ITEMS_MAX, Outcome};
-use crate::leases::{Claim, Leases, free_key, key, member, resource_id, task_id, token, untimely, unusable};
+use crate::leases::{
+    Claim, Leases, free_key, key, member, refuse_bad_ttl, resource_id, task_id, token, unusable,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::Position;
@@ -27,7 +29,7 @@ pub struct Task {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Group {
+pub(crate) struct TaskGroup {
     /// The token of the last change.
     pub(crate) changed: u64,
     pub(crate) tasks: Vec<Task>,
@@ -35,7 +37,7 @@ pub(crate) struct Group {
     pub(crate) members: Vec<u64>,
 }
 
-impl Group {
+impl TaskGroup {
     /// Removes a member, and returns the number of remaining members.
     pub(crate) fn leave(&mut self, lease: u64, changed: u64) -> usize {
         self.members.retain(|member| *member != lease);
@@ -71,7 +73,7 @@ impl Leases {
         (holder, owner): (String, tidelog_types::PrincipalId),
         time_ms: u32,
     ) -> Outcome {
-        if let Some(refused) = unusable("group", &name).or_else(|| untimely(time_ms)) {
+        if let Some(refused) = unusable("group", &name).or_else(|| refuse_bad_ttl(time_ms)) {
             return refused;
         }
         let claim = Claim::Group(name.clone());
@@ -108,7 +110,7 @@ impl Leases {
         let name = name.into_bytes();
         if new > 0 {
             let tasks = vec![Task::default(); tasks as usize];
-            self.groups.insert(name.clone(), Group { changed: id, tasks, members: vec![] });
+            self.groups.insert(name.clone(), TaskGroup { changed: id, tasks, members: vec![] });
         }
         self.members.insert(member, id);
         self.groups.change(&name, |group| {
@@ -176,7 +178,7 @@ impl Leases {
 
 /// Gives free tasks to the members that have the fewest, and asks for tasks back while one member has two more than another.
 /// Members whose leases are older than `since` get nothing.
-fn spread(name: &str, group: &Group, since: u64) -> Vec<Assignment> {
+fn spread(name: &str, group: &TaskGroup, since: u64) -> Vec<Assignment> {
     let members = group.members.iter().filter(|member| **member >= since);
     let mut held: BTreeMap<u64, Vec<(u32, &Task)>> = members.map(|member| (*member, Vec::new())).collect();
     let is_held = |task: &Task| task.lease >= since.max(1) && !task.asked_back;

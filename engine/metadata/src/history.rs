@@ -29,39 +29,39 @@ pub struct Change {
 
 /// The retained changes, and a summary of the dropped ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct History {
+pub(crate) struct ChangeHistory {
     changes: VecDeque<Arc<Change>>,
     bytes: usize,
     /// The version of the last change that is not kept any more.
     dropped: u64,
-    summary: Summary,
+    summary: DroppedChanges,
 }
 
 /// The keys of all dropped changes, in ranges that may include other keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Summary {
+struct DroppedChanges {
     /// Any key may have changed up to this version.
     unknown: u64,
     /// In order, and disjoint.
-    ranges: Vec<Range>,
+    ranges: Vec<DroppedRange>,
 }
 
 /// Keys from `first` to `last`, inclusive. No dropped change of them is later than `version`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Range {
+struct DroppedRange {
     first: Vec<u8>,
     last: Vec<u8>,
     version: u64,
 }
 
-impl Summary {
+impl DroppedChanges {
     fn add(&mut self, Change { version, key, .. }: &Change) {
         let at = self.ranges.partition_point(|range| range.last < *key);
         match self.ranges.get_mut(at).filter(|range| range.first <= *key) {
             Some(range) => range.version = *version,
-            None => {
-                self.ranges.insert(at, Range { first: key.clone(), last: key.clone(), version: *version })
-            }
+            None => self
+                .ranges
+                .insert(at, DroppedRange { first: key.clone(), last: key.clone(), version: *version }),
         }
         if self.ranges.len() > RANGES_MAX {
             self.merge();
@@ -70,7 +70,9 @@ impl Summary {
 
     /// Merges the neighbours with the longest common prefixes. Only a watch of a still longer prefix fits between them.
     fn merge(&mut self) {
-        let common = |a: &Range, b: &Range| a.last.iter().zip(&b.first).take_while(|(a, b)| a == b).count();
+        let common = |a: &DroppedRange, b: &DroppedRange| {
+            a.last.iter().zip(&b.first).take_while(|(a, b)| a == b).count()
+        };
         let neighbours = self.ranges.iter().zip(self.ranges.iter().skip(1));
         let mut gaps: Vec<(usize, usize)> = neighbours.map(|(a, b)| common(a, b)).zip(1..).collect();
         gaps.sort_unstable();
@@ -97,7 +99,7 @@ pub(crate) fn size(change: &Change) -> usize {
     change.key.len() + change.value.as_ref().map_or(0, Vec::len)
 }
 
-impl History {
+impl ChangeHistory {
     pub(crate) fn add(&mut self, change: Change) {
         self.bytes += size(&change);
         self.changes.push_back(Arc::new(change));
@@ -115,8 +117,8 @@ impl History {
 
     /// Clears the history, so that no watch can start at `version` or earlier.
     pub(crate) fn begin_after(&mut self, version: u64) {
-        let summary = Summary { unknown: version, ranges: Vec::new() };
-        *self = History { dropped: version, summary, ..History::default() };
+        let summary = DroppedChanges { unknown: version, ranges: Vec::new() };
+        *self = ChangeHistory { dropped: version, summary, ..ChangeHistory::default() };
     }
 
     /// The first version from which a watch can start.
@@ -146,7 +148,7 @@ mod tests {
         /// However the ranges are merged, no dropped change is overlooked.
         #[test]
         fn the_summary_has_every_dropped_change(keys in prop::collection::vec("[a-f]{1,6}", 0..900)) {
-            let mut summary = Summary::default();
+            let mut summary = DroppedChanges::default();
             for (version, key) in (1..).zip(&keys) {
                 summary.add(&Change { version, key: key.clone().into(), value: None });
                 prop_assert!(summary.ranges.len() <= RANGES_MAX);
@@ -159,7 +161,7 @@ mod tests {
 
     #[test]
     fn the_oldest_versions_go_as_a_whole() {
-        let mut history = History::default();
+        let mut history = ChangeHistory::default();
         assert_eq!(history.first(), 1);
         for version in 1..=12_000u64 {
             for key in 0..2u8 {

@@ -117,14 +117,14 @@ impl IdSource {
     }
 
     /// Whether the counter still needs a random start, once it has risen to `floor`.
-    pub(crate) fn awaits_draw(&self, floor: u64) -> bool {
+    pub(crate) fn needs_random_start(&self, floor: u64) -> bool {
         let next = self.next.max(floor);
         next > DRAWN && next & DRAWN == 0
     }
 
     /// Gives the counter its start in this era, unless it has one. Returns whether it had none.
     pub(crate) fn draw(&mut self, random: u64) -> bool {
-        let awaited = self.awaits_draw(0);
+        let awaited = self.needs_random_start(0);
         if awaited {
             self.skip(DRAWN + random % (DRAWN / 2));
         }
@@ -163,7 +163,7 @@ impl IdSource {
     }
 
     /// Judges an id that no live partition has.
-    pub(crate) fn fate_of_absent(&self, PartitionId(id): PartitionId) -> PartitionLifecycle {
+    pub(crate) fn lifecycle_of_absent(&self, PartitionId(id): PartitionId) -> PartitionLifecycle {
         let range = self.issued.get(self.issued.partition_point(|(_, end)| *end <= id));
         match range {
             Some((first, _)) if *first <= id => PartitionLifecycle::Deleted,

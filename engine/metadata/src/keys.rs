@@ -4,10 +4,10 @@
 //! the higher version was written later. A change may name the version that the key must have, and is refused
 //! otherwise: two programs that change the same key notice each other.
 
-use crate::access::Owned;
+use crate::access::OwnershipCounts;
 use crate::command::Outcome;
-use crate::history::{Change, History};
-use crate::pages::{Page, Pages};
+use crate::history::{Change, ChangeHistory};
+use crate::pages::{Page, PagedMap};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidelog_types::PrincipalId;
@@ -37,9 +37,9 @@ pub(crate) struct Value {
 pub(crate) struct Keys {
     /// The version of the last change.
     pub(crate) version: u64,
-    pub(crate) values: Pages<Value>,
-    pub(crate) history: History,
-    pub(crate) owned: Owned,
+    pub(crate) values: PagedMap<Value>,
+    pub(crate) history: ChangeHistory,
+    pub(crate) owned: OwnershipCounts,
     /// The total size of all entries.
     bytes: u64,
 }
@@ -134,7 +134,7 @@ impl Keys {
     }
 
     /// Returns an empty key space at `version`.
-    pub(crate) fn at(version: u64, history: History) -> Keys {
+    pub(crate) fn at(version: u64, history: ChangeHistory) -> Keys {
         Keys { version, history, ..Keys::default() }
     }
 

@@ -4,16 +4,16 @@
 //! clock is read here. The leader reports that the time is over, and names the lease's renewal count at that moment. If
 //! the lease was renewed again meanwhile, it does not end.
 //!
-//! A new leader does not know how long a holder has been silent. So leaders also count whole seconds in the log ([`Seconds`]).
+//! A new leader does not know how long a holder has been silent. So leaders also count whole seconds in the log ([`LeaseClock`]).
 //!
 //! Each lease has a **token**, which is higher than those of all earlier leases. Appends name it, and a partition
 //! refuses a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its
 //! lease has ended cannot write after the next holder.
 
-use crate::access::Owned;
+use crate::access::OwnershipCounts;
 use crate::command::{ITEMS_MAX, Outcome};
-use crate::groups::Group;
-use crate::pages::Pages;
+use crate::groups::TaskGroup;
+use crate::pages::PagedMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -53,14 +53,14 @@ pub(crate) struct Lease {
     pub(crate) time_ms: u32,
     /// The number of renewals.
     pub(crate) kept: u64,
-    /// [`Seconds::count`] at the grant or the last renewal.
+    /// [`LeaseClock::count`] at the grant or the last renewal.
     pub(crate) kept_at: u64,
     /// The attached keys. They are shared, so that a renewal during a snapshot does not copy them.
     pub(crate) keys: Arc<BTreeSet<Vec<u8>>>,
 }
 
 impl Lease {
-    pub(crate) fn keep(&mut self, now: Seconds, time_ms: u32) {
+    pub(crate) fn keep(&mut self, now: LeaseClock, time_ms: u32) {
         (self.kept, self.kept_at, self.time_ms) = (self.kept + 1, now.count, time_ms);
     }
 }
@@ -68,7 +68,7 @@ impl Lease {
 /// The time for which the core has had leaders, as they have counted it by [`crate::Command::Tick`]. At least a second lies
 /// between two ticks in the log, whichever leaders appended them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Seconds {
+pub(crate) struct LeaseClock {
     count: u64,
     /// The count when the core lost the end of its log. Any lease may have been renewed in the lost part.
     lost_at: u64,
@@ -76,14 +76,14 @@ pub(crate) struct Seconds {
     generation: Generation,
 }
 
-impl Seconds {
+impl LeaseClock {
     pub(crate) fn tick(&mut self, at: Position) {
         (self.count, self.generation) = (self.count + 1, at.generation);
     }
 
     /// Whether the holder was silent for the lease's whole duration. The first tick may have come right after the
     /// renewal.
-    fn outlast(self, lease: &Lease) -> bool {
+    fn exceed_ttl(self, lease: &Lease) -> bool {
         let ticks = self.count.saturating_sub(lease.kept_at.max(self.lost_at));
         ticks > u64::from(lease.time_ms.div_ceil(1000))
     }
@@ -100,14 +100,14 @@ pub(crate) struct Resource {
 
 /// The highest granted token of each resource that was not evicted, by resource number. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Granted {
+pub struct GrantedTokens {
     /// Each token with the owner of its lease.
-    tokens: Pages<(u64, PrincipalId)>,
+    tokens: PagedMap<(u64, PrincipalId)>,
     last: u64,
     since: u64,
 }
 
-impl Granted {
+impl GrantedTokens {
     /// Returns the highest token of a resource, or 0 if none was granted or the resource was evicted.
     pub fn newest(&self, resource: ResourceId) -> u64 {
         self.tokens.get(&resource.get().to_be_bytes()).map_or(0, |(token, _)| *token)
@@ -132,12 +132,12 @@ impl Granted {
         self.since
     }
 
-    pub(crate) fn pages(&self) -> &Pages<(u64, PrincipalId)> {
+    pub(crate) fn pages(&self) -> &PagedMap<(u64, PrincipalId)> {
         &self.tokens
     }
 
-    pub(crate) fn from_pages(tokens: Pages<(u64, PrincipalId)>, last: u64, since: u64) -> Granted {
-        Granted { tokens, last, since }
+    pub(crate) fn from_pages(tokens: PagedMap<(u64, PrincipalId)>, last: u64, since: u64) -> GrantedTokens {
+        GrantedTokens { tokens, last, since }
     }
 
     pub(crate) fn note(&mut self, resource: ResourceId, token: u64, owner: PrincipalId) {
@@ -154,21 +154,21 @@ impl Granted {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Leases {
     /// By id.
-    pub(crate) leases: Pages<Lease>,
+    pub(crate) leases: PagedMap<Lease>,
     /// By name.
-    pub(crate) resources: Pages<Resource>,
+    pub(crate) resources: PagedMap<Resource>,
     /// By name.
-    pub(crate) groups: Pages<Group>,
-    pub(crate) granted: Granted,
-    pub(crate) seconds: Seconds,
+    pub(crate) groups: PagedMap<TaskGroup>,
+    pub(crate) granted: GrantedTokens,
+    pub(crate) seconds: LeaseClock,
     /// The lease of each member of a group, by the name of the group and that of the program.
-    pub(crate) members: Pages<u64>,
+    pub(crate) members: PagedMap<u64>,
     /// Free resources and groups without members, by [`free_key`].
-    pub(crate) free: Pages<Claim>,
+    pub(crate) free: PagedMap<Claim>,
     /// The number of leases. `numbers` is the number of resources.
     pub(crate) count: u64,
     pub(crate) numbers: u64,
-    pub(crate) owned: Owned,
+    pub(crate) owned: OwnershipCounts,
 }
 
 /// Returns a resource's number in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
@@ -226,7 +226,7 @@ pub(crate) fn token(at: Position) -> u64 {
     floor(at.generation) | at.index.0 & ((1 << INDEX_BITS) - 1)
 }
 
-pub(crate) fn untimely(time_ms: u32) -> Option<Outcome> {
+pub(crate) fn refuse_bad_ttl(time_ms: u32) -> Option<Outcome> {
     let why = "a lease has a time from 1 second to 1 hour";
     (!LEASE_TIME_MS.contains(&time_ms)).then(|| Outcome::Refused(why.into()))
 }
@@ -269,17 +269,17 @@ impl Leases {
     /// leader.
     pub(crate) fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
         let leases = self.behind(0).take_while(move |_| self.seconds.generation == generation);
-        leases.filter(|(_, lease)| self.seconds.outlast(lease)).map(|(id, lease)| (id, lease.kept))
+        leases.filter(|(_, lease)| self.seconds.exceed_ttl(lease)).map(|(id, lease)| (id, lease.kept))
     }
 
     /// Whether a lease was invalidated by a loss of the log's end, so that it cannot be renewed.
-    fn is_over(&self, id: u64) -> bool {
+    fn is_invalidated(&self, id: u64) -> bool {
         id < self.granted.since
     }
 
     /// Returns the invalidated lease that `holder` has for `claim`, if any.
-    pub(crate) fn over_of(&self, claim: &Claim, holder: &str) -> Option<u64> {
-        self.held_by(claim, holder).filter(|id| self.is_over(*id))
+    pub(crate) fn invalidated_lease(&self, claim: &Claim, holder: &str) -> Option<u64> {
+        self.held_by(claim, holder).filter(|id| self.is_invalidated(*id))
     }
 
     /// Returns the lease that `holder` has for `claim`, if any.
@@ -299,7 +299,7 @@ impl Leases {
         (holder, owner): (String, PrincipalId),
         time_ms: u32,
     ) -> Outcome {
-        if let Some(refused) = untimely(time_ms) {
+        if let Some(refused) = refuse_bad_ttl(time_ms) {
             return refused;
         }
         if let Some(refused) = unusable("resource", &resource) {
@@ -431,11 +431,11 @@ impl Leases {
         }
         let mut lost = Vec::new();
         for id in ids {
-            if self.is_over(*id)
+            if self.is_invalidated(*id)
                 || self.leases.change(&key(*id), |lease| lease.keep(self.seconds, lease.time_ms)).is_none()
             {
                 lost.push(*id);
-                tidelog_types::Branch::LeaseOver.mark_if(self.is_over(*id));
+                tidelog_types::Branch::LeaseOver.mark_if(self.is_invalidated(*id));
             }
         }
         Outcome::Lost(lost)
@@ -472,7 +472,7 @@ impl Leases {
 
     /// Attaches a key to a lease, or says why it cannot be.
     pub(crate) fn attach(&mut self, id: u64, name: &[u8]) -> Result<(), Outcome> {
-        let Some(lease) = self.leases.get(&key(id)).filter(|_| !self.is_over(id)) else {
+        let Some(lease) = self.leases.get(&key(id)).filter(|_| !self.is_invalidated(id)) else {
             tidelog_types::Branch::AttachRefused.mark();
             return Err(Outcome::Refused(format!("there is no lease {id}: it has ended")));
         };

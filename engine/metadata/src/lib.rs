@@ -67,27 +67,27 @@ pub use ids::{PartitionIds, PartitionLifecycle};
 pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, share_of};
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leases::{
-    ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
+    ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, GrantedTokens, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
 pub use machines::{MachineReport, Machines};
-pub use map::{Map, Members, NodeMarks, directory_tag};
+pub use map::{Members, NodeMarks, PartitionMap, directory_tag};
 pub use order::{Order, Reason};
-pub use plan::{MOVES_PER_NODE, Planned, Site, plan};
+pub use plan::{MOVES_PER_NODE, PlacementNode, PlannedChange, plan};
 pub use query::{
     ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, LogView, NodeProgress, NodeView, PartitionView,
     Query,
 };
-pub use register::{Register, Registered, Stated, Statement};
-pub use ring::Ring;
+pub use register::{DirectoryStatement, Register, RegisteredNode, Statement};
+pub use ring::HashRing;
 pub use stalls::{Stall, stalls};
-pub use strays::Strays;
+pub use strays::LearnerTracker;
 pub use table::{Eras, PartitionEntry};
 pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
 
 use keys::Keys;
 use leases::Leases;
-use pages::{Key, Pages};
+use pages::{Key, PagedMap};
 use std::io::{self, Cursor, Read};
 use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
@@ -97,7 +97,7 @@ const SNAPSHOT_VERSION: u8 = 4;
 /// The state of the core. The default is the state before the first command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Core {
-    map: Map,
+    map: PartitionMap,
     keys: Keys,
     leases: Leases,
     /// The entry at which the last skip began, or 0 if there was none.
@@ -108,11 +108,11 @@ impl Core {
     /// For tests: returns a state with one log, whose partitions have these voters.
     #[doc(hidden)]
     pub fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
-        Core { map: Map::bootstrap(placement, replication), ..Core::default() }
+        Core { map: PartitionMap::bootstrap(placement, replication), ..Core::default() }
     }
 
     /// The partition map.
-    pub fn map(&self) -> &Map {
+    pub fn map(&self) -> &PartitionMap {
         &self.map
     }
 
@@ -129,7 +129,7 @@ impl Core {
     }
 
     /// The keys that do not end with a lease, and their values, in the order of the keys.
-    pub fn lasting_keys(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub fn unleased_keys(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.keys
             .values
             .from(&[][..])
@@ -138,7 +138,7 @@ impl Core {
     }
 
     /// The tokens that were granted.
-    pub fn granted(&self) -> &Granted {
+    pub fn granted(&self) -> &GrantedTokens {
         &self.leases.granted
     }
 
@@ -191,11 +191,11 @@ impl Core {
                 outcome
             }
             Command::Grant { resource, holder, time_ms } => {
-                self.end_over(at, &Claim::Resource(resource.clone()), &holder);
+                self.end_invalidated(at, &Claim::Resource(resource.clone()), &holder);
                 self.leases.grant(at, resource, (holder, by), time_ms)
             }
             Command::Join { group, tasks, holder, time_ms } => {
-                self.end_over(at, &Claim::Group(group.clone()), &holder);
+                self.end_invalidated(at, &Claim::Group(group.clone()), &holder);
                 self.leases.join(at, group, tasks, (holder, by), time_ms)
             }
             Command::Keep(ids) => self.leases.keep(&ids),
@@ -249,8 +249,8 @@ impl Core {
     }
 
     /// Ends the holder's invalidated lease, so that its repeated request gets a new token.
-    fn end_over(&mut self, at: Position, claim: &Claim, holder: &str) {
-        if let Some(id) = self.leases.over_of(claim, holder) {
+    fn end_invalidated(&mut self, at: Position, claim: &Claim, holder: &str) {
+        if let Some(id) = self.leases.invalidated_lease(claim, holder) {
             self.end_lease(at, id, None);
         }
     }
@@ -296,7 +296,7 @@ impl Core {
             .chain(pages(leases.granted.pages()))
             .chain(pages(partitions))
             .chain(pages(logs));
-        Pieces { piece: Cursor::new(head), rest }
+        PieceReader { piece: Cursor::new(head), rest }
     }
 
     /// Replaces the state by a saved one.
@@ -311,7 +311,7 @@ impl Core {
             return Err(wrong(format!("the state has version {version}, which this program does not know")));
         }
         let none = || wrong("not a state of the core: a part is missing".into());
-        let mut map: Map = take_piece(saved)?.ok_or_else(none)?;
+        let mut map: PartitionMap = take_piece(saved)?.ok_or_else(none)?;
         let (skipped, version) = take_piece(saved)?.ok_or_else(none)?;
         let mut keys = Keys::at(version, take_piece(saved)?.ok_or_else(none)?);
         while let Some(page) = take_piece(saved)? {
@@ -323,7 +323,7 @@ impl Core {
         let mut leases = Leases { leases: take_pages(saved)?, seconds, ..Leases::default() };
         leases.resources = take_pages(saved)?;
         leases.groups = take_pages(saved)?;
-        leases.granted = Granted::from_pages(take_pages(saved)?, last, since);
+        leases.granted = GrantedTokens::from_pages(take_pages(saved)?, last, since);
         leases.derive();
         map.restore(take_pages(saved)?, take_pages(saved)?);
         *self = Core { map, keys, leases, skipped };
@@ -349,7 +349,7 @@ fn piece(part: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Returns the encoded pages of a map, followed by an end marker.
-fn pages<V, K>(map: &Pages<V, K>) -> impl Iterator<Item = Vec<u8>> + Send + use<V, K>
+fn pages<V, K>(map: &PagedMap<V, K>) -> impl Iterator<Item = Vec<u8>> + Send + use<V, K>
 where
     V: Clone + serde::Serialize + Send + Sync + 'static,
     K: Key + serde::Serialize + Send + Sync + 'static,
@@ -358,12 +358,12 @@ where
 }
 
 /// Reads a map from its pages.
-fn take_pages<V, K>(saved: &mut dyn Read) -> io::Result<Pages<V, K>>
+fn take_pages<V, K>(saved: &mut dyn Read) -> io::Result<PagedMap<V, K>>
 where
     V: Clone + serde::de::DeserializeOwned,
     K: Key + serde::de::DeserializeOwned,
 {
-    let mut map = Pages::default();
+    let mut map = PagedMap::default();
     while let Some(page) = take_piece(saved)? {
         if !map.append(page) {
             return Err(wrong("not a state of the core: its parts are not in order".into()));
@@ -389,12 +389,12 @@ fn take_piece<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
 }
 
 /// A reader over lazily encoded pieces.
-struct Pieces<I> {
+struct PieceReader<I> {
     piece: Cursor<Vec<u8>>,
     rest: I,
 }
 
-impl<I: Iterator<Item = Vec<u8>>> Read for Pieces<I> {
+impl<I: Iterator<Item = Vec<u8>>> Read for PieceReader<I> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.piece.read(to)?;

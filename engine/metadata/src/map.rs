@@ -16,11 +16,11 @@ use crate::forecast::Forecast;
 use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
 use crate::machines::{MachineReport, Machines};
 use crate::order::{Order, Reason};
-use crate::pages::Pages;
-use crate::plan::Planned;
+use crate::pages::PagedMap;
+use crate::plan::PlannedChange;
 use crate::query::NodeView;
-use crate::register::{Register, Registered, Stated, Statement};
-use crate::table::{PartitionEntry, Table};
+use crate::register::{DirectoryStatement, Register, RegisteredNode, Statement};
+use crate::table::{PartitionEntry, PartitionTable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
@@ -117,14 +117,14 @@ pub struct NodeMarks {
 /// The partition map, with the catalog of logs, and the marks and the register of the nodes. A copy is cheap: it shares
 /// the logs and the partitions with the original.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Map {
+pub struct PartitionMap {
     /// Rises with every change.
     version: u64,
     /// The number of replicas in [`Command::Bootstrap`], or 0 before that command.
     replication: u32,
     /// A snapshot has the partitions in parts of their own.
     #[serde(skip)]
-    table: Table,
+    table: PartitionTable,
     catalog: Catalog,
     ids: IdSource,
     orders: BTreeMap<PartitionId, Order>,
@@ -142,10 +142,13 @@ pub struct Map {
     access: Access,
 }
 
-impl Map {
+impl PartitionMap {
     /// See [`crate::Core::bootstrap`].
-    pub(crate) fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Map {
-        let (mut table, mut catalog) = (Table::default(), Catalog::default());
+    pub(crate) fn bootstrap(
+        placement: impl IntoIterator<Item = Vec<NodeId>>,
+        replication: usize,
+    ) -> PartitionMap {
+        let (mut table, mut catalog) = (PartitionTable::default(), Catalog::default());
         let mut count = 0;
         for voters in placement {
             let initial = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
@@ -169,28 +172,28 @@ impl Map {
         let mut ids = IdSource::default();
         ids.take(count);
         ids.rise_above(PARTITIONS_MAX);
-        Map { replication, table, catalog, ids, ..Map::default() }
+        PartitionMap { replication, table, catalog, ids, ..PartitionMap::default() }
     }
 
     /// The partitions and the logs, for a snapshot.
-    pub(crate) fn pages(&self) -> (&Pages<PartitionEntry, PartitionId>, &Pages<LogInfo, LogId>) {
+    pub(crate) fn pages(&self) -> (&PagedMap<PartitionEntry, PartitionId>, &PagedMap<LogInfo, LogId>) {
         (self.table.pages(), self.catalog.pages())
     }
 
     /// Takes the partitions and the logs of a snapshot.
     pub(crate) fn restore(
         &mut self,
-        partitions: Pages<PartitionEntry, PartitionId>,
-        logs: Pages<LogInfo, LogId>,
+        partitions: PagedMap<PartitionEntry, PartitionId>,
+        logs: PagedMap<LogInfo, LogId>,
     ) {
-        self.table = Table::of(partitions);
+        self.table = PartitionTable::of(partitions);
         self.catalog.restore(logs);
     }
 
     /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
-    pub(crate) fn of(told: &Forecast) -> Map {
+    pub(crate) fn of(told: &Forecast) -> PartitionMap {
         let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
-        let mut table = Table::default();
+        let mut table = PartitionTable::default();
         for view in &told.partitions {
             let (members, reported, replicas) = (plain(&view.members), view.reported, view.replicas);
             let machines = view.machines.clone();
@@ -205,13 +208,13 @@ impl Map {
             (view.node, NodeMarks { zone, drained, leaves, forced: false })
         };
         let views = || told.partitions.iter();
-        Map {
+        PartitionMap {
             table,
             orders: views().filter_map(|view| Some((view.partition, order(view.order.as_ref()?)))).collect(),
             nodes: told.nodes.iter().map(marks).collect(),
             frozen: told.frozen,
             full: told.full.iter().copied().collect(),
-            ..Map::default()
+            ..PartitionMap::default()
         }
     }
 
@@ -232,8 +235,8 @@ impl Map {
     }
 
     /// Whether a leader of this generation must append a [`Command::Draw`] before partitions can be placed.
-    pub fn awaits_draw(&self, generation: tidelog_types::Generation) -> bool {
-        self.ids.awaits_draw(crate::leases::floor(generation))
+    pub fn needs_random_start(&self, generation: tidelog_types::Generation) -> bool {
+        self.ids.needs_random_start(crate::leases::floor(generation))
     }
 
     /// Leaves out the versions and the ids that a node may have given out by applying entries that were skipped.
@@ -257,7 +260,7 @@ impl Map {
         self.ids.first_count()
     }
 
-    /// The number of replicas with which the first log began. Each partition has [its own](Held::replicas).
+    /// The number of replicas with which the first log began. Each partition has [its own](PartitionEntry::replicas).
     pub fn replication(&self) -> usize {
         self.replication as usize
     }
@@ -279,15 +282,15 @@ impl Map {
 
     /// Returns the partitions that were created or forgotten since an earlier copy of the map, or whose members or goal
     /// may have changed, in order. Without an earlier copy, these are all live partitions.
-    pub fn changes_since(&self, before: Option<&Map>) -> Vec<PartitionId> {
-        self.table.pages().differences(before.map_or(&Pages::default(), |before| before.table.pages()))
+    pub fn changes_since(&self, before: Option<&PartitionMap>) -> Vec<PartitionId> {
+        self.table.pages().differences(before.map_or(&PagedMap::default(), |before| before.table.pages()))
     }
 
     /// Judges a partition's id.
-    pub fn fate(&self, partition: PartitionId) -> PartitionLifecycle {
+    pub fn lifecycle(&self, partition: PartitionId) -> PartitionLifecycle {
         match partition == PartitionId::CORE || self.held(partition).is_some() {
             true => PartitionLifecycle::Live,
-            false => self.ids.fate_of_absent(partition),
+            false => self.ids.lifecycle_of_absent(partition),
         }
     }
 
@@ -370,13 +373,16 @@ impl Map {
 
     /// The statement of a node, as it is recorded.
     pub fn statement(&self, node: NodeId) -> Option<Statement> {
-        let Registered { number, address, key, .. } = self.register.get(node)?;
+        let RegisteredNode { number, address, key, .. } = self.register.get(node)?;
         let zone = self.marks(node).map(|marks| marks.zone.clone()).unwrap_or_default();
         Some(Statement { number: *number, address: address.clone(), zone, key: *key })
     }
 
     /// Returns the statement that [`Command::Record`] would store, or `None` if it would change nothing.
-    pub fn news(&self, &Stated { node, incarnation, joined, ref statement }: &Stated) -> Option<Statement> {
+    pub fn news(
+        &self,
+        &DirectoryStatement { node, incarnation, joined, ref statement }: &DirectoryStatement,
+    ) -> Option<Statement> {
         statement
             .after(self.statement(node).as_ref())
             .filter(|_| self.register.takes(node, incarnation, joined))
@@ -457,14 +463,14 @@ impl Map {
             }
             Command::Draw(random) => self.ids.draw(random),
             Command::CreateLog { .. } | Command::AlterLog { .. } | Command::GrowLog { .. }
-                if self.ids.awaits_draw(0) =>
+                if self.ids.needs_random_start(0) =>
             {
                 return Outcome::NotYet("the core's leader has yet to draw the ids of this era".into());
             }
             Command::Plan(plans) => {
                 let mut changed = false;
                 for planned in plans {
-                    changed |= self.give(planned);
+                    changed |= self.start_change(planned);
                 }
                 changed
             }
@@ -499,7 +505,7 @@ impl Map {
             Command::Attained(reports) => {
                 let mut changed = false;
                 for (partition, attained) in reports {
-                    changed |= self.attain(partition, attained);
+                    changed |= self.report_attained(partition, attained);
                 }
                 changed
             }
@@ -539,7 +545,7 @@ impl Map {
                 let mut changed = false;
                 for stated in all.into_iter().take(crate::command::ITEMS_MAX) {
                     if let Some(statement) = self.news(&stated) {
-                        changed |= self.record(Stated { statement, ..stated }).is_ok();
+                        changed |= self.record(DirectoryStatement { statement, ..stated }).is_ok();
                     }
                 }
                 changed
@@ -613,8 +619,8 @@ impl Map {
     }
 
     /// Starts a planned membership change, replacing any that is in progress. Returns whether the map changed.
-    fn give(&mut self, planned: Planned) -> bool {
-        let Planned { partition, after, replaces, voters, learners, reason } = planned;
+    fn start_change(&mut self, planned: PlannedChange) -> bool {
+        let PlannedChange { partition, after, replaces, voters, learners, reason } = planned;
         let Some(held) = self.held(partition) else { return false };
         let before = self.orders.get(&partition).map(|order| order.number);
         // The state that the plan was based on may have changed since.
@@ -733,7 +739,10 @@ impl Map {
     }
 
     /// Stores a node's data directory and statement.
-    fn record(&mut self, Stated { node, incarnation, joined, statement }: Stated) -> Result<(), Outcome> {
+    fn record(
+        &mut self,
+        DirectoryStatement { node, incarnation, joined, statement }: DirectoryStatement,
+    ) -> Result<(), Outcome> {
         let Statement { number, address, zone, key } = statement;
         if zone.len() > ZONE_BYTES_MAX {
             return Err(Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes")));
@@ -742,13 +751,13 @@ impl Map {
             return Err(Outcome::Refused("the register of nodes is full".into()));
         }
         self.mark(node, |marks| marks.zone = zone)?;
-        self.register.put(node, Registered { incarnation, joined, left: false, number, address, key });
+        self.register.put(node, RegisteredNode { incarnation, joined, left: false, number, address, key });
         Ok(())
     }
 
     /// Admits a node with this data directory. This cancels a pending removal.
-    fn admit(&mut self, stated: Stated, replaces: Option<Incarnation>) -> Result<(), Outcome> {
-        let Stated { node, incarnation, joined, .. } = stated;
+    fn admit(&mut self, stated: DirectoryStatement, replaces: Option<Incarnation>) -> Result<(), Outcome> {
+        let DirectoryStatement { node, incarnation, joined, .. } = stated;
         let before = self.register.get(node).map(|it| it.incarnation);
         let is_same = before == Some(incarnation);
         // A command that was delayed must not expel a directory that was admitted since.
@@ -764,7 +773,7 @@ impl Map {
         }
         let held = self.statement(node).filter(|_| is_same);
         let statement = stated.statement.after(held.as_ref()).or(held).unwrap_or(stated.statement);
-        self.record(Stated { node, incarnation, joined, statement })?;
+        self.record(DirectoryStatement { node, incarnation, joined, statement })?;
         self.mark(node, |marks| (marks.leaves, marks.forced) = (false, false))?;
         self.joining.insert(node);
         self.gone.remove(&node);
@@ -817,18 +826,18 @@ mod tests {
         }
     }
 
-    fn map() -> Map {
-        Map::bootstrap(vec![nodes(&[3, 1, 2]); 3], 3)
+    fn map() -> PartitionMap {
+        PartitionMap::bootstrap(vec![nodes(&[3, 1, 2]); 3], 3)
     }
 
-    fn report(map: &mut Map, members: Members) {
+    fn report(map: &mut PartitionMap, members: Members) {
         map.apply(Command::Report(vec![(P, members)]));
     }
 
-    fn give(map: &mut Map, index: u64, voters: &[u64]) -> bool {
+    fn start_change(map: &mut PartitionMap, index: u64, voters: &[u64]) -> bool {
         let after = Position::new(Index(index), Generation(2));
         let replaces = map.order(P).map(|order| order.number);
-        let planned = Planned {
+        let planned = PlannedChange {
             partition: P,
             after,
             replaces,
@@ -845,7 +854,7 @@ mod tests {
     fn an_operator_moves_a_replica() {
         let mut map = map();
         let order = |from, to| Command::Move { partition: P, from: NodeId(from), to: NodeId(to) };
-        let refused = |map: &mut Map, from, to, expected: &str| match map.apply(order(from, to)) {
+        let refused = |map: &mut PartitionMap, from, to, expected: &str| match map.apply(order(from, to)) {
             Outcome::Refused(why) => assert!(why.contains(expected), "{why}"),
             done => panic!("{done:?}"),
         };
@@ -884,10 +893,10 @@ mod tests {
     #[test]
     fn an_order_ends_with_the_report_that_shows_it() {
         let mut map = map();
-        assert!(!give(&mut map, 0, &[1, 2, 4]), "nobody has reported the members yet");
+        assert!(!start_change(&mut map, 0, &[1, 2, 4]), "nobody has reported the members yet");
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(!give(&mut map, 4, &[1, 2, 4]), "the members are others than those of the plan");
-        assert!(give(&mut map, 5, &[1, 2, 4]));
+        assert!(!start_change(&mut map, 4, &[1, 2, 4]), "the members are others than those of the plan");
+        assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
         assert!(map.order(P).is_some(), "a step towards it");
         report(&mut map, members(8, &[1, 2, 4], &[]));
@@ -901,7 +910,7 @@ mod tests {
         let (none, rests) = (Command::Cancel(PartitionId(99)), Outcome::Done { version: map.version() });
         assert_eq!(map.apply(none), Outcome::Refused("the cluster has no partition 99".into()));
         assert_eq!(map.apply(Command::Cancel(P)), rests, "it does not move, and nothing changes");
-        assert!(give(&mut map, 5, &[1, 2, 4]));
+        assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
         let cancelled = map.apply(Command::Cancel(P));
         assert_eq!(cancelled, Outcome::Done { version: map.version() });
@@ -917,7 +926,7 @@ mod tests {
     fn a_leader_with_an_old_map_does_nothing() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(give(&mut map, 5, &[1, 2, 4]));
+        assert!(start_change(&mut map, 5, &[1, 2, 4]));
         assert!(map.next_step(P, &members(5, &[1, 2, 3], &[])).is_some());
         for later in [members(6, &[1, 2, 3], &[4]), members(7, &[1, 2, 3], &[]), members(9, &[1, 2, 5], &[])]
         {
@@ -930,7 +939,7 @@ mod tests {
         for cancels in [false, true] {
             let mut map = map();
             report(&mut map, members(5, &[1, 2, 3], &[]));
-            assert!(give(&mut map, 5, &[1, 2, 4]));
+            assert!(start_change(&mut map, 5, &[1, 2, 4]));
             let number = map.order(P).unwrap().number;
             if cancels {
                 map.apply(Command::Cancel(P));
@@ -945,7 +954,7 @@ mod tests {
     fn a_cancelled_move_ends_only_with_a_new_configuration() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(give(&mut map, 5, &[1, 2, 4]));
+        assert!(start_change(&mut map, 5, &[1, 2, 4]));
         map.apply(Command::Cancel(P));
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(map.order(P).is_some());

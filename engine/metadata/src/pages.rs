@@ -1,4 +1,4 @@
-//! [`Pages`]: an ordered copy-on-write map.
+//! [`PagedMap`]: an ordered copy-on-write map.
 //!
 //! A snapshot is read piece by piece while commands go on. A copy of the map shares its pages with it, and only pages
 //! that change are copied. The copy of a page shares the entries, so its cost does not depend on their size.
@@ -11,7 +11,7 @@ const ENTRIES_MAX: usize = 128;
 
 pub(crate) type Page<V, K = Vec<u8>> = Vec<Arc<(K, V)>>;
 
-/// A key of [`Pages`]. Its order is that of its borrowed form.
+/// A key of [`PagedMap`]. Its order is that of its borrowed form.
 pub(crate) trait Key: Ord + Clone {
     type Borrowed: Ord + ?Sized;
 
@@ -44,34 +44,34 @@ impl Key for LogId {
 
 /// Values by keys, in the order of the keys.
 #[derive(Clone, Debug)]
-pub(crate) struct Pages<V, K = Vec<u8>> {
+pub(crate) struct PagedMap<V, K = Vec<u8>> {
     /// No page is empty.
     pages: Vec<Arc<Page<V, K>>>,
 }
 
-impl<V, K> Default for Pages<V, K> {
+impl<V, K> Default for PagedMap<V, K> {
     fn default() -> Self {
-        Pages { pages: Vec::new() }
+        PagedMap { pages: Vec::new() }
     }
 }
 
 /// Maps with the same entries are equal, wherever their pages end.
-impl<V: Clone + PartialEq, K: Key> PartialEq for Pages<V, K> {
+impl<V: Clone + PartialEq, K: Key> PartialEq for PagedMap<V, K> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl<V: Clone + Eq, K: Key> Eq for Pages<V, K> {}
+impl<V: Clone + Eq, K: Key> Eq for PagedMap<V, K> {}
 
-impl<V: Clone> Pages<V> {
+impl<V: Clone> PagedMap<V> {
     /// The entries from these bytes on, in order.
     pub(crate) fn from<'a>(&'a self, key: impl AsRef<[u8]> + 'a) -> impl Iterator<Item = (&'a [u8], &'a V)> {
         self.starting_at(key.as_ref()).map(|(key, value)| (key.as_slice(), value))
     }
 }
 
-impl<V: Clone, K: Key> Pages<V, K> {
+impl<V: Clone, K: Key> PagedMap<V, K> {
     /// The page that has the key, or would have it.
     fn page_of(&self, key: &K::Borrowed) -> usize {
         self.pages.partition_point(|page| page[0].0.borrowed() <= key).saturating_sub(1)
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn small_pages_are_merged() {
-        let mut pages = Pages::<u16>::default();
+        let mut pages = PagedMap::<u16>::default();
         (0..6400u16).for_each(|number| pages.insert(number.to_be_bytes().to_vec(), number));
         for number in (0..6400u16).filter(|number| number % 64 != 0) {
             pages.remove(&number.to_be_bytes());
@@ -206,10 +206,10 @@ mod tests {
     }
 
     proptest! {
-        /// `Pages` behaves like a `BTreeMap`, and its copies do not change.
+        /// `PagedMap` behaves like a `BTreeMap`, and its copies do not change.
         #[test]
         fn it_is_an_ordered_map(steps in proptest::collection::vec((any::<bool>(), 0u16..600), 0..900), from in 0u16..600) {
-            let (mut pages, mut map) = (Pages::<usize>::default(), BTreeMap::new());
+            let (mut pages, mut map) = (PagedMap::<usize>::default(), BTreeMap::new());
             let key = |number: u16| number.to_be_bytes().to_vec();
             let mut copies = Vec::new();
             for (at, (inserts, number)) in steps.into_iter().enumerate() {
@@ -238,7 +238,7 @@ mod tests {
                 let behind: Vec<_> = map.range(from.clone()..).map(|(key, value)| (key.as_slice(), value)).collect();
                 prop_assert_eq!(pages.from(&from).collect::<Vec<_>>(), behind);
                 prop_assert_eq!(pages.from(b"").count(), map.len());
-                let mut again = Pages::<usize>::default();
+                let mut again = PagedMap::<usize>::default();
                 for page in pages.shared() {
                     prop_assert!(again.append(page.to_vec()));
                 }

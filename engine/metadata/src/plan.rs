@@ -16,7 +16,7 @@
 //! one that is pending: it may not have begun, or is about to be deleted.
 //!
 //! Each step lowers one of these counts and raises no earlier one, so planning terminates. The order of preference on
-//! the ring of virtual nodes breaks ties ([`Ring`]).
+//! the ring of virtual nodes breaks ties ([`HashRing`]).
 //!
 //! A replica on a node that is down stays where it is, because the node may return with all its data. An operator
 //! drains or replaces a node that is gone for good.
@@ -26,9 +26,9 @@
 //! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
 //! unless it holds up a drain that another node could help with.
 
-use crate::map::{Map, Members};
+use crate::map::{Members, PartitionMap};
 use crate::order::{Order, Reason};
-use crate::ring::Ring;
+use crate::ring::HashRing;
 use crate::table::PartitionEntry;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ const CHOICE: usize = 16;
 
 /// A change that the core's leader has decided.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Planned {
+pub struct PlannedChange {
     /// The partition.
     pub partition: PartitionId,
     /// The position of the partition's current configuration.
@@ -61,18 +61,22 @@ pub struct Planned {
 
 /// A node of the cluster, as the core's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Site {
+pub struct PlacementNode {
     /// The node is connected, or was a moment ago, and its disk has not been hanging for long.
     pub is_up: bool,
 }
 
 /// Returns the next changes. The list is empty if nothing needs to change, or if changes in progress must finish first.
 ///
-/// `absent` has the nodes that are not connected now, although their [`Site`] may still be up. They are the first to lose
+/// `absent` has the nodes that are not connected now, although their [`PlacementNode`] may still be up. They are the first to lose
 /// a surplus replica, and get none for the sake of the loads.
-pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>, absent: &[NodeId]) -> Vec<Planned> {
+pub fn plan(
+    map: &PartitionMap,
+    sites: &BTreeMap<NodeId, PlacementNode>,
+    absent: &[NodeId],
+) -> Vec<PlannedChange> {
     let mut planner = Planner::new(map, sites, absent);
-    planner.take_back();
+    planner.cancel_infeasible();
     planner.repair();
     planner.end_learners();
     if !map.is_frozen() {
@@ -86,12 +90,12 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>, absent: &[NodeId]) -> Vec
 }
 
 struct Planner<'a> {
-    map: &'a Map,
-    sites: &'a BTreeMap<NodeId, Site>,
+    map: &'a PartitionMap,
+    sites: &'a BTreeMap<NodeId, PlacementNode>,
     absent: &'a [NodeId],
     /// Nodes that may get replicas.
     open: BTreeSet<NodeId>,
-    ring: Ring,
+    ring: HashRing,
     /// The voters that this plan gives to partitions.
     voters: BTreeMap<PartitionId, Vec<NodeId>>,
     loads: BTreeMap<NodeId, usize>,
@@ -99,11 +103,15 @@ struct Planner<'a> {
     busy: BTreeMap<NodeId, usize>,
     /// Whether the loads are about to change, because replicas wait to leave a drained node or to vote again.
     loads_change: bool,
-    planned: Vec<Planned>,
+    planned: Vec<PlannedChange>,
 }
 
 impl<'a> Planner<'a> {
-    fn new(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>, absent: &'a [NodeId]) -> Planner<'a> {
+    fn new(
+        map: &'a PartitionMap,
+        sites: &'a BTreeMap<NodeId, PlacementNode>,
+        absent: &'a [NodeId],
+    ) -> Planner<'a> {
         let open: BTreeSet<NodeId> = sites
             .iter()
             .filter(|(node, site)| site.is_up && !map.is_drained(**node))
@@ -120,7 +128,7 @@ impl<'a> Planner<'a> {
             let (come, go) = order.moved();
             come.into_iter().chain(go).for_each(|node| *busy.entry(node).or_default() += 1);
         }
-        let ring = Ring::new(open.iter().copied());
+        let ring = HashRing::new(open.iter().copied());
         let (voters, planned) = (BTreeMap::new(), Vec::new());
         Planner { map, sites, absent, open, ring, voters, loads, busy, loads_change: false, planned }
     }
@@ -134,7 +142,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether a member's replica can acknowledge an entry now.
-    fn works(&self, members: &Members, node: NodeId) -> bool {
+    fn can_acknowledge(&self, members: &Members, node: NodeId) -> bool {
         self.is_up(node) && !self.absent.contains(&node) && !self.map.is_lost(members, node)
     }
 
@@ -181,10 +189,10 @@ impl<'a> Planner<'a> {
         if let Some(load) = from.and_then(|from| self.loads.get_mut(&from)) {
             *load -= 1;
         }
-        self.give(partition, None, voters, reason);
+        self.start_change(partition, None, voters, reason);
     }
 
-    fn give(
+    fn start_change(
         &mut self,
         partition: PartitionId,
         replaces: Option<&Order>,
@@ -200,7 +208,7 @@ impl<'a> Planner<'a> {
             .filter(|node| !voters.contains(node) && !self.map.is_drained(*node) && !came_with_it(node))
             .collect();
         let (after, replaces) = (held.members.at, replaces.map(|order| order.number));
-        self.planned.push(Planned { partition, after, replaces, voters, learners, reason });
+        self.planned.push(PlannedChange { partition, after, replaces, voters, learners, reason });
     }
 
     /// Whether an open node could hold another replica of a partition, or the one of the node `from`.
@@ -248,7 +256,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Cancels changes whose new replicas are on nodes that cannot take them now, and those that drop the wrong replica.
-    fn take_back(&mut self) {
+    fn cancel_infeasible(&mut self) {
         let map = self.map;
         for (partition, order) in map.orders() {
             let Some(held) = map.held(partition).filter(|_| !self.is_full()) else { continue };
@@ -266,17 +274,17 @@ impl<'a> Planner<'a> {
                 // Like any replica, a replacement waits for its node until an operator gives the node up.
                 Reason::Replaced(node) => map.is_drained(node) && (!self.is_up(node) || map.is_full(node)),
                 Reason::Surplus => {
-                    let works = |node: &NodeId| self.works(&order.from, *node);
+                    let works = |node: &NodeId| self.can_acknowledge(&order.from, *node);
                     !held.has_spare_voters()
                         || order.moved().1.iter().any(works) && !order.to.voters.iter().all(works)
                 }
                 _ => order.moved().0.iter().any(cannot),
             };
             if stuck || self.wastes_copy(held, order) {
-                self.give(partition, Some(order), held.members.voters.clone(), Reason::Cancelled);
+                self.start_change(partition, Some(order), held.members.voters.clone(), Reason::Cancelled);
             } else if matches!(order.reason, Reason::Replaced(node) if map.is_lost(&order.to, node)) {
                 // The new directory is lost as well.
-                self.give(partition, Some(order), order.to.voters.clone(), order.reason);
+                self.start_change(partition, Some(order), order.to.voters.clone(), order.reason);
             }
         }
     }
@@ -288,7 +296,7 @@ impl<'a> Planner<'a> {
         let is_loss = |to: &NodeId| machines.is_loss(from, *to);
         match order.reason {
             Reason::Plain(_) => machines.among(&come) == 0,
-            Reason::Surplus => self.works(&order.from, from) && order.to.voters.iter().any(is_loss),
+            Reason::Surplus => self.can_acknowledge(&order.from, from) && order.to.voters.iter().any(is_loss),
             Reason::Drained(_) if come.is_empty() => !self.may_drop(from, held),
             _ => come.iter().any(is_loss),
         }
@@ -300,7 +308,7 @@ impl<'a> Planner<'a> {
             let leaver = held.members.learners.iter().copied().find(|node| self.map.is_drained(*node));
             if let Some(node) = leaver.filter(|node| self.has_time(*node) && !self.is_full()) {
                 *self.busy.entry(node).or_default() += 1;
-                self.give(partition, None, self.voters(partition).to_vec(), Reason::Drained(node));
+                self.start_change(partition, None, self.voters(partition).to_vec(), Reason::Drained(node));
             }
         }
     }
@@ -343,7 +351,7 @@ impl<'a> Planner<'a> {
             let fitness = (
                 !map.is_lost(now, *node),
                 self.is_up(*node),
-                self.works(now, *node),
+                self.can_acknowledge(now, *node),
                 !held.machines.is_plain(*node),
                 !map.is_drained(*node),
             );
@@ -477,7 +485,7 @@ impl<'a> Planner<'a> {
     fn level(&mut self) {
         let mut free = self.complete();
         while !self.is_full()
-            && let Some((partition, from, to)) = self.unlevel(&free)
+            && let Some((partition, from, to)) = self.next_balancing_move(&free)
         {
             self.replace(partition, Some(from), Some(to), Reason::Load);
             free.retain(|(other, _)| *other != partition);
@@ -485,7 +493,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the next move that balances the loads: the partition, its source and its destination.
-    fn unlevel(&self, free: &[(PartitionId, &PartitionEntry)]) -> Option<(PartitionId, NodeId, NodeId)> {
+    fn next_balancing_move(
+        &self,
+        free: &[(PartitionId, &PartitionEntry)],
+    ) -> Option<(PartitionId, NodeId, NodeId)> {
         let load = |node: &NodeId| self.loads.get(node).copied().unwrap_or(0);
         let mut nodes: Vec<NodeId> = self.open.iter().copied().filter(|node| self.has_time(*node)).collect();
         nodes.sort_by_key(|node| (load(node), *node));

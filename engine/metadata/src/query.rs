@@ -9,7 +9,7 @@ use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::machines::Machines;
-use crate::map::{Map, Members};
+use crate::map::{Members, PartitionMap};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -179,7 +179,7 @@ impl LogView {
         LogView { info: log.clone(), pending_numbers: Vec::new() }
     }
 
-    pub(crate) fn with_pending(map: &Map, log: &LogInfo) -> LogView {
+    pub(crate) fn with_pending(map: &PartitionMap, log: &LogInfo) -> LogView {
         let pending = log.partitions.iter().filter_map(|id| map.held(id)).filter(|held| held.pending);
         let named = pending.take(PENDING_NAMED_MAX.min(log.pending as usize)).map(|held| held.number);
         LogView { info: log.clone(), pending_numbers: named.collect() }
@@ -199,7 +199,7 @@ pub struct NodeProgress {
 }
 
 impl NodeProgress {
-    fn of(map: &Map, node: NodeId) -> NodeProgress {
+    fn of(map: &PartitionMap, node: NodeId) -> NodeProgress {
         let mut progress = NodeProgress { version: map.version(), ..NodeProgress::default() };
         for (partition, held) in map.all() {
             let order = map.order(partition);
@@ -340,7 +340,7 @@ fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
         .then_some(Answer::Changes { changes, next })
 }
 
-pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) -> Option<Answer> {
+pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &Query) -> Option<Answer> {
     let version = map.version();
     let view = |(key, value): (&[u8], &Value)| KeyView {
         key: key.to_vec(),
@@ -400,7 +400,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
                 fitting(map.logs_from(behind).filter(|log| log.name != behind).map(LogView::of));
             Answer::Logs { logs, more: rest.is_some() }
         }
-        Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.fate(*id)).collect()),
+        Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect()),
         &Query::Accounts(first) => {
             let (accounts, next) = fitting(map.access().from(first).cloned());
             Answer::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
@@ -462,7 +462,8 @@ mod tests {
         let (mut behind, mut seen, mut answers) = (None, Vec::new(), 0);
         loop {
             let query = Query::List { prefix: b"b".to_vec(), behind: behind.take() };
-            let bytes = answer(&Map::bootstrap([], 3), &space, &Leases::default(), &query).unwrap().encode();
+            let bytes =
+                answer(&PartitionMap::bootstrap([], 3), &space, &Leases::default(), &query).unwrap().encode();
             assert!(bytes.len() <= ANSWER_BYTES_MAX);
             let Some(Answer::Keys { version: 40, keys, more }) = Answer::decode(&bytes) else { panic!() };
             seen.extend(keys.iter().map(|view| view.key[1]));
@@ -474,7 +475,7 @@ mod tests {
         }
         assert!(answers > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
         let get = |key: &[u8]| match answer(
-            &Map::bootstrap([], 3),
+            &PartitionMap::bootstrap([], 3),
             &space,
             &Leases::default(),
             &Query::Get(key.to_vec()),
@@ -487,7 +488,7 @@ mod tests {
 
     #[test]
     fn a_long_map_comes_in_several_answers() {
-        let map = Map::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
+        let map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
         let (mut first, mut seen, mut answers) = (Some(PartitionId(0)), Vec::new(), 0);
         while let Some(from) = first {
             let query = Query::decode(&Query::Partitions(from).encode()).unwrap();

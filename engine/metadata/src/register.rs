@@ -48,7 +48,7 @@ impl Statement {
 
 /// A node in the register. The zone of its statement is among its [marks](crate::NodeMarks).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Registered {
+pub struct RegisteredNode {
     /// Its data directory.
     pub incarnation: Incarnation,
     /// Whether the directory joined after bootstrap.
@@ -66,19 +66,19 @@ pub struct Registered {
 /// The register of nodes, with the directories that were replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Register {
-    nodes: BTreeMap<NodeId, Registered>,
+    nodes: BTreeMap<NodeId, RegisteredNode>,
     /// Directories that had joined and were replaced, the oldest first.
     replaced: VecDeque<(NodeId, Incarnation)>,
 }
 
 impl Register {
     /// Returns a node's entry, even if the node has left.
-    pub fn get(&self, node: NodeId) -> Option<&Registered> {
+    pub fn get(&self, node: NodeId) -> Option<&RegisteredNode> {
         self.nodes.get(&node)
     }
 
     /// All nodes in ascending order, also those that have left.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Registered)> {
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &RegisteredNode)> {
         self.nodes.iter().map(|(node, registered)| (*node, registered))
     }
 
@@ -112,7 +112,7 @@ impl Register {
     }
 
     /// Stores a node's directory. The register must have room for it.
-    pub(crate) fn put(&mut self, node: NodeId, registered: Registered) {
+    pub(crate) fn put(&mut self, node: NodeId, registered: RegisteredNode) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
             let left = self.iter().find(|(_, it)| it.left).map(|(left, _)| left);
             self.nodes.retain(|other, _| Some(*other) != left);
@@ -133,7 +133,7 @@ impl Register {
 
 /// A statement, and the data directory that made it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Stated {
+pub struct DirectoryStatement {
     /// The node.
     pub node: NodeId,
     /// Its data directory.
@@ -147,27 +147,27 @@ pub struct Stated {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{Command, Map, Outcome};
+    use crate::{Command, Outcome, PartitionMap};
 
     const NODE: NodeId = NodeId(4);
 
-    fn stated(incarnation: u64, number: u64, port: u16) -> Stated {
+    fn stated(incarnation: u64, number: u64, port: u16) -> DirectoryStatement {
         let statement =
             Statement { number, address: format!("db:{port}").parse().unwrap(), zone: "a".into(), key: None };
-        Stated { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
+        DirectoryStatement { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
     }
 
     /// Records that a node is in this zone. The register treats an unknown node as an initial member.
-    pub(crate) fn set_zone(map: &mut Map, node: NodeId, zone: &str) {
+    pub(crate) fn set_zone(map: &mut PartitionMap, node: NodeId, zone: &str) {
         map.apply(in_zone(map, node, zone));
     }
 
     /// Returns the command that `set_zone` applies.
-    pub(crate) fn in_zone(map: &Map, node: NodeId, zone: &str) -> Command {
+    pub(crate) fn in_zone(map: &PartitionMap, node: NodeId, zone: &str) -> Command {
         let (incarnation, joined) =
             map.register().get(node).map_or((Incarnation(1), false), |it| (it.incarnation, it.joined));
         let held = map.statement(node).unwrap_or(stated(1, 1, 1).statement);
-        Command::Record(vec![Stated {
+        Command::Record(vec![DirectoryStatement {
             node,
             incarnation,
             joined,
@@ -176,25 +176,26 @@ pub(crate) mod tests {
     }
 
     /// Returns the admission of a node without a zone. `directory` is `None` for an initial member.
-    pub(crate) fn admission(map: &Map, node: NodeId, directory: Option<u64>) -> Command {
-        let mut stated = Stated { node, joined: directory.is_some(), ..stated(directory.unwrap_or(1), 1, 1) };
+    pub(crate) fn admission(map: &PartitionMap, node: NodeId, directory: Option<u64>) -> Command {
+        let mut stated =
+            DirectoryStatement { node, joined: directory.is_some(), ..stated(directory.unwrap_or(1), 1, 1) };
         stated.statement.zone.clear();
         Command::Admit { stated, replaces: map.register().get(node).map(|it| it.incarnation) }
     }
 
-    fn admit(map: &mut Map, stated: Stated, replaces: u64) -> bool {
+    fn admit(map: &mut PartitionMap, stated: DirectoryStatement, replaces: u64) -> bool {
         let replaces = (replaces != 0).then_some(Incarnation(replaces));
         matches!(map.apply(Command::Admit { stated, replaces }), Outcome::Done { .. })
     }
 
-    fn map() -> Map {
-        Map::bootstrap(vec![vec![NodeId(1)]], 1)
+    fn map() -> PartitionMap {
+        PartitionMap::bootstrap(vec![vec![NodeId(1)]], 1)
     }
 
     #[test]
     fn the_newest_statement_of_the_admitted_directory_wins() {
         let mut map = map();
-        let record = |map: &mut Map, stated| {
+        let record = |map: &mut PartitionMap, stated| {
             map.apply(Command::Record(vec![stated]));
             map.statement(NODE).map(|statement| (statement.number, statement.address.port()))
         };
@@ -217,7 +218,7 @@ pub(crate) mod tests {
         assert!(!admit(&mut map, stated(5, 1, 1), 9), "its sender did not know of directory 2");
         assert!(!admit(&mut map, stated(9, 1, 1), 2), "a replaced directory never comes back");
         assert!(
-            !admit(&mut map, Stated { joined: false, ..stated(1, 1, 1) }, 2),
+            !admit(&mut map, DirectoryStatement { joined: false, ..stated(1, 1, 1) }, 2),
             "nor does an initial member's"
         );
         assert_eq!(map.directory(NODE), Some(Incarnation(2)));

@@ -12,23 +12,23 @@ const VIRTUAL_NODES: u64 = 128;
 
 /// Nodes on a circle.
 #[derive(Clone, Debug)]
-pub struct Ring {
+pub struct HashRing {
     /// Sorted by point, then node.
     points: Vec<(u64, NodeId)>,
     /// Sorted, distinct.
     nodes: Vec<NodeId>,
 }
 
-impl Ring {
+impl HashRing {
     /// A ring of these nodes; order and repetitions do not matter.
     ///
     /// ```
-    /// use tidelog_metadata::Ring;
+    /// use tidelog_metadata::HashRing;
     /// use tidelog_types::{NodeId, PartitionId};
-    /// let ring = Ring::new([NodeId(1), NodeId(2), NodeId(3)]);
+    /// let ring = HashRing::new([NodeId(1), NodeId(2), NodeId(3)]);
     /// assert_eq!(ring.preference(PartitionId(0)).count(), 3);
     /// ```
-    pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Ring {
+    pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> HashRing {
         let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -37,7 +37,7 @@ impl Ring {
             .flat_map(|node| (0..VIRTUAL_NODES).map(move |v| (point(node.get(), v), *node)))
             .collect();
         points.sort_unstable();
-        Ring { points, nodes }
+        HashRing { points, nodes }
     }
 
     /// The nodes, sorted.
@@ -80,8 +80,8 @@ fn point(id: u64, which: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn ring(nodes: u64) -> Ring {
-        Ring::new((1..=nodes).map(NodeId))
+    fn ring(nodes: u64) -> HashRing {
+        HashRing::new((1..=nodes).map(NodeId))
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn order_and_repetition_of_the_input_do_not_matter() {
-        let (a, b) = (ring(3), Ring::new([3, 1, 2, 1].map(NodeId)));
+        let (a, b) = (ring(3), HashRing::new([3, 1, 2, 1].map(NodeId)));
         for partition in (0..64).map(PartitionId) {
             assert!(a.preference(partition).eq(b.preference(partition)));
         }

@@ -1,8 +1,8 @@
 //! Needed membership changes that the planner cannot advance. Each waits without a time limit.
 
-use crate::map::Map;
+use crate::map::PartitionMap;
 use crate::order::Reason;
-use crate::plan::Site;
+use crate::plan::PlacementNode;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
@@ -27,7 +27,10 @@ pub enum Stall {
 }
 
 /// Returns all stalls, each with the first affected partition and the number of affected partitions.
-pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (PartitionId, usize)> {
+pub fn stalls(
+    map: &PartitionMap,
+    sites: &BTreeMap<NodeId, PlacementNode>,
+) -> BTreeMap<Stall, (PartitionId, usize)> {
     let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
     let open: Vec<NodeId> =
         sites.keys().copied().filter(|node| is_up(*node) && !map.is_drained(*node)).collect();

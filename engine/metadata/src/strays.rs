@@ -5,22 +5,22 @@
 //! core's leader removes those that remain as learners. A learner stays if the leader was started after its order had
 //! ended.
 
-use crate::map::Map;
+use crate::map::PartitionMap;
 use crate::order::Reason;
-use crate::plan::Planned;
+use crate::plan::PlannedChange;
 use std::collections::BTreeSet;
 use tidelog_types::{NodeId, PartitionId};
 
 /// A tracker of the learners that orders have added.
 #[derive(Debug, Default)]
-pub struct Strays {
+pub struct LearnerTracker {
     /// The partitions and nodes of the members that orders were adding.
     brought: BTreeSet<(PartitionId, NodeId)>,
 }
 
-impl Strays {
+impl LearnerTracker {
     /// Updates the tracker from a new version of the map.
-    pub fn note(&mut self, map: &Map) {
+    pub fn note(&mut self, map: &PartitionMap) {
         self.brought.retain(|(partition, node)| {
             let learns = map.held(*partition).is_some_and(|held| held.members.learners.contains(node));
             learns || map.order(*partition).is_some_and(|order| order.names(*node))
@@ -33,7 +33,7 @@ impl Strays {
 
     /// Returns the changes that remove stray learners. A partition that lacks a voter keeps them, because one may be
     /// promoted.
-    pub fn plan(&self, map: &Map) -> Vec<Planned> {
+    pub fn plan(&self, map: &PartitionMap) -> Vec<PlannedChange> {
         let partitions: BTreeSet<PartitionId> =
             self.brought.iter().map(|(partition, _)| *partition).collect();
         let ended = |partition: PartitionId| {
@@ -42,7 +42,7 @@ impl Strays {
             let mut learners = now.learners.clone();
             learners.retain(|node| !self.brought.contains(&(partition, *node)));
             let (after, voters, reason) = (now.at, now.voters.clone(), Reason::Cancelled);
-            (learners != now.learners && !held.lacks_voters()).then_some(Planned {
+            (learners != now.learners && !held.lacks_voters()).then_some(PlannedChange {
                 partition,
                 after,
                 replaces: None,
@@ -72,7 +72,8 @@ mod tests {
                 Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] },
             )])
         };
-        let (mut map, mut strays) = (Map::bootstrap([nodes(&[1, 2, 3])], 3), Strays::default());
+        let (mut map, mut strays) =
+            (PartitionMap::bootstrap([nodes(&[1, 2, 3])], 3), LearnerTracker::default());
         let mut after = |command| {
             map.apply(command);
             strays.note(&map);

@@ -3,7 +3,7 @@
 use crate::leases::era_of;
 use crate::machines::{MachineReport, Machines};
 use crate::map::{Members, directory_tag};
-use crate::pages::Pages;
+use crate::pages::PagedMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId};
@@ -131,7 +131,7 @@ fn tag_of(directory: Incarnation) -> u32 {
 
 /// A node's share of the partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Load {
+pub(crate) struct NodeLoad {
     /// Partitions of which it is a member.
     pub(crate) replicas: u32,
     /// Those of them that prefer it as their leader.
@@ -140,22 +140,22 @@ pub(crate) struct Load {
 
 /// The live partitions. Copies share what has not changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Table {
-    held: Pages<PartitionEntry, PartitionId>,
+pub(crate) struct PartitionTable {
+    held: PagedMap<PartitionEntry, PartitionId>,
     len: usize,
     /// No load is zero.
-    loads: BTreeMap<NodeId, Load>,
+    loads: BTreeMap<NodeId, NodeLoad>,
 }
 
-impl Table {
+impl PartitionTable {
     /// Returns the table of a snapshot.
-    pub(crate) fn of(held: Pages<PartitionEntry, PartitionId>) -> Table {
+    pub(crate) fn of(held: PagedMap<PartitionEntry, PartitionId>) -> PartitionTable {
         let mut loads = BTreeMap::new();
         let len = held.iter().map(|(_, held)| count(&mut loads, held, 1)).count();
-        Table { held, len, loads }
+        PartitionTable { held, len, loads }
     }
 
-    pub(crate) fn pages(&self) -> &Pages<PartitionEntry, PartitionId> {
+    pub(crate) fn pages(&self) -> &PagedMap<PartitionEntry, PartitionId> {
         &self.held
     }
 
@@ -163,7 +163,7 @@ impl Table {
         self.len
     }
 
-    pub(crate) fn load(&self, node: NodeId) -> Load {
+    pub(crate) fn load(&self, node: NodeId) -> NodeLoad {
         self.loads.get(&node).copied().unwrap_or_default()
     }
 
@@ -192,7 +192,7 @@ impl Table {
 }
 
 /// Adds a partition to the loads of its members, or takes it out.
-fn count(loads: &mut BTreeMap<NodeId, Load>, held: &PartitionEntry, step: i32) {
+fn count(loads: &mut BTreeMap<NodeId, NodeLoad>, held: &PartitionEntry, step: i32) {
     for node in held.members.all() {
         let load = loads.entry(node).or_default();
         load.replicas = load.replicas.saturating_add_signed(step);

@@ -51,7 +51,7 @@ fn a_saved_state_comes_back() {
     changed.apply(&Command::Join { group: "jobs".into(), tasks: 4, holder: "a".into(), time_ms: 5000 });
     changed.apply(&Command::Assign(changed.0.assignments()));
     let mut create = Command::create_log(LogId(1), "a", LogSpec { partitions: 300, ..LogSpec::default() });
-    create.sites_mut().unwrap().insert(NodeId(1), Site { is_up: true });
+    create.sites_mut().unwrap().insert(NodeId(1), PlacementNode { is_up: true });
     assert!(matches!(changed.apply(&create), Outcome::Log(_)));
     let mut saved = changed.0.save();
     let then = changed.0.clone();
@@ -437,7 +437,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
         (partition(), extreme_members(), prop::option::of(extreme())).prop_map(
             |(partition, members, replaces)| {
                 let Members { at: after, voters, learners, .. } = members;
-                Command::Plan(vec![Planned {
+                Command::Plan(vec![PlannedChange {
                     partition,
                     after,
                     replaces,
@@ -460,7 +460,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
                         zone: "a".into(),
                         key: None,
                     };
-                    let stated = Stated { node, incarnation, joined, statement };
+                    let stated = DirectoryStatement { node, incarnation, joined, statement };
                     match admits {
                         true => Command::Admit { stated, replaces: Some(replaces).filter(|it| it.0 != 0) },
                         false => Command::Record(vec![stated]),
@@ -500,7 +500,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
 /// Commands for a few logs, which often meet each other.
 fn log_commands() -> impl Strategy<Value = Command> {
     let log = || (0..3u128).prop_map(LogId);
-    let sites = || (1..=3).map(|node| (NodeId(node), Site { is_up: node > 1 })).collect();
+    let sites = || (1..=3).map(|node| (NodeId(node), PlacementNode { is_up: node > 1 })).collect();
     let spec = || {
         (prop_oneof![4 => 0..7u32, 1 => Just(u32::MAX)], prop::option::of(0..5u32))
             .prop_map(|(partitions, replicas)| LogSpec { partitions, replicas, ..LogSpec::default() })

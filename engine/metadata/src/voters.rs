@@ -7,7 +7,7 @@
 //! only if there is none. The loss of one zone leaves a majority wherever that is possible, if need be with three
 //! voters instead of five. In addition, a voter that is down for long gives its vote to a connected node.
 
-use crate::map::Map;
+use crate::map::PartitionMap;
 use std::collections::BTreeMap;
 use tidelog_types::NodeId;
 
@@ -56,7 +56,7 @@ pub fn first_voters(initial_members: &[NodeId]) -> Vec<NodeId> {
 /// `initial_members` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
 /// become a member.
 pub fn next_core_members(
-    map: &Map,
+    map: &PartitionMap,
     now: &CoreMembers,
     initial_members: &[NodeId],
     presence: &BTreeMap<NodeId, Presence>,
@@ -99,7 +99,7 @@ pub fn next_core_members(
 
 /// The best `count` voters among the members, or as many as can vote. In ascending order.
 fn choose(
-    map: &Map,
+    map: &PartitionMap,
     now: &CoreMembers,
     members: &[NodeId],
     presence: &BTreeMap<NodeId, Presence>,
@@ -140,7 +140,7 @@ mod tests {
 
     /// Applies steps until the members are stable.
     fn settle(
-        map: &Map,
+        map: &PartitionMap,
         mut now: CoreMembers,
         initial_members: &[u64],
         away: &[(u64, Presence)],
@@ -157,8 +157,8 @@ mod tests {
         panic!("the members do not come to rest: {now:?}");
     }
 
-    fn map() -> Map {
-        Map::bootstrap(vec![nodes(&[1, 2, 3]); 2], 3)
+    fn map() -> PartitionMap {
+        PartitionMap::bootstrap(vec![nodes(&[1, 2, 3]); 2], 3)
     }
 
     #[test]
@@ -247,10 +247,10 @@ mod tests {
         map.apply(Command::Remove { node: NodeId(3), force: false });
         let now = settle(&map, of(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]);
         assert_eq!(now, of(&[1, 2, 4], &[3]), "it holds partitions");
-        let mut empty = Map::bootstrap(vec![nodes(&[1, 2, 4]); 2], 3);
+        let mut empty = PartitionMap::bootstrap(vec![nodes(&[1, 2, 4]); 2], 3);
         empty.apply(Command::Remove { node: NodeId(3), force: false });
         assert_eq!(settle(&empty, now, &[1, 2, 3, 4], &[]), of(&[1, 2, 4], &[]));
-        let mut last = Map::bootstrap(vec![nodes(&[1]); 2], 3);
+        let mut last = PartitionMap::bootstrap(vec![nodes(&[1]); 2], 3);
         last.apply(Command::Remove { node: NodeId(1), force: false });
         assert_eq!(settle(&last, of(&[1], &[]), &[1], &[]), of(&[1], &[]), "somebody has to stay");
     }

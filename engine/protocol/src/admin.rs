@@ -2,7 +2,7 @@
 //!
 //! The order of variants and fields is the wire format (`docs/formats/wire.md`). New variants come last.
 
-use crate::{Audited, Permission, Profile};
+use crate::{AuditPolicy, Permission, RequestProfile};
 use tidelog_types::{Address, Generation, Index, NodeId, PartitionId, Position};
 
 /// An operator's order.
@@ -87,8 +87,8 @@ pub enum Admin {
 impl Admin {
     /// The rows of [`crate::Request::profile`] for orders.
     #[inline]
-    pub(crate) fn profile(&self) -> Profile<'static> {
-        use Audited::{Always, Once};
+    pub(crate) fn profile(&self) -> RequestProfile<'static> {
+        use AuditPolicy::{Always, Once};
         let (verb, audited, partition) = match *self {
             Admin::Snapshot { partition } => ("take a snapshot", Always, Some(partition)),
             Admin::Reconfigure { partition, .. } => ("change members", Always, Some(partition)),
@@ -102,7 +102,7 @@ impl Admin {
             }
             Admin::Raise => ("raise the feature level", Always, None),
         };
-        Profile { verb, permission: Permission::Admin, audited, cost_bytes: 0, partition }
+        RequestProfile { verb, permission: Permission::Admin, audited, cost_bytes: 0, partition }
     }
 
     /// Whether a decoded order may reach a shard. The frame bounds its lists, and the replica judges them.

@@ -21,7 +21,7 @@ const BUCKETS: usize = 2 + 20 * PER_OCTAVE;
 /// assert_eq!((sizes.quantile(0.99), sizes.quantile(1.0)), (Some(4096), Some(65_536)));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "Sparse", into = "Sparse")]
+#[serde(from = "SparseHistogram", into = "SparseHistogram")]
 pub struct Histogram {
     buckets: [u64; BUCKETS],
     sum: u64,
@@ -106,19 +106,22 @@ impl Histogram {
 
 /// The form in JSON: the upper bound and the count of each bucket that is not empty.
 #[derive(Serialize, Deserialize)]
-struct Sparse {
+struct SparseHistogram {
     sum: u64,
     buckets: Vec<(u64, u64)>,
 }
 
-impl From<Histogram> for Sparse {
-    fn from(histogram: Histogram) -> Sparse {
-        Sparse { sum: histogram.sum, buckets: histogram.buckets().filter(|(_, count)| *count > 0).collect() }
+impl From<Histogram> for SparseHistogram {
+    fn from(histogram: Histogram) -> SparseHistogram {
+        SparseHistogram {
+            sum: histogram.sum,
+            buckets: histogram.buckets().filter(|(_, count)| *count > 0).collect(),
+        }
     }
 }
 
-impl From<Sparse> for Histogram {
-    fn from(Sparse { sum, buckets }: Sparse) -> Histogram {
+impl From<SparseHistogram> for Histogram {
+    fn from(SparseHistogram { sum, buckets }: SparseHistogram) -> Histogram {
         let mut histogram = Histogram::default();
         buckets.into_iter().for_each(|(end, count)| histogram.add(end, count));
         Histogram { sum, ..histogram }

@@ -37,13 +37,13 @@ pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
 pub use operation::{Bounds, Cursor, Description, Expiry, Operation, TakenOver};
-pub use profile::{Audited, Permission, Profile, STATUS_CHARGE};
+pub use profile::{AuditPolicy, Permission, RequestProfile, STATUS_CHARGE};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
 pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
 pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
-pub use routes::{Host, Routes, Way};
+pub use routes::{Host, PartitionRoute, Routes};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,
     SlowStatus, SnapshotProgress, WaitStatus,

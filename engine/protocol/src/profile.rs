@@ -13,13 +13,13 @@ pub const STATUS_CHARGE: usize = (STATUS_PARTITIONS_MAX as usize) << 10;
 
 /// The facts that a node needs before it carries out a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Profile<'a> {
+pub struct RequestProfile<'a> {
     /// The request, as it follows "may not".
     pub verb: &'static str,
     /// The right that it needs.
     pub permission: Permission<'a>,
     /// Its audit, if it is allowed.
-    pub audited: Audited,
+    pub audited: AuditPolicy,
     /// The memory that it counts for until it is answered, beside the head of its answer.
     pub cost_bytes: usize,
     /// Its route: the shard of this partition, or with `None` the node.
@@ -51,7 +51,7 @@ pub enum Permission<'a> {
 
 /// The audit of a request that is allowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Audited {
+pub enum AuditPolicy {
     /// The request is not logged.
     Never,
     /// The request is logged.
@@ -65,8 +65,8 @@ pub enum Audited {
 impl Request {
     /// Returns the request's right, cost and route.
     #[inline(always)] // a caller pays only for the fields that it uses
-    pub fn profile(&self) -> Profile<'_> {
-        use Audited::{Always, Never, Once};
+    pub fn profile(&self) -> RequestProfile<'_> {
+        use AuditPolicy::{Always, Never, Once};
         use Permission::*;
         let ((verb, permission, audited), cost_bytes, partition) = match self {
             Request::Write(write) => {
@@ -127,6 +127,6 @@ impl Request {
             }
             Request::Admin(admin) => return admin.profile(),
         };
-        Profile { verb, permission, audited, cost_bytes, partition }
+        RequestProfile { verb, permission, audited, cost_bytes, partition }
     }
 }

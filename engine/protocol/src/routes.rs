@@ -6,13 +6,13 @@ use tidelog_types::{Address, NodeId, PartitionId};
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::{Host, Routes, Way};
+/// use tidelog_protocol::{Host, Routes, PartitionRoute};
 /// use tidelog_types::{NodeId, PartitionId};
 /// let host = Host { node: NodeId(2), address: "db2:7201".parse()?, ports: vec![7202] };
-/// let ways = vec![Way::Unknown, Way::Leader(0)];
+/// let ways = vec![PartitionRoute::Unknown, PartitionRoute::Leader(0)];
 /// let routes = Routes { map_version: 7, hosts: vec![host], first: PartitionId(0), ways };
 /// let known: Vec<_> = routes.known().collect();
-/// assert_eq!(known, [(PartitionId(1), Way::Leader(0), "db2:7202".parse()?)]);
+/// assert_eq!(known, [(PartitionId(1), PartitionRoute::Leader(0), "db2:7202".parse()?)]);
 /// # Ok::<(), tidelog_types::InvalidAddress>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,7 +24,7 @@ pub struct Routes {
     /// The partition of the first element of `ways`.
     pub first: PartitionId,
     /// The route of each partition from `first` on, at most [`Self::WAYS_MAX`].
-    pub ways: Vec<Way>,
+    pub ways: Vec<PartitionRoute>,
 }
 
 /// A node and the addresses of its shards.
@@ -41,7 +41,7 @@ pub struct Host {
 
 /// The route of a partition: the node to ask, by its position in [`Routes::hosts`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum PartitionRoute {
     /// The shard knows no node for the partition.
     Unknown,
     /// This node has a replica, so it can name the leader.
@@ -77,9 +77,9 @@ impl Routes {
     pub const WAYS_MAX: usize = 16 << 10;
 
     /// Returns each partition with a known route, with that route and its address.
-    pub fn known(&self) -> impl Iterator<Item = (PartitionId, Way, Address)> {
+    pub fn known(&self) -> impl Iterator<Item = (PartitionId, PartitionRoute, Address)> {
         (self.first.get()..=u64::MAX).map(PartitionId).zip(&self.ways).filter_map(|(partition, way)| {
-            let (Way::Replica(host) | Way::Leader(host)) = way else { return None };
+            let (PartitionRoute::Replica(host) | PartitionRoute::Leader(host)) = way else { return None };
             Some((partition, *way, self.hosts.get(usize::from(*host))?.address(partition)))
         })
     }

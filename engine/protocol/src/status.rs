@@ -206,14 +206,14 @@ pub struct ScrubStatus {
     pub passes: u64,
     /// Bytes read in the present pass, or in the last one.
     pub bytes: u64,
-    /// Entries that were found damaged and handed to repair, or found in a bad place and written again.
+    /// Entries that were found damaged and handed to repair, or found in a damaged range and written again.
     pub repaired: u64,
     /// Bad places that held no entry that is still needed.
     pub superseded: u64,
     /// Summaries of segments, and copies of segment headers, that were bad and were written again.
     #[serde(default)]
     pub rewritten: u64,
-    /// A description of the last bad place. Empty if none was found.
+    /// A description of the last damaged range. Empty if none was found.
     pub last: String,
 }
 

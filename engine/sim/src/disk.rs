@@ -8,7 +8,7 @@ use crate::random::Random;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
-use tidelog_io::{IoErrorKind, PIECES_MAX, Place, Space};
+use tidelog_io::{FileIdentity, IoErrorKind, PIECES_MAX, Space};
 use tidelog_types::limits::PAGE_BYTES;
 
 /// The number of a file or directory, independent of its name.
@@ -23,25 +23,25 @@ const UNLIMITED_BYTES: u64 = 1 << 40;
 
 /// The error of a disk operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct DiskError {
     pub(crate) kind: IoErrorKind,
     pub(crate) message: &'static str,
 }
 
-impl Refusal {
-    pub(crate) const fn new(kind: IoErrorKind, message: &'static str) -> Refusal {
-        Refusal { kind, message }
+impl DiskError {
+    pub(crate) const fn new(kind: IoErrorKind, message: &'static str) -> DiskError {
+        DiskError { kind, message }
     }
-    const NOT_FOUND: Refusal = Refusal::new(IoErrorKind::NotFound, "no such file or directory");
-    const EXISTS: Refusal = Refusal::new(IoErrorKind::Exists, "exists already");
-    const NOT_A_DIRECTORY: Refusal = Refusal::new(IoErrorKind::Other, "not a directory");
-    const IS_A_DIRECTORY: Refusal = Refusal::new(IoErrorKind::Other, "is a directory");
-    const PATH: Refusal = Refusal::new(IoErrorKind::Other, "not a path that the simulated disk takes");
-    pub(crate) const NO_SPACE: Refusal = Refusal::new(IoErrorKind::NoSpace, "no space left on device");
+    const NOT_FOUND: DiskError = DiskError::new(IoErrorKind::NotFound, "no such file or directory");
+    const EXISTS: DiskError = DiskError::new(IoErrorKind::Exists, "exists already");
+    const NOT_A_DIRECTORY: DiskError = DiskError::new(IoErrorKind::Other, "not a directory");
+    const IS_A_DIRECTORY: DiskError = DiskError::new(IoErrorKind::Other, "is a directory");
+    const PATH: DiskError = DiskError::new(IoErrorKind::Other, "not a path that the simulated disk takes");
+    pub(crate) const NO_SPACE: DiskError = DiskError::new(IoErrorKind::NoSpace, "no space left on device");
 }
 
 #[derive(Clone, Debug)]
-enum Node {
+enum FsNode {
     File(File),
     Directory(Directory),
 }
@@ -51,26 +51,26 @@ struct Directory {
     now: BTreeMap<String, Inode>,
     durable: BTreeMap<String, Inode>,
     /// Changes since the last sync, by the number of the operation.
-    pending: Vec<(u64, Change)>,
+    pending: Vec<(u64, DirectoryChange)>,
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum DirectoryChange {
     Link { name: String, inode: Inode },
     Unlink { name: String },
     Rename { from: String, to: String, inode: Inode },
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, Inode>) {
         match self {
-            Change::Link { name, inode } => {
+            DirectoryChange::Link { name, inode } => {
                 names.insert(name.clone(), *inode);
             }
-            Change::Unlink { name } => {
+            DirectoryChange::Unlink { name } => {
                 names.remove(name);
             }
-            Change::Rename { from, to, inode } => {
+            DirectoryChange::Rename { from, to, inode } => {
                 if names.get(from) == Some(inode) {
                     names.remove(from);
                 }
@@ -80,14 +80,14 @@ impl Change {
     }
     fn touches(&self, name: &str) -> bool {
         match self {
-            Change::Link { name: n, .. } | Change::Unlink { name: n } => n == name,
-            Change::Rename { from, to, .. } => from == name || to == name,
+            DirectoryChange::Link { name: n, .. } | DirectoryChange::Unlink { name: n } => n == name,
+            DirectoryChange::Rename { from, to, .. } => from == name || to == name,
         }
     }
     const fn inode(&self) -> Option<Inode> {
         match self {
-            Change::Link { inode, .. } | Change::Rename { inode, .. } => Some(*inode),
-            Change::Unlink { .. } => None,
+            DirectoryChange::Link { inode, .. } | DirectoryChange::Rename { inode, .. } => Some(*inode),
+            DirectoryChange::Unlink { .. } => None,
         }
     }
 }
@@ -100,13 +100,15 @@ impl Directory {
         }
         for (_, change) in &mut self.pending {
             match change {
-                Change::Link { inode, .. } | Change::Rename { inode, .. } => *inode = moved(*inode),
-                Change::Unlink { .. } => {}
+                DirectoryChange::Link { inode, .. } | DirectoryChange::Rename { inode, .. } => {
+                    *inode = moved(*inode)
+                }
+                DirectoryChange::Unlink { .. } => {}
             }
         }
     }
 
-    fn change(&mut self, seq: u64, change: Change) {
+    fn change(&mut self, seq: u64, change: DirectoryChange) {
         change.apply(&mut self.now);
         self.pending.push((seq, change));
     }
@@ -114,7 +116,7 @@ impl Directory {
 
 /// The losses of a power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Lost {
+pub(crate) struct PowerLossDamage {
     pub(crate) sectors: u64,
     pub(crate) names: u64,
 }
@@ -122,7 +124,7 @@ pub(crate) struct Lost {
 /// The disk of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
-    nodes: BTreeMap<Inode, Node>,
+    nodes: BTreeMap<Inode, FsNode>,
     next_inode: Inode,
     /// The sequence number of the last applied change. It determines which changes a sync saves.
     seq: u64,
@@ -134,13 +136,13 @@ pub(crate) struct Disk {
     pub(crate) keeps_births: bool,
 }
 
-fn split(path: &Path) -> Result<Vec<String>, Refusal> {
+fn split(path: &Path) -> Result<Vec<String>, DiskError> {
     let mut names = Vec::new();
     for component in path.components() {
         match component {
             Component::RootDir | Component::CurDir => {}
-            Component::Normal(name) => names.push(name.to_str().ok_or(Refusal::PATH)?.to_owned()),
-            Component::ParentDir | Component::Prefix(_) => return Err(Refusal::PATH),
+            Component::Normal(name) => names.push(name.to_str().ok_or(DiskError::PATH)?.to_owned()),
+            Component::ParentDir | Component::Prefix(_) => return Err(DiskError::PATH),
         }
     }
     Ok(names)
@@ -150,7 +152,7 @@ impl Disk {
     /// An empty disk with the directory `/data`.
     pub(crate) fn new() -> Disk {
         let mut disk = Disk {
-            nodes: BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]),
+            nodes: BTreeMap::from([(ROOT, FsNode::Directory(Directory::default()))]),
             next_inode: ROOT + 1,
             seq: 0,
             capacity: None,
@@ -171,38 +173,38 @@ impl Disk {
         self.seq
     }
 
-    fn directory(&self, inode: Inode) -> Result<&Directory, Refusal> {
+    fn directory(&self, inode: Inode) -> Result<&Directory, DiskError> {
         match self.nodes.get(&inode) {
-            Some(Node::Directory(directory)) => Ok(directory),
-            Some(Node::File(_)) => Err(Refusal::NOT_A_DIRECTORY),
-            None => Err(Refusal::NOT_FOUND),
+            Some(FsNode::Directory(directory)) => Ok(directory),
+            Some(FsNode::File(_)) => Err(DiskError::NOT_A_DIRECTORY),
+            None => Err(DiskError::NOT_FOUND),
         }
     }
 
-    fn directory_mut(&mut self, inode: Inode) -> Result<&mut Directory, Refusal> {
+    fn directory_mut(&mut self, inode: Inode) -> Result<&mut Directory, DiskError> {
         match self.nodes.get_mut(&inode) {
-            Some(Node::Directory(directory)) => Ok(directory),
-            Some(Node::File(_)) => Err(Refusal::NOT_A_DIRECTORY),
-            None => Err(Refusal::NOT_FOUND),
+            Some(FsNode::Directory(directory)) => Ok(directory),
+            Some(FsNode::File(_)) => Err(DiskError::NOT_A_DIRECTORY),
+            None => Err(DiskError::NOT_FOUND),
         }
     }
 
-    fn walk(&self, names: &[String]) -> Result<Inode, Refusal> {
+    fn walk(&self, names: &[String]) -> Result<Inode, DiskError> {
         let mut at = ROOT;
         for name in names {
-            at = *self.directory(at)?.now.get(name).ok_or(Refusal::NOT_FOUND)?;
+            at = *self.directory(at)?.now.get(name).ok_or(DiskError::NOT_FOUND)?;
         }
         Ok(at)
     }
 
-    pub(crate) fn lookup(&self, path: &Path) -> Result<Inode, Refusal> {
+    pub(crate) fn lookup(&self, path: &Path) -> Result<Inode, DiskError> {
         self.walk(&split(path)?)
     }
 
     /// Returns the parent directory of a path, and its last component.
-    fn parent(&self, path: &Path) -> Result<(Inode, String), Refusal> {
+    fn parent(&self, path: &Path) -> Result<(Inode, String), DiskError> {
         let mut names = split(path)?;
-        let name = names.pop().ok_or(Refusal::PATH)?;
+        let name = names.pop().ok_or(DiskError::PATH)?;
         let parent = self.walk(&names)?;
         self.directory(parent)?;
         Ok((parent, name))
@@ -210,35 +212,35 @@ impl Disk {
 
     pub(crate) fn file(&self, inode: Inode) -> Option<&File> {
         match self.nodes.get(&inode) {
-            Some(Node::File(file)) => Some(file),
+            Some(FsNode::File(file)) => Some(file),
             _ => None,
         }
     }
 
     pub(crate) fn file_mut(&mut self, inode: Inode) -> Option<&mut File> {
         match self.nodes.get_mut(&inode) {
-            Some(Node::File(file)) => Some(file),
+            Some(FsNode::File(file)) => Some(file),
             _ => None,
         }
     }
 
     /// Returns the inode and size of the file at a path.
-    pub(crate) fn open(&self, path: &Path) -> Result<(Inode, u64), Refusal> {
+    pub(crate) fn open(&self, path: &Path) -> Result<(Inode, u64), DiskError> {
         let inode = self.lookup(path)?;
-        self.file(inode).map(|f| (inode, f.size())).ok_or(Refusal::IS_A_DIRECTORY)
+        self.file(inode).map(|f| (inode, f.size())).ok_or(DiskError::IS_A_DIRECTORY)
     }
 
     /// Returns a file's identity as a file system reports it. Inode numbers are reused, so some files differ only in
     /// their birth time.
-    pub(crate) fn place(&self, inode: Inode) -> Place {
-        Place { inode: inode % INODES, born_ns: self.keeps_births.then_some(inode) }
+    pub(crate) fn place(&self, inode: Inode) -> FileIdentity {
+        FileIdentity { inode: inode % INODES, born_ns: self.keeps_births.then_some(inode) }
     }
 
     /// Fails if no directory names the file.
-    pub(crate) fn check_named(&self, inode: Inode) -> Result<(), Refusal> {
+    pub(crate) fn check_named(&self, inode: Inode) -> Result<(), DiskError> {
         let names =
-            |node: &Node| matches!(node, Node::Directory(it) if it.now.values().any(|at| *at == inode));
-        if self.nodes.values().any(names) { Ok(()) } else { Err(Refusal::NOT_FOUND) }
+            |node: &FsNode| matches!(node, FsNode::Directory(it) if it.now.values().any(|at| *at == inode));
+        if self.nodes.values().any(names) { Ok(()) } else { Err(DiskError::NOT_FOUND) }
     }
 
     /// Returns a disk with the same names and bytes but new inodes, as after a copy or a restore.
@@ -249,7 +251,7 @@ impl Disk {
         copy.nodes = std::mem::take(&mut copy.nodes)
             .into_iter()
             .map(|(inode, mut node)| {
-                if let Node::Directory(directory) = &mut node {
+                if let FsNode::Directory(directory) = &mut node {
                     directory.renumber(&moved);
                 }
                 (moved(inode), node)
@@ -267,36 +269,36 @@ impl Disk {
     pub(crate) fn wiped(&self) -> Disk {
         let mut disk = Disk { next_inode: self.next_inode, keeps_births: self.keeps_births, ..Disk::new() };
         disk.nodes.retain(|inode, _| *inode == ROOT);
-        disk.nodes.insert(ROOT, Node::Directory(Directory::default()));
+        disk.nodes.insert(ROOT, FsNode::Directory(Directory::default()));
         (disk.seq, disk.capacity, disk.written) = (self.seq, self.capacity, self.written);
         disk.make_durable_directory(Path::new("/data"));
         disk
     }
 
-    fn add(&mut self, path: &Path, node: Node) -> Result<Inode, Refusal> {
+    fn add(&mut self, path: &Path, node: FsNode) -> Result<Inode, DiskError> {
         let (parent, name) = self.parent(path)?;
         if self.directory(parent)?.now.contains_key(&name) {
-            return Err(Refusal::EXISTS);
+            return Err(DiskError::EXISTS);
         }
         let inode = self.next_inode;
         self.next_inode += 1;
         let seq = self.next_seq();
-        self.directory_mut(parent)?.change(seq, Change::Link { name, inode });
+        self.directory_mut(parent)?.change(seq, DirectoryChange::Link { name, inode });
         self.nodes.insert(inode, node);
         Ok(inode)
     }
 
-    pub(crate) fn create(&mut self, path: &Path) -> Result<Inode, Refusal> {
-        self.add(path, Node::File(File::default()))
+    pub(crate) fn create(&mut self, path: &Path) -> Result<Inode, DiskError> {
+        self.add(path, FsNode::File(File::default()))
     }
 
     /// Succeeds if the directory exists already.
-    pub(crate) fn create_directory(&mut self, path: &Path) -> Result<(), Refusal> {
+    pub(crate) fn create_directory(&mut self, path: &Path) -> Result<(), DiskError> {
         if split(path)?.is_empty() {
             return Ok(());
         }
-        match self.add(path, Node::Directory(Directory::default())) {
-            Err(e) if e == Refusal::EXISTS => {
+        match self.add(path, FsNode::Directory(Directory::default())) {
+            Err(e) if e == DiskError::EXISTS => {
                 let inode = self.lookup(path)?;
                 self.directory(inode).map(|_| ())
             }
@@ -318,46 +320,46 @@ impl Disk {
         }
     }
 
-    pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> Result<(), Refusal> {
+    pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> Result<(), DiskError> {
         let (parent, old) = self.parent(from)?;
         let (other, new) = self.parent(to)?;
         if parent != other {
-            return Err(Refusal::new(IoErrorKind::Other, "rename across directories"));
+            return Err(DiskError::new(IoErrorKind::Other, "rename across directories"));
         }
         let directory = self.directory(parent)?;
-        let inode = *directory.now.get(&old).ok_or(Refusal::NOT_FOUND)?;
-        if let Some(Node::Directory(_)) = directory.now.get(&new).and_then(|i| self.nodes.get(i)) {
-            return Err(Refusal::IS_A_DIRECTORY);
+        let inode = *directory.now.get(&old).ok_or(DiskError::NOT_FOUND)?;
+        if let Some(FsNode::Directory(_)) = directory.now.get(&new).and_then(|i| self.nodes.get(i)) {
+            return Err(DiskError::IS_A_DIRECTORY);
         }
         if old != new {
             let seq = self.next_seq();
-            self.directory_mut(parent)?.change(seq, Change::Rename { from: old, to: new, inode });
+            self.directory_mut(parent)?.change(seq, DirectoryChange::Rename { from: old, to: new, inode });
         }
         Ok(())
     }
 
-    pub(crate) fn remove(&mut self, path: &Path) -> Result<(), Refusal> {
+    pub(crate) fn remove(&mut self, path: &Path) -> Result<(), DiskError> {
         let (parent, name) = self.parent(path)?;
-        let inode = *self.directory(parent)?.now.get(&name).ok_or(Refusal::NOT_FOUND)?;
+        let inode = *self.directory(parent)?.now.get(&name).ok_or(DiskError::NOT_FOUND)?;
         if self.directory(inode).is_ok_and(|directory| !directory.now.is_empty()) {
-            return Err(Refusal::IS_A_DIRECTORY);
+            return Err(DiskError::IS_A_DIRECTORY);
         }
         let seq = self.next_seq();
-        self.directory_mut(parent)?.change(seq, Change::Unlink { name });
+        self.directory_mut(parent)?.change(seq, DirectoryChange::Unlink { name });
         Ok(())
     }
 
-    pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>, Refusal> {
+    pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>, DiskError> {
         Ok(self.directory(self.lookup(path)?)?.now.keys().cloned().collect())
     }
 
-    pub(crate) fn sync_directory(&mut self, path: &Path, upto: u64) -> Result<(), Refusal> {
+    pub(crate) fn sync_directory(&mut self, path: &Path, upto: u64) -> Result<(), DiskError> {
         let inode = self.lookup(path)?;
         let directory = self.directory_mut(inode)?;
         let (saved, left) =
             std::mem::take(&mut directory.pending).into_iter().partition(|(seq, _)| *seq <= upto);
         directory.pending = left;
-        let saved: Vec<(u64, Change)> = saved;
+        let saved: Vec<(u64, DirectoryChange)> = saved;
         for (_, change) in saved {
             change.apply(&mut directory.durable);
         }
@@ -378,7 +380,7 @@ impl Disk {
     }
 
     pub(crate) fn used(&self) -> u64 {
-        self.nodes.values().map(|node| if let Node::File(file) = node { file.size() } else { 0 }).sum()
+        self.nodes.values().map(|node| if let FsNode::File(file) = node { file.size() } else { 0 }).sum()
     }
 
     /// Applies a completed write. `mask` says which sectors of each page arrived.
@@ -398,9 +400,9 @@ impl Disk {
     }
 
     /// Extends a file with zeros to at least `bytes`. The size is not durable yet.
-    pub(crate) fn allocate(&mut self, inode: Inode, bytes: u64) -> Result<(), Refusal> {
+    pub(crate) fn allocate(&mut self, inode: Inode, bytes: u64) -> Result<(), DiskError> {
         if !self.has_room(inode, bytes) {
-            return Err(Refusal::NO_SPACE);
+            return Err(DiskError::NO_SPACE);
         }
         let seq = self.next_seq();
         if let Some(file) = self.file_mut(inode) {
@@ -424,12 +426,12 @@ impl Disk {
         self.file_mut(inode).map_or_else(Vec::new, |file| file.write_durable(offset, data))
     }
 
-    pub(crate) fn power_loss(&mut self, random: &mut Random) -> Lost {
-        let mut lost = Lost::default();
+    pub(crate) fn power_loss(&mut self, random: &mut Random) -> PowerLossDamage {
+        let mut lost = PowerLossDamage::default();
         for node in self.nodes.values_mut() {
             match node {
-                Node::File(file) => lost.sectors += file.power_loss(random),
-                Node::Directory(directory) => {
+                FsNode::File(file) => lost.sectors += file.power_loss(random),
+                FsNode::Directory(directory) => {
                     let odds = *random.pick(&[0, 1, 2, 3, 4]).unwrap_or(&2);
                     for (_, change) in std::mem::take(&mut directory.pending) {
                         if random.below(4) < odds {
@@ -452,7 +454,7 @@ impl Disk {
         let mut todo = vec![ROOT];
         reached.extend(open);
         while let Some(inode) = todo.pop() {
-            if let Some(Node::Directory(directory)) = self.nodes.get(&inode) {
+            if let Some(FsNode::Directory(directory)) = self.nodes.get(&inode) {
                 let pending = directory.pending.iter().filter_map(|(_, change)| change.inode());
                 let names = directory.now.values().chain(directory.durable.values()).copied();
                 todo.extend(names.chain(pending).filter(|inode| reached.insert(*inode)));
@@ -480,8 +482,8 @@ impl Disk {
         let mut todo = vec![(String::new(), ROOT)];
         while let Some((path, inode)) = todo.pop() {
             match self.nodes.get(&inode) {
-                Some(Node::File(_)) => out.push((path, inode)),
-                Some(Node::Directory(directory)) => {
+                Some(FsNode::File(_)) => out.push((path, inode)),
+                Some(FsNode::Directory(directory)) => {
                     todo.extend(directory.now.iter().map(|(name, inode)| (format!("{path}/{name}"), *inode)));
                 }
                 None => {}
@@ -497,7 +499,7 @@ impl Disk {
     }
 
     fn path_below(&self, directory: Inode, file: Inode) -> Option<String> {
-        let Some(Node::Directory(directory)) = self.nodes.get(&directory) else { return None };
+        let Some(FsNode::Directory(directory)) = self.nodes.get(&directory) else { return None };
         directory.now.iter().rev().find_map(|(name, inode)| {
             let rest = if *inode == file { String::new() } else { self.path_below(*inode, file)? };
             Some(["/", name, &rest].concat())
@@ -584,7 +586,7 @@ mod tests {
             match disk.list(Path::new("/data/d")) {
                 Ok(names) => assert_eq!(names, ["f"]),
                 Err(e) => {
-                    assert_eq!(e, Refusal::NOT_FOUND);
+                    assert_eq!(e, DiskError::NOT_FOUND);
                     assert_eq!(disk.nodes.len(), 2);
                     lost = true;
                 }
@@ -612,12 +614,12 @@ mod tests {
     fn refusals() {
         let mut disk = Disk::new();
         let path = Path::new;
-        assert_eq!(disk.create(path("/nowhere/a")), Err(Refusal::NOT_FOUND));
+        assert_eq!(disk.create(path("/nowhere/a")), Err(DiskError::NOT_FOUND));
         disk.create(path("/data/a")).unwrap();
-        assert_eq!(disk.create(path("/data/a")), Err(Refusal::EXISTS));
-        assert_eq!(disk.create_directory(path("/data/a")), Err(Refusal::NOT_A_DIRECTORY));
-        assert_eq!(disk.remove(path("/data")), Err(Refusal::IS_A_DIRECTORY));
-        assert_eq!(disk.open(path("/data/../etc")), Err(Refusal::PATH));
+        assert_eq!(disk.create(path("/data/a")), Err(DiskError::EXISTS));
+        assert_eq!(disk.create_directory(path("/data/a")), Err(DiskError::NOT_A_DIRECTORY));
+        assert_eq!(disk.remove(path("/data")), Err(DiskError::IS_A_DIRECTORY));
+        assert_eq!(disk.open(path("/data/../etc")), Err(DiskError::PATH));
         assert_eq!(disk.create_directory(path("/data")), Ok(()));
     }
 }

@@ -1,19 +1,19 @@
 //! Operations on a node's disk: their durations, their failures, and the effects of a failure.
 
-use crate::disk::Refusal;
+use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
 use crate::file::{SyncLoss, total};
 use crate::node::{DiskOp, DiskWork, InFlight, Node, OpenFile, failed};
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
-use crate::state::State;
+use crate::state::WorldState;
 use bytes::Bytes;
 use tidelog_io::{Completion, FileId, IoErrorKind, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-const DEVICE: Refusal = Refusal::new(IoErrorKind::Device, "input/output error");
+const DEVICE: DiskError = DiskError::new(IoErrorKind::Device, "input/output error");
 
 fn fits(fault: DiskFault, work: &DiskWork) -> bool {
     match fault {
@@ -83,10 +83,10 @@ fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
     out
 }
 
-impl State {
+impl WorldState {
     /// Draws the duration of an operation.
     pub(crate) fn disk_time(&mut self, id: u64, work: &DiskWork) -> u64 {
-        let State { config, nodes, random, counts, .. } = self;
+        let WorldState { config, nodes, random, counts, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return 0 };
         let base = match work {
             DiskWork::Read { .. } => random.between(config.read_ns),
@@ -117,7 +117,7 @@ impl State {
 
     /// Applies the effect of an operation and queues its completion.
     pub(crate) fn finish_disk(&mut self, at: u64, id: u64, op: DiskOp) {
-        let State { nodes, random, .. } = self;
+        let WorldState { nodes, random, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return };
         let fault = draw_fault(node, &op, random);
         let DiskOp { tag, number, subject, work } = op;
@@ -131,8 +131,8 @@ impl State {
             Ok(output) => Completion { tag, result: Ok(output) },
             Err(refusal) => failed(tag, refusal.kind, operation, &subject, refusal.message),
         };
-        if let Some(life) = self.nodes.get_mut(&id).and_then(|node| node.life.as_mut()) {
-            life.ready.push_back(completion);
+        if let Some(run) = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut()) {
+            run.ready.push_back(completion);
         }
     }
 
@@ -142,7 +142,7 @@ impl State {
         fault: Option<DiskFault>,
         subject: &str,
         work: DiskWork,
-    ) -> Result<Output, Refusal> {
+    ) -> Result<Output, DiskError> {
         if fault == Some(DiskFault::NameError) {
             self.counts.add(fault::NAME_ERROR, 1);
             // The operation may have taken effect. The caller cannot know.
@@ -156,7 +156,7 @@ impl State {
                 self.write_effect(id, fault, inode, offset, &data, durable)
             }
             DiskWork::Sync { inode, upto } => {
-                let State { nodes, random, counts, .. } = self;
+                let WorldState { nodes, random, counts, .. } = self;
                 let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
                 if fault == Some(DiskFault::SyncError) {
                     fail_sync(node, inode, upto, random, counts);
@@ -174,10 +174,10 @@ impl State {
                 // A failed allocation may keep a part of the space.
                 let _ = node.disk.allocate(inode, self.random.below(bytes / PAGE + 1) / 2 * PAGE);
                 self.counts.add(fault::NO_SPACE, 1);
-                Err(Refusal::NO_SPACE)
+                Err(DiskError::NO_SPACE)
             }
             DiskWork::Read { inode, offset, mut buffer } => {
-                let State { nodes, random, counts, .. } = self;
+                let WorldState { nodes, random, counts, .. } = self;
                 let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
                 let bytes = node.disk.file(inode).and_then(|file| file.read(offset, &mut buffer));
                 let Some(bytes) = bytes.filter(|_| fault != Some(DiskFault::ReadError)) else {
@@ -199,7 +199,7 @@ impl State {
                 let (inode, bytes) = if mode == OpenMode::Create {
                     if fault == Some(DiskFault::NoSpace) {
                         self.counts.add(fault::NO_SPACE, 1);
-                        return Err(Refusal::NO_SPACE);
+                        return Err(DiskError::NO_SPACE);
                     }
                     (node.disk.create(&path)?, 0)
                 } else {
@@ -207,8 +207,8 @@ impl State {
                 };
                 let writable = mode != OpenMode::Read;
                 let path = subject.to_owned();
-                if let Some(life) = &mut node.life {
-                    life.files.insert(file, OpenFile { inode, path, writable });
+                if let Some(run) = &mut node.run {
+                    run.files.insert(file, OpenFile { inode, path, writable });
                 }
                 Ok(Output::Opened { file, bytes })
             }
@@ -218,7 +218,7 @@ impl State {
                     DiskWork::Rename { from, to } => {
                         node.disk.rename(&from, &to)?;
                         let (from, to) = (from.display().to_string(), to.display().to_string());
-                        let open = node.life.iter_mut().flat_map(|life| life.files.values_mut());
+                        let open = node.run.iter_mut().flat_map(|run| run.files.values_mut());
                         open.filter(|file| file.path == from).for_each(|file| file.path.clone_from(&to));
                     }
                     DiskWork::Remove { path } => node.disk.remove(&path)?,
@@ -233,8 +233,8 @@ impl State {
                     DiskWork::List { path } => return Ok(Output::Names(node.disk.list(&path)?)),
                     _ => {}
                 }
-                if let Some(life) = &node.life {
-                    node.disk.collect(&life.open_inodes());
+                if let Some(run) = &node.run {
+                    node.disk.collect(&run.open_inodes());
                 }
                 Ok(Output::Done)
             }
@@ -249,8 +249,8 @@ impl State {
         offset: u64,
         data: &[Bytes],
         durable: bool,
-    ) -> Result<Output, Refusal> {
-        let State { nodes, random, counts, .. } = self;
+    ) -> Result<Output, DiskError> {
+        let WorldState { nodes, random, counts, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
         let bytes = total(data);
         match fault {
@@ -265,7 +265,7 @@ impl State {
                 let pages = random.below(bytes / PAGE);
                 let some = prefix(data, usize::try_from(pages * PAGE).unwrap_or(0));
                 node.disk.write(inode, offset, &some, false, |_| 0xFF);
-                return Err(Refusal::new(IoErrorKind::ShortWrite, "fewer bytes written than asked"));
+                return Err(DiskError::new(IoErrorKind::ShortWrite, "fewer bytes written than asked"));
             }
             Some(DiskFault::SyncError) => {
                 node.disk.write(inode, offset, data, false, |_| 0xFF);
@@ -281,7 +281,7 @@ impl State {
         }
         if fault == Some(DiskFault::NoSpace) || !node.disk.has_room(inode, offset + bytes) {
             counts.add(fault::NO_SPACE, 1);
-            return Err(Refusal::NO_SPACE);
+            return Err(DiskError::NO_SPACE);
         }
         let mut offset = offset;
         if fault == Some(DiskFault::Misdirected) {
@@ -314,8 +314,8 @@ fn fail_sync(node: &mut Node, inode: u64, upto: u64, random: &mut Random, counts
 
 /// Gives a read that races with writes in flight either the old or the new content of each sector.
 fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random: &mut Random) {
-    let Some(life) = &node.life else { return };
-    for slot in life.slots.values() {
+    let Some(run) = &node.run else { return };
+    for slot in run.slots.values() {
         let InFlight::Disk(DiskOp { work: DiskWork::Write { inode: i, offset: start, data, .. }, .. }) = slot
         else {
             continue;

@@ -17,7 +17,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The granularity at which a power loss tears writes.
 #[derive(Clone, Copy)]
-enum Grain {
+enum TearGranularity {
     Sector,
     Page,
     Write,
@@ -233,7 +233,9 @@ impl File {
         // Even odds for every sector would make "all but one" and "none" next to impossible for larger
         // writes.
         let odds = *random.pick(&[0, 1, 4, 7, 8]).unwrap_or(&4);
-        let grain = *random.pick(&[Grain::Sector, Grain::Page, Grain::Write]).unwrap_or(&Grain::Sector);
+        let grain = *random
+            .pick(&[TearGranularity::Sector, TearGranularity::Page, TearGranularity::Write])
+            .unwrap_or(&TearGranularity::Sector);
         let mut writes: BTreeMap<u64, bool> = BTreeMap::new();
         let mut lost = 0;
         for number in std::mem::take(&mut self.dirty) {
@@ -241,9 +243,11 @@ impl File {
             lost += page.power_loss(|version| {
                 let mut draw = || random.below(8) < odds;
                 match grain {
-                    Grain::Sector => (0..SECTORS).fold(0, |mask, s| mask | (u8::from(draw()) << s)),
-                    Grain::Page => u8::from(draw()) * 0xFF,
-                    Grain::Write => u8::from(*writes.entry(version.seq).or_insert_with(draw)) * 0xFF,
+                    TearGranularity::Sector => (0..SECTORS).fold(0, |mask, s| mask | (u8::from(draw()) << s)),
+                    TearGranularity::Page => u8::from(draw()) * 0xFF,
+                    TearGranularity::Write => {
+                        u8::from(*writes.entry(version.seq).or_insert_with(draw)) * 0xFF
+                    }
                 }
             });
             self.settle(number);

@@ -2,7 +2,7 @@
 //! jumps, slow and full disks.
 
 use crate::fault;
-use crate::state::State;
+use crate::state::WorldState;
 use crate::world::SimEvent;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(crate) enum WorldEvent {
     /// An alarm that the driver set.
     Alarm { tag: u64 },
     /// A node fault of a plan.
-    Strike { plan: u64, blow: Blow },
+    Strike { plan: u64, blow: NodeFault },
     /// Blocked links are restored.
     Heal { plan: u64, links: Vec<(u64, u64)> },
     /// Wall clocks that leapt ahead together are corrected.
@@ -26,7 +26,7 @@ pub(crate) enum WorldEvent {
 
 /// A kind of node fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Blow {
+pub(crate) enum NodeFault {
     Crash,
     Kill,
     Partition,
@@ -36,25 +36,32 @@ pub(crate) enum Blow {
     Full,
 }
 
-const BLOWS: [Blow; 7] =
-    [Blow::Crash, Blow::Kill, Blow::Partition, Blow::Pause, Blow::Jump, Blow::Slow, Blow::Full];
+const BLOWS: [NodeFault; 7] = [
+    NodeFault::Crash,
+    NodeFault::Kill,
+    NodeFault::Partition,
+    NodeFault::Pause,
+    NodeFault::Jump,
+    NodeFault::Slow,
+    NodeFault::Full,
+];
 
-impl State {
+impl WorldState {
     pub(crate) fn schedule_world(&mut self, at: u64, event: WorldEvent) {
         let key = (at.max(self.now), self.next_seq());
         self.world_queue.insert(key, event);
     }
 
-    const fn mean(&self, blow: Blow) -> u64 {
+    const fn mean(&self, blow: NodeFault) -> u64 {
         let n = &self.plan.nemesis;
         match blow {
-            Blow::Crash => n.crash_every_ns,
-            Blow::Kill => n.kill_every_ns,
-            Blow::Partition => n.partition_every_ns,
-            Blow::Pause => n.pause_every_ns,
-            Blow::Jump => n.jump_every_ns,
-            Blow::Slow => n.slow_every_ns,
-            Blow::Full => n.full_every_ns,
+            NodeFault::Crash => n.crash_every_ns,
+            NodeFault::Kill => n.kill_every_ns,
+            NodeFault::Partition => n.partition_every_ns,
+            NodeFault::Pause => n.pause_every_ns,
+            NodeFault::Jump => n.jump_every_ns,
+            NodeFault::Slow => n.slow_every_ns,
+            NodeFault::Full => n.full_every_ns,
         }
     }
 
@@ -62,11 +69,11 @@ impl State {
     pub(crate) fn start_plan(&mut self) {
         self.plan_number += 1;
         for blow in BLOWS {
-            self.schedule_blow(blow);
+            self.schedule_fault(blow);
         }
     }
 
-    fn schedule_blow(&mut self, blow: Blow) {
+    fn schedule_fault(&mut self, blow: NodeFault) {
         let mean = self.mean(blow);
         if mean > 0 {
             let at = self.now + self.random.between((mean / 2, mean + mean / 2));
@@ -93,7 +100,7 @@ impl State {
             }
             WorldEvent::Strike { plan, blow } if plan == self.plan_number => {
                 self.strike(blow);
-                self.schedule_blow(blow);
+                self.schedule_fault(blow);
             }
             WorldEvent::Heal { plan, links } if plan == self.plan_number => {
                 for (from, to) in links {
@@ -108,44 +115,44 @@ impl State {
         }
     }
 
-    fn strike(&mut self, blow: Blow) {
+    fn strike(&mut self, blow: NodeFault) {
         let nodes = self.plan.nodes.clone();
         let nemesis = self.plan.nemesis;
         let up: Vec<u64> =
-            nodes.iter().copied().filter(|id| self.nodes.get(id).is_some_and(|n| n.life.is_some())).collect();
+            nodes.iter().copied().filter(|id| self.nodes.get(id).is_some_and(|n| n.run.is_some())).collect();
         let Some(id) = self.random.pick(&up).copied() else { return };
         match blow {
-            Blow::Crash | Blow::Kill => {
+            NodeFault::Crash | NodeFault::Kill => {
                 if nodes.len() - up.len() < nemesis.down_max {
-                    self.end_life(id, blow == Blow::Crash);
+                    self.end_process(id, blow == NodeFault::Crash);
                     self.reports.push_back(SimEvent::Down(id));
                 }
             }
-            Blow::Partition => self.draw_partition(&nodes),
-            Blow::Pause => {
+            NodeFault::Partition => self.draw_partition(&nodes),
+            NodeFault::Pause => {
                 let ns = self.random.between(nemesis.pause_for_ns);
                 self.pause(id, Duration::from_nanos(ns));
             }
             // Models a time server that is briefly wrong.
-            Blow::Jump if self.random.below(3) == 0 => {
+            NodeFault::Jump if self.random.below(3) == 0 => {
                 up.iter().for_each(|id| self.jump_wall(*id, LEAP_MS));
                 self.counts.add(fault::LEAP, 1);
                 let back = self.now + self.random.between((100_000_000, 4_000_000_000));
                 self.schedule_world(back, WorldEvent::LeapBack { nodes: up });
             }
-            Blow::Jump => {
+            NodeFault::Jump => {
                 let max = i64::try_from(nemesis.jump_ms_max).unwrap_or(i64::MAX / 4);
                 let drawn = self.random.below(2 * max.unsigned_abs() + 1);
                 self.jump_wall(id, i64::try_from(drawn).unwrap_or(0) - max);
             }
-            Blow::Slow => {
+            NodeFault::Slow => {
                 let factor = self.random.between(nemesis.slow_factor);
                 for other in nodes {
                     self.node_mut(other).faults.slow_factor = if other == id { factor } else { 1 };
                 }
                 self.trace.note(self.now, id, "slow disk", &[factor]);
             }
-            Blow::Full => {
+            NodeFault::Full => {
                 let until = self.now + self.random.between(nemesis.full_for_ns);
                 let node = self.node_mut(id);
                 let capacity = node.disk.capacity;

@@ -1,4 +1,4 @@
-//! A node: a machine with a disk and a clock, and at most one process at a time, its *life*.
+//! A node: a machine with a disk and a clock, and at most one process at a time, its *run*.
 
 use crate::clock::NodeClock;
 use crate::disk::{Disk, Inode};
@@ -14,7 +14,7 @@ use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, I
 
 /// The point of a crash relative to an operation's effect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Moment {
+pub enum CrashPoint {
     /// The operation has not reached the disk at all.
     Before,
     /// The operation was in progress. Any part of it may have happened.
@@ -22,7 +22,7 @@ pub enum Moment {
     /// The operation is on the disk, but the process never saw its completion.
     After,
     /// A write was in progress, and exactly these of its sectors are on the disk. Bit n stands for the n-th sector;
-    /// sectors after the 64th are not written. Other operations behave as with [`Moment::Inside`].
+    /// sectors after the 64th are not written. Other operations behave as with [`CrashPoint::Inside`].
     Sectors(u64),
 }
 
@@ -33,17 +33,17 @@ pub struct WriteShape {
     pub number: u64,
     /// The number of sectors in the write.
     pub sectors: u64,
-    /// The sectors that may differ from the disk's earlier contents, as a mask for [`Moment::Sectors`]. The other
+    /// The sectors that may differ from the disk's earlier contents, as a mask for [`CrashPoint::Sectors`]. The other
     /// sectors make no difference.
     pub changed: u64,
 }
 
 /// A scheduled event of a node.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum NodeEvent {
     /// An operation of a process completes.
     Slot {
-        life: u64,
+        run: u64,
         slot: u64,
     },
     Packet(Packet),
@@ -209,15 +209,15 @@ pub(crate) struct Node {
     pub(crate) next_faults: Vec<DiskFault>,
     /// Injected faults by operation number.
     pub(crate) faults_at: BTreeMap<u64, DiskFault>,
-    pub(crate) crash_at: Option<(u64, Moment)>,
+    pub(crate) crash_at: Option<(u64, CrashPoint)>,
     pub(crate) clock: NodeClock,
     pub(crate) lives: u64,
-    pub(crate) life: Option<Process>,
+    pub(crate) run: Option<Process>,
     /// The last process's count of disk-changing operations. Used while the node is down.
     pub(crate) disk_ops_last: u64,
     /// Whether the machine answers packets. False from a power loss until the next boot.
     pub(crate) powered: bool,
-    pub(crate) queue: BTreeMap<(u64, u64), Event>,
+    pub(crate) queue: BTreeMap<(u64, u64), NodeEvent>,
     /// The true time until which the node is busy.
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
@@ -250,7 +250,7 @@ impl Node {
             crash_at: None,
             clock: NodeClock::new(now, boot_clock),
             lives: 0,
-            life: None,
+            run: None,
             disk_ops_last: 0,
             powered: false,
             queue: BTreeMap::new(),
@@ -268,17 +268,17 @@ impl Node {
         }
     }
 
-    pub(crate) fn is_life(&self, number: u64) -> bool {
-        self.life.as_ref().is_some_and(|life| life.number == number)
+    pub(crate) fn is_current_run(&self, number: u64) -> bool {
+        self.run.as_ref().is_some_and(|run| run.number == number)
     }
 
     /// Returns the true time of this node's next turn, if it wants one.
     pub(crate) fn wants_turn_at(&self) -> Option<u64> {
-        let life = self.life.as_ref()?;
+        let run = self.run.as_ref()?;
         if self.offered {
             return None;
         }
-        let wanted = if life.ready.is_empty() { self.deadline? } else { 0 };
+        let wanted = if run.ready.is_empty() { self.deadline? } else { 0 };
         Some(wanted.max(self.busy_until).max(self.paused_until))
     }
 
@@ -309,10 +309,10 @@ impl Node {
     }
 
     /// Ends a process and cancels all its pending operations.
-    pub(crate) fn bury(&mut self, life: &Process) {
-        let grave = self.graves.entry(life.number).or_default();
-        grave.extend(life.tags().into_iter().map(|tag| cancelled(tag, "the process is gone")));
-        self.disk_ops_last = life.disk_ops;
+    pub(crate) fn reap_process(&mut self, run: &Process) {
+        let grave = self.graves.entry(run.number).or_default();
+        grave.extend(run.tags().into_iter().map(|tag| cancelled(tag, "the process is gone")));
+        self.disk_ops_last = run.disk_ops;
         self.deadline = None;
         self.offered = false;
         self.crash_at = None;

@@ -15,26 +15,26 @@ const VERSIONS_MAX: usize = 8;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 #[derive(Clone, Debug)]
-enum Content {
+enum PageContent {
     Zero,
     Data(Rc<[u8; PAGE_BYTES]>),
 }
 
-impl Content {
-    fn of(bytes: &[u8; PAGE_BYTES]) -> Content {
-        if *bytes == ZEROS { Content::Zero } else { Content::Data(Rc::new(*bytes)) }
+impl PageContent {
+    fn of(bytes: &[u8; PAGE_BYTES]) -> PageContent {
+        if *bytes == ZEROS { PageContent::Zero } else { PageContent::Data(Rc::new(*bytes)) }
     }
     fn bytes(&self) -> &[u8; PAGE_BYTES] {
         match self {
-            Content::Zero => &ZEROS,
-            Content::Data(bytes) => bytes,
+            PageContent::Zero => &ZEROS,
+            PageContent::Data(bytes) => bytes,
         }
     }
     fn sector(&self, sector: usize) -> &[u8] {
         &self.bytes()[sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES]
     }
     /// Copies the sectors in `mask` from `newer`.
-    fn overlay(&mut self, newer: &Content, mask: u8) {
+    fn overlay(&mut self, newer: &PageContent, mask: u8) {
         if mask == 0xFF {
             *self = newer.clone();
         } else if mask != 0 {
@@ -43,7 +43,7 @@ impl Content {
                 bytes[sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES]
                     .copy_from_slice(newer.sector(sector));
             }
-            *self = Content::of(&bytes);
+            *self = PageContent::of(&bytes);
         }
     }
 }
@@ -52,7 +52,7 @@ impl Content {
 #[derive(Clone, Debug)]
 pub(crate) struct Version {
     pub(crate) seq: u64,
-    content: Content,
+    content: PageContent,
     /// The written sectors, one bit for each.
     pub(crate) mask: u8,
     /// Whether no sync can save this write any more.
@@ -62,13 +62,13 @@ pub(crate) struct Version {
 /// A page's durable base and its unsynced writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
-    base: Content,
+    base: PageContent,
     versions: Vec<Version>,
 }
 
 impl Page {
     pub(crate) const fn new() -> Page {
-        Page { base: Content::Zero, versions: Vec::new() }
+        Page { base: PageContent::Zero, versions: Vec::new() }
     }
 
     /// Copies the bytes that a reader sees, from the byte `within` on.
@@ -112,7 +112,7 @@ impl Page {
 
     /// Returns the mask of the sectors that may differ from `new`.
     pub(crate) fn changed(&self, new: &[u8; PAGE_BYTES]) -> u8 {
-        let new = Content::of(new);
+        let new = PageContent::of(new);
         let differs = |sector: usize| {
             let open = self.versions.iter().any(|version| version.mask & (1 << sector) != 0);
             open || self.base.sector(sector) != new.sector(sector)
@@ -122,7 +122,7 @@ impl Page {
 
     /// Applies a write that is not durable.
     pub(crate) fn write(&mut self, seq: u64, bytes: &[u8; PAGE_BYTES], mask: u8, doomed: bool) {
-        self.versions.push(Version { seq, content: Content::of(bytes), mask, doomed });
+        self.versions.push(Version { seq, content: PageContent::of(bytes), mask, doomed });
         if self.versions.len() > VERSIONS_MAX {
             let oldest = self.versions.remove(0);
             // Otherwise a reader would see old bytes in the sectors that only this write covered.
@@ -135,7 +135,7 @@ impl Page {
 
     /// Durably writes the sectors in `mask`.
     pub(crate) fn write_durable(&mut self, bytes: &[u8; PAGE_BYTES], mask: u8) {
-        self.base.overlay(&Content::of(bytes), mask);
+        self.base.overlay(&PageContent::of(bytes), mask);
         self.change_versions(|version| version.mask &= !mask);
     }
 
@@ -162,7 +162,7 @@ impl Page {
         for content in std::iter::once(&mut self.base).chain(writes) {
             let mut bytes = *content.bytes();
             f(&mut bytes[at]);
-            *content = Content::of(&bytes);
+            *content = PageContent::of(&bytes);
         }
     }
 
@@ -195,6 +195,6 @@ impl Page {
 
     /// Whether the page is all zero and has no unsynced writes.
     pub(crate) fn is_nothing(&self) -> bool {
-        self.versions.is_empty() && matches!(self.base, Content::Zero)
+        self.versions.is_empty() && matches!(self.base, PageContent::Zero)
     }
 }

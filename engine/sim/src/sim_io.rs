@@ -12,15 +12,15 @@ use tidelog_types::Clock;
 pub struct SimIo {
     world: World,
     node: u64,
-    life: u64,
+    run: u64,
     clock: Clock,
     pool: BufferPool,
 }
 
 impl SimIo {
-    pub(crate) fn new(world: World, node: u64, life: u64, pool_idle_bytes: usize) -> SimIo {
+    pub(crate) fn new(world: World, node: u64, run: u64, pool_idle_bytes: usize) -> SimIo {
         let clock = world.clock(node);
-        SimIo { world, node, life, clock, pool: BufferPool::new(pool_idle_bytes) }
+        SimIo { world, node, run, clock, pool: BufferPool::new(pool_idle_bytes) }
     }
 
     /// Returns the id of the node.
@@ -35,17 +35,17 @@ impl SimIo {
 
     /// Whether this process still runs.
     pub fn is_alive(&self) -> bool {
-        self.world.state.borrow().nodes.get(&self.node).is_some_and(|n| n.is_life(self.life))
+        self.world.state.borrow().nodes.get(&self.node).is_some_and(|n| n.is_current_run(self.run))
     }
 }
 
 impl Io for SimIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        self.world.state.borrow_mut().submit(self.node, self.life, tag, op);
+        self.world.state.borrow_mut().submit(self.node, self.run, tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let count = self.world.state.borrow_mut().poll(self.node, self.life, wait, out);
+        let count = self.world.state.borrow_mut().poll(self.node, self.run, wait, out);
         if self.is_alive() {
             self.clock = self.world.clock(self.node);
         } else if let Wait::Until(deadline) | Wait::Briefly(deadline) = wait {
@@ -81,7 +81,7 @@ impl Drop for SimIo {
     fn drop(&mut self) {
         // A failing test may drop this while the world is borrowed. The world's state no longer matters then.
         if let Ok(mut state) = self.world.state.try_borrow_mut() {
-            state.exit(self.node, self.life);
+            state.exit(self.node, self.run);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::file::total;
 use crate::nemesis::WorldEvent;
 use crate::network::Body;
 use crate::node::{
-    DiskOp, DiskWork, Event, InFlight, Moment, Node, OpenFile, Process, WriteShape, cancelled, failed,
+    CrashPoint, DiskOp, DiskWork, InFlight, Node, NodeEvent, OpenFile, Process, WriteShape, cancelled, failed,
 };
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
@@ -22,7 +22,7 @@ use tidelog_types::Clock;
 pub type FrameLength = fn(&[u8]) -> Option<usize>;
 
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct WorldState {
     pub(crate) seed: u64,
     pub(crate) config: WorldConfig,
     pub(crate) plan: FaultPlan,
@@ -51,9 +51,9 @@ pub(crate) struct State {
     pub(crate) reports: VecDeque<SimEvent>,
 }
 
-impl State {
-    pub(crate) fn new(seed: u64, config: WorldConfig) -> State {
-        State {
+impl WorldState {
+    pub(crate) fn new(seed: u64, config: WorldConfig) -> WorldState {
+        WorldState {
             seed,
             config,
             plan: FaultPlan::none(),
@@ -80,7 +80,7 @@ impl State {
         self.seq
     }
 
-    pub(crate) fn schedule(&mut self, id: u64, at: u64, event: Event) {
+    pub(crate) fn schedule(&mut self, id: u64, at: u64, event: NodeEvent) {
         let key = (at, self.next_seq());
         if let Some(node) = self.nodes.get_mut(&id) {
             node.queue.insert(key, event);
@@ -124,13 +124,13 @@ impl State {
         let slot = self.next_seq();
         let in_flight_max = self.config.in_flight_max;
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(life) = &mut node.life else { return };
-        life.slots.insert(slot, what);
+        let Some(run) = &mut node.run else { return };
+        run.slots.insert(slot, what);
         assert!(
-            life.in_flight() <= in_flight_max,
+            run.in_flight() <= in_flight_max,
             "node {id} has more than {in_flight_max} operations in flight: it submits without a bound"
         );
-        let event = Event::Slot { life: life.number, slot };
+        let event = NodeEvent::Slot { run: run.number, slot };
         self.schedule(id, at, event);
     }
 
@@ -155,7 +155,7 @@ impl State {
         let boot_clock = self.random.between((1_000_000_000, 60_000_000_000));
         let now = self.local(id);
         let node = self.node_mut(id);
-        assert!(node.life.is_none(), "node {id} still runs: crash it, kill it, or drop its SimIo first");
+        assert!(node.run.is_none(), "node {id} still runs: crash it, kill it, or drop its SimIo first");
         if !node.powered && node.lives > 0 {
             node.clock.reboot(now, boot_clock);
         }
@@ -164,27 +164,27 @@ impl State {
         node.offered = false;
         node.deadline = Some(now);
         node.paused_until = 0;
-        node.life = Some(Process::new(node.lives));
+        node.run = Some(Process::new(node.lives));
         let lives = node.lives;
         self.trace.note(now, id, "boot", &[lives]);
         lives
     }
 
     /// Ends a process, with or without a power loss.
-    pub(crate) fn end_life(&mut self, id: u64, power_lost: bool) {
+    pub(crate) fn end_process(&mut self, id: u64, power_lost: bool) {
         let at = self.local(id);
         self.drop_connections(at, id, power_lost);
-        let State { nodes, random, counts, trace, .. } = self;
+        let WorldState { nodes, random, counts, trace, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return };
-        let life = node.life.take();
-        if let Some(life) = life {
+        let run = node.run.take();
+        if let Some(run) = run {
             // Operations in progress may have happened in part.
-            for slot in life.slots.values() {
+            for slot in run.slots.values() {
                 if let InFlight::Disk(op) = slot {
                     interrupt(node, op, random);
                 }
             }
-            node.bury(&life);
+            node.reap_process(&run);
         }
         if power_lost {
             let lost = node.disk.power_loss(random);
@@ -201,23 +201,23 @@ impl State {
     }
 
     /// Handles a process that returned from its main function. For the disk this equals a kill.
-    pub(crate) fn exit(&mut self, id: u64, life: u64) {
+    pub(crate) fn exit(&mut self, id: u64, run: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.graves.remove(&life);
-        if node.is_life(life) {
-            self.end_life(id, false);
+        node.graves.remove(&run);
+        if node.is_current_run(run) {
+            self.end_process(id, false);
             if let Some(node) = self.nodes.get_mut(&id) {
-                node.graves.remove(&life);
+                node.graves.remove(&run);
             }
         }
     }
 
     // Operations.
 
-    pub(crate) fn submit(&mut self, id: u64, life: u64, tag: IoTag, op: Op) {
+    pub(crate) fn submit(&mut self, id: u64, run: u64, tag: IoTag, op: Op) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        if !node.is_life(life) {
-            node.graves.entry(life).or_default().push_back(cancelled(tag, "the process is gone"));
+        if !node.is_current_run(run) {
+            node.graves.entry(run).or_default().push_back(cancelled(tag, "the process is gone"));
             return;
         }
         let at = self.local(id);
@@ -240,9 +240,9 @@ impl State {
             Op::Close { conn } => self.close(at, id, tag, conn),
             Op::CloseFile { file } => {
                 let node = self.node_mut(id);
-                let closed = node.life.as_mut().and_then(|life| life.files.remove(&file));
-                if let Some(life) = &node.life {
-                    node.disk.collect(&life.open_inodes());
+                let closed = node.run.as_mut().and_then(|run| run.files.remove(&file));
+                if let Some(run) = &node.run {
+                    node.disk.collect(&run.open_inodes());
                 }
                 let done = match closed {
                     Some(_) => Completion { tag, result: Ok(Output::Done) },
@@ -292,7 +292,7 @@ impl State {
     fn disk_work(&mut self, id: u64, tag: IoTag, op: Op) -> Result<(String, DiskWork), Completion> {
         let Some(node) = self.nodes.get_mut(&id) else { return Err(cancelled(tag, "no such node")) };
         let upto = node.disk.seq();
-        let files = node.life.as_ref().map(|life| &life.files);
+        let files = node.run.as_ref().map(|run| &run.files);
         let open = |file: FileId, operation: &'static str| -> Result<OpenFile, Completion> {
             let found = files.and_then(|files| files.get(&file)).cloned();
             found.ok_or_else(|| failed(tag, IoErrorKind::Other, operation, "", "no such file"))
@@ -371,8 +371,8 @@ impl State {
         // If a node that ran ahead reaches an event late, the event happens at the node's current time.
         let at = key.0.max(self.now);
         match event {
-            Event::Slot { life, slot } => self.finish_slot(at, id, life, slot),
-            Event::Packet(packet) => {
+            NodeEvent::Slot { run, slot } => self.finish_slot(at, id, run, slot),
+            NodeEvent::Packet(packet) => {
                 let (what, size) = match &packet.body {
                     Body::Syn { port, .. } => ("syn", u64::from(*port)),
                     Body::SynAck => ("syn-ack", 0),
@@ -385,18 +385,18 @@ impl State {
                 self.trace.note(at, id, what, &[packet.from, packet.from_conn.0, packet.to_conn.0, size]);
                 self.deliver(at, id, packet);
             }
-            Event::ConnectTimeout { conn } => self.connect_timeout(id, conn),
+            NodeEvent::ConnectTimeout { conn } => self.connect_timeout(id, conn),
         }
     }
 
-    fn finish_slot(&mut self, at: u64, id: u64, life: u64, slot: u64) {
+    fn finish_slot(&mut self, at: u64, id: u64, run: u64, slot: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let (crash_at, hung_until) = (node.crash_at, node.hung_until);
-        let Some(current) = node.life.as_mut().filter(|l| l.number == life) else { return };
+        let Some(current) = node.run.as_mut().filter(|l| l.number == run) else { return };
         let Some(what) = current.slots.remove(&slot) else { return };
         if at < hung_until && matches!(what, InFlight::Disk(_)) {
             current.slots.insert(slot, what);
-            return self.schedule(id, hung_until, Event::Slot { life, slot });
+            return self.schedule(id, hung_until, NodeEvent::Slot { run, slot });
         }
         match what {
             InFlight::Done(completion) => current.ready.push_back(completion),
@@ -411,25 +411,25 @@ impl State {
                 let moment = crash_at.filter(|(n, _)| op.number == Some(*n)).map(|(_, moment)| moment);
                 match moment {
                     None => self.finish_disk(at, id, op),
-                    Some(Moment::After) => self.finish_disk(at, id, op),
-                    Some(Moment::Sectors(mask))
+                    Some(CrashPoint::After) => self.finish_disk(at, id, op),
+                    Some(CrashPoint::Sectors(mask))
                         if let DiskWork::Write { inode, offset, data, .. } = &op.work =>
                     {
                         node.disk.write_sectors(*inode, *offset, data, mask);
                         let tag = op.tag;
                         current.slots.insert(slot, InFlight::Done(cancelled(tag, "the process is gone")));
                     }
-                    Some(Moment::Inside | Moment::Sectors(_)) => {
+                    Some(CrashPoint::Inside | CrashPoint::Sectors(_)) => {
                         current.slots.insert(slot, InFlight::Disk(op));
                     }
-                    Some(Moment::Before) => {
+                    Some(CrashPoint::Before) => {
                         // The operation still needs a completion.
                         let tag = op.tag;
                         current.slots.insert(slot, InFlight::Done(cancelled(tag, "the process is gone")));
                     }
                 }
                 if moment.is_some() {
-                    self.end_life(id, true);
+                    self.end_process(id, true);
                     self.reports.push_back(SimEvent::Down(id));
                 }
             }
@@ -437,7 +437,7 @@ impl State {
     }
 
     /// Implements a node's poll.
-    pub(crate) fn poll(&mut self, id: u64, life: u64, wait: Wait, out: &mut Vec<Completion>) -> usize {
+    pub(crate) fn poll(&mut self, id: u64, run: u64, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let cost = self.random.between(self.config.poll_ns);
         let mut present = self.local(id) + cost;
         let deadline = match wait {
@@ -449,11 +449,11 @@ impl State {
         };
         loop {
             let Some(node) = self.nodes.get_mut(&id) else { return 0 };
-            let ready = match &mut node.life {
-                Some(current) if current.number == life => &mut current.ready,
+            let ready = match &mut node.run {
+                Some(current) if current.number == run => &mut current.ready,
                 _ => {
                     // A dead process must not hang, so it gets the completions of its cancelled operations.
-                    let grave = node.graves.remove(&life).unwrap_or_default();
+                    let grave = node.graves.remove(&run).unwrap_or_default();
                     let count = grave.len();
                     out.extend(grave);
                     return count;
@@ -560,10 +560,10 @@ impl State {
         if let DiskWork::Write { inode, offset, .. } = work {
             node.note_overwritten(inode, offset, work.bytes());
         }
-        let Some(life) = &mut node.life else { return };
+        let Some(run) = &mut node.run else { return };
         let number = work.changes_disk().then(|| {
-            life.disk_ops += 1;
-            life.disk_ops - 1
+            run.disk_ops += 1;
+            run.disk_ops - 1
         });
         self.put_slot(id, at + took, InFlight::Disk(DiskOp { tag, number, subject, work }));
     }

@@ -6,9 +6,9 @@ use crate::fault::{self, DiskFault, DiskFaults, FaultPlan, NetFaults};
 use crate::file::PageRun;
 use crate::nemesis::WorldEvent;
 use crate::network::ip;
-use crate::node::{Moment, WriteShape};
+use crate::node::{CrashPoint, WriteShape};
 use crate::sim_io::SimIo;
-use crate::state::{FrameLength, State};
+use crate::state::{FrameLength, WorldState};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -77,7 +77,7 @@ pub struct DurableRange {
 /// - A world of one node needs no driver: blocking polls and [`tidelog_io::Foreground`] are enough.
 #[derive(Clone, Debug)]
 pub struct World {
-    pub(crate) state: Rc<RefCell<State>>,
+    pub(crate) state: Rc<RefCell<WorldState>>,
 }
 
 impl World {
@@ -88,10 +88,10 @@ impl World {
 
     /// A world without faults.
     pub fn with(seed: u64, config: WorldConfig) -> World {
-        World { state: Rc::new(RefCell::new(State::new(seed, config))) }
+        World { state: Rc::new(RefCell::new(WorldState::new(seed, config))) }
     }
 
-    fn with_state<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+    fn with_state<T>(&self, f: impl FnOnce(&mut WorldState) -> T) -> T {
         f(&mut self.state.borrow_mut())
     }
 
@@ -112,13 +112,13 @@ impl World {
     /// # Panics
     /// If its process still runs.
     pub fn node(&self, id: u64) -> SimIo {
-        let (life, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
-        SimIo::new(self.clone(), id, life, pool_bytes)
+        let (run, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
+        SimIo::new(self.clone(), id, run, pool_bytes)
     }
 
     /// Whether the node's process runs.
     pub fn is_up(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.life.is_some()))
+        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.run.is_some()))
     }
 
     /// How often the node was started.
@@ -128,21 +128,21 @@ impl World {
 
     /// Whether the node ran once and does not now.
     pub fn is_crashed(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.life.is_none() && n.lives > 0))
+        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.run.is_none() && n.lives > 0))
     }
 
     /// Cuts the machine's power. Any part of the unsynced data survives. After a [`World::kill`], this affects the
     /// unsynced data that the killed process left.
     pub fn crash(&self, id: u64) {
-        self.with_state(|s| s.end_life(id, true));
+        self.with_state(|s| s.end_process(id, true));
     }
 
     /// Kills the process; the machine keeps running. Completed writes stay, and any part of those in progress. A later
     /// power loss can still lose unsynced data.
     pub fn kill(&self, id: u64) {
         self.with_state(|s| {
-            if s.nodes.get(&id).is_some_and(|n| n.life.is_some()) {
-                s.end_life(id, false);
+            if s.nodes.get(&id).is_some_and(|n| n.run.is_some()) {
+                s.end_process(id, false);
             }
         });
     }
@@ -150,7 +150,7 @@ impl World {
     /// Schedules a power loss at the `boundary`-th (from 0) disk-changing operation of the node's current process, or
     /// of its next one if the node is down. Writes, syncs, creations, renames, removals, directory creations and
     /// directory syncs count, in order of submission. [`SimEvent::Down`] reports the crash.
-    pub fn crash_at(&self, id: u64, boundary: u64, moment: Moment) {
+    pub fn crash_at(&self, id: u64, boundary: u64, moment: CrashPoint) {
         self.with_state(|s| s.node_mut(id).crash_at = Some((boundary, moment)));
     }
 
@@ -158,7 +158,7 @@ impl World {
     /// down. These are the boundaries of [`World::crash_at`] and [`World::fail_at`].
     pub fn disk_ops(&self, id: u64) -> u64 {
         self.with_state(|s| {
-            s.nodes.get(&id).map_or(0, |n| n.life.as_ref().map_or(n.disk_ops_last, |l| l.disk_ops))
+            s.nodes.get(&id).map_or(0, |n| n.run.as_ref().map_or(n.disk_ops_last, |l| l.disk_ops))
         })
     }
 
@@ -295,7 +295,7 @@ impl World {
 
     /// Restores every link.
     pub fn heal_all(&self) {
-        self.with_state(State::heal_all);
+        self.with_state(WorldState::heal_all);
     }
 
     /// Breaks every connection between two nodes. Data in transit is lost.
@@ -383,8 +383,8 @@ impl World {
 
     /// Returns the number of files that the node's process has open.
     pub fn open_files(&self, id: u64) -> usize {
-        let life = |s: &mut crate::state::State| Some(s.nodes.get(&id)?.life.as_ref()?.files.len());
-        self.with_state(|s| life(s).unwrap_or(0))
+        let run = |s: &mut crate::state::WorldState| Some(s.nodes.get(&id)?.run.as_ref()?.files.len());
+        self.with_state(|s| run(s).unwrap_or(0))
     }
 
     /// Slows every operation of the node's disk by `factor`.
@@ -454,13 +454,13 @@ impl World {
     fn replace_disk(&self, id: u64, with: impl FnOnce(&crate::disk::Disk) -> crate::disk::Disk) {
         self.with_state(|s| {
             let node = s.node_mut(id);
-            assert!(node.life.is_none(), "node {id} has its disk in use");
+            assert!(node.run.is_none(), "node {id} has its disk in use");
             node.disk = with(&node.disk);
         });
     }
 
     /// Sets whether the node's file system records birth times of files.
-    pub fn keep_births(&self, id: u64, keep: bool) {
+    pub fn set_birth_times(&self, id: u64, keep: bool) {
         self.with_state(|s| s.node_mut(id).disk.keeps_births = keep);
     }
 

@@ -1,4 +1,4 @@
-//! [`Embedded`]: the back-end that carries the requests of handles to this node's shards, or forwards them.
+//! [`EmbeddedBackend`]: the back-end that carries the requests of handles to this node's shards, or forwards them.
 //!
 //! A write goes to the local replica if that leads, and a read if it exists. Everything else is forwarded through a
 //! client, with its session and its fence. The choice is made once for each request. A write whose outcome is unknown
@@ -26,7 +26,7 @@ pub type Connect = Box<dyn Fn() -> Result<Cluster, Error> + Send + Sync>;
 
 /// The part of a node that handles use. It does not keep the node open.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct BackendState {
     pub(crate) inboxes: Inboxes,
     pub(crate) clock: Clock,
     pub(crate) forwarder: OnceLock<Forwarder>,
@@ -70,31 +70,35 @@ impl Forwarder {
     }
 }
 
-impl Shared {
-    pub(crate) fn new(inboxes: Inboxes, clock: Clock) -> Arc<Shared> {
-        Arc::new(Shared { inboxes, clock, forwarder: OnceLock::new(), open_logs: OpenLogs::default() })
+impl BackendState {
+    pub(crate) fn new(inboxes: Inboxes, clock: Clock) -> Arc<BackendState> {
+        Arc::new(BackendState { inboxes, clock, forwarder: OnceLock::new(), open_logs: OpenLogs::default() })
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
-        Cluster::new(Embedded::new(self, PartitionId::CORE, true), CALL_TIME)
+        Cluster::new(EmbeddedBackend::new(self, PartitionId::CORE, true), CALL_TIME)
     }
 }
 
 /// The way to one partition.
 #[derive(Debug)]
-pub(crate) struct Embedded {
-    shared: Arc<Shared>,
+pub(crate) struct EmbeddedBackend {
+    shared: Arc<BackendState>,
     /// The inbox of the partition's shard.
     pub(crate) inbox: Inbox,
     pub(crate) marks: Arc<SharedMarks>,
     forwards: bool,
 }
 
-impl Embedded {
-    pub(crate) fn new(shared: &Arc<Shared>, partition: PartitionId, forwards: bool) -> Arc<Embedded> {
+impl EmbeddedBackend {
+    pub(crate) fn new(
+        shared: &Arc<BackendState>,
+        partition: PartitionId,
+        forwards: bool,
+    ) -> Arc<EmbeddedBackend> {
         let inbox = shared.inboxes.of(partition).clone();
         let marks = inbox.life_cycle().replicas.marks(partition);
-        Arc::new(Embedded { shared: Arc::clone(shared), inbox, marks, forwards })
+        Arc::new(EmbeddedBackend { shared: Arc::clone(shared), inbox, marks, forwards })
     }
 
     /// Returns the forwarder, unless the local replica is to get the request.
@@ -111,9 +115,9 @@ impl Embedded {
     }
 }
 
-impl Backend for Embedded {
+impl Backend for EmbeddedBackend {
     fn for_partition(self: Arc<Self>, partition: PartitionId) -> Arc<dyn Backend> {
-        Embedded::new(&self.shared, partition, self.forwards)
+        EmbeddedBackend::new(&self.shared, partition, self.forwards)
     }
 
     fn submit(&self, mut request: Request, via: &Via, responder: Responder) -> Option<&Waker> {

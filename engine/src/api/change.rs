@@ -3,7 +3,7 @@
 //! Each wait is a future that any executor can run or spawn. A thread without an executor calls `wait`, or
 //! `wait_timeout` with a bound. A wait that is dropped, or whose time is up, leaves nothing behind.
 
-use crate::api::backend::Embedded;
+use crate::api::backend::EmbeddedBackend;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::own_thread::assert_may_wait;
@@ -20,7 +20,7 @@ use tidelog_io::wait_on_this_thread;
 use tidelog_types::NodeId;
 
 /// Waits until this node knows the leader of a partition.
-pub(crate) fn leader_known(replica: Arc<Embedded>) -> Pending<NodeId> {
+pub(crate) fn leader_known(replica: Arc<EmbeddedBackend>) -> Pending<NodeId> {
     let waker = Arc::<AtomicWaker>::default();
     let known = std::future::poll_fn(move |cx| {
         let life_cycle = replica.inbox.life_cycle();
@@ -33,7 +33,7 @@ pub(crate) fn leader_known(replica: Arc<Embedded>) -> Pending<NodeId> {
             (None, None) => Poll::Pending,
         }
     });
-    Pending::from_future(known).when_late(|time_max| {
+    Pending::from_future(known).with_timeout_error(|time_max| {
         let why = format!(
             "this node has not learned the leader of the partition within {time_max:?}: a majority of the partition's nodes must run and be connected"
         );
@@ -163,7 +163,7 @@ mod tests {
         let mut poll = || Pin::new(&mut waiting).poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll().is_pending());
         for why in ["not formed", "not formed", "refused"] {
-            life_cycle.say_serving(Err(why.into()));
+            life_cycle.publish_serving(Err(why.into()));
             assert!(poll().is_pending() && poll().is_pending());
         }
         assert_eq!(*told.lock().unwrap(), ["not formed", "refused"]);
@@ -172,7 +172,7 @@ mod tests {
 
         std::thread::scope(|scope| {
             let waits = scope.spawn(|| serves().wait());
-            life_cycle.say_serving(Ok(()));
+            life_cycle.publish_serving(Ok(()));
             waits.join().unwrap().unwrap();
             assert_eq!(poll(), Poll::Ready(Ok(())));
             scope.spawn(|| life_cycle.end(Ok(()))).join().unwrap();

@@ -9,7 +9,7 @@
 //! and as often as needed, and return the same outcome. A panic in a state machine, or in a waker that the
 //! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
 
-use crate::api::backend::{Connect, Embedded, Forwarder, Shared};
+use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
 use crate::api::change::{Ended, Serves};
 use crate::api::local_replica::LocalReplica;
 use crate::api::opening::{Finish, Opening};
@@ -24,7 +24,7 @@ use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
 use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
-use crate::runtime::{self, MakeTransport, Ready, UnstartedShard};
+use crate::runtime::{self, MakeTransport, OpenedNode, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
 use tidelog_api::backend::{Clock, Via, send};
@@ -36,14 +36,14 @@ use tidelog_types::{Monotonic, PartitionId};
 /// the node's own thread, the drop only requests the stop.
 #[derive(Clone, Debug)]
 pub struct Engine {
-    owner: Arc<Owner>,
+    owner: Arc<NodeOwner>,
 }
 
 /// Closes the node when dropped.
 #[derive(Debug)]
-struct Owner {
-    shared: Arc<Shared>,
-    ready: Ready,
+struct NodeOwner {
+    shared: Arc<BackendState>,
+    ready: OpenedNode,
 }
 
 impl Engine {
@@ -132,8 +132,8 @@ impl Engine {
         spawned.and(opening.wait_for_threads())
     }
 
-    pub(super) fn new(inboxes: Inboxes, ready: Ready) -> Engine {
-        Engine { owner: Arc::new(Owner { shared: Shared::new(inboxes, Clock::default()), ready }) }
+    pub(super) fn new(inboxes: Inboxes, ready: OpenedNode) -> Engine {
+        Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), ready }) }
     }
 
     /// Makes the handles forward requests that this node cannot serve. The network crate calls this, once.
@@ -143,7 +143,7 @@ impl Engine {
     }
 
     /// The result of opening the node.
-    pub fn ready(&self) -> &Ready {
+    pub fn ready(&self) -> &OpenedNode {
         &self.owner.ready
     }
 
@@ -231,7 +231,7 @@ impl Engine {
     #[doc(hidden)]
     pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
         let request = Request::Read(Read::Status { first, partitions_max: u32::MAX });
-        let local = Embedded::new(&self.owner.shared, PartitionId::CORE, false);
+        let local = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, false);
         send(&*local, request, &Via::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),
             _ => Err(tidelog_api::Error::mismatched()),
@@ -317,7 +317,7 @@ impl Engine {
     }
 }
 
-impl Drop for Owner {
+impl Drop for NodeOwner {
     fn drop(&mut self) {
         self.shared.inboxes.stop();
         // A failure has already been logged. On the node's own thread, the node ends after the current turn.
@@ -351,7 +351,7 @@ impl CommandSender {
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
     pub fn handles_with(self, others: Vec<CommandSender>) -> Handles {
         let inboxes = Inboxes::new(self.inbox, others.into_iter().map(|other| other.inbox).collect());
-        Handles { shared: Shared::new(inboxes, Clock::driven(Monotonic(0), 1)) }
+        Handles { shared: BackendState::new(inboxes, Clock::driven(Monotonic(0), 1)) }
     }
 }
 
@@ -368,7 +368,7 @@ pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Handles {
-    shared: Arc<Shared>,
+    shared: Arc<BackendState>,
 }
 
 impl Handles {
@@ -396,7 +396,7 @@ impl Handles {
     #[must_use]
     pub fn seeded(self, seed: u64) -> Handles {
         let clock = Clock::driven(self.shared.clock.now(), seed);
-        Handles { shared: Shared::new(self.shared.inboxes.clone(), clock) }
+        Handles { shared: BackendState::new(self.shared.inboxes.clone(), clock) }
     }
 
     /// As [`Engine::events`].

@@ -1,6 +1,6 @@
 //! [`LocalReplica`]: this node's own replica of a partition.
 
-use crate::api::backend::{Embedded, Shared};
+use crate::api::backend::{BackendState, EmbeddedBackend};
 use crate::api::change::leader_known;
 use crate::mailbox::marks::{Leadership, Marks};
 use crate::request::{Admin, AdminReply, Level, Read, Reply, Request, Start, Until, WaitPolicy};
@@ -18,7 +18,7 @@ use tidelog_types::{LogId, NodeId, Offset, PartitionId, Position};
 #[derive(Clone, Debug)]
 pub struct LocalReplica {
     partition: Partition,
-    local: Arc<Embedded>,
+    local: Arc<EmbeddedBackend>,
 }
 
 impl std::ops::Deref for LocalReplica {
@@ -30,8 +30,8 @@ impl std::ops::Deref for LocalReplica {
 }
 
 impl LocalReplica {
-    pub(crate) fn new(shared: &Arc<Shared>, id: PartitionId) -> LocalReplica {
-        let local = Embedded::new(shared, id, false);
+    pub(crate) fn new(shared: &Arc<BackendState>, id: PartitionId) -> LocalReplica {
+        let local = EmbeddedBackend::new(shared, id, false);
         LocalReplica { partition: Partition::new(local.clone(), LogId::default(), id, Via::default()), local }
     }
 

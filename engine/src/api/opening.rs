@@ -18,11 +18,11 @@ pub type Finish = Box<dyn Fn(&Engine) + Send + Sync>;
 /// Each thread may await a clone, and all get the same engine. A clone keeps the node open, as an [`Engine`] does.
 #[must_use = "dropping it stops the node"]
 pub struct Opening {
-    shared: Arc<Shared>,
+    shared: Arc<OpeningState>,
     waker: Arc<AtomicWaker>,
 }
 
-struct Shared {
+struct OpeningState {
     assembly: Arc<Assembly>,
     finish: Finish,
     engine: OnceLock<Engine>,
@@ -31,7 +31,7 @@ struct Shared {
 impl Opening {
     pub(super) fn new(assembly: Arc<Assembly>, finish: Finish) -> Opening {
         Opening {
-            shared: Arc::new(Shared { assembly, finish, engine: OnceLock::new() }),
+            shared: Arc::new(OpeningState { assembly, finish, engine: OnceLock::new() }),
             waker: Arc::default(),
         }
     }
@@ -59,7 +59,7 @@ impl Future for Opening {
     type Output = Result<Engine, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Shared { assembly, finish, engine } = &*self.shared;
+        let OpeningState { assembly, finish, engine } = &*self.shared;
         // Register before checking, so that a change in between is not missed.
         assembly.life_cycle.wake_at_change(&self.waker, cx);
         let outcome = assembly.life_cycle.outcome();
@@ -82,7 +82,7 @@ impl Clone for Opening {
     }
 }
 
-impl Drop for Shared {
+impl Drop for OpeningState {
     fn drop(&mut self) {
         if self.engine.get().is_none() {
             self.assembly.life_cycle.stop();

@@ -8,14 +8,14 @@
 //! command asks again until it is known.
 
 use super::view::joined_node_in;
-use super::{Nodes, ReplicaView};
-use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated};
-use crate::model::transport::{Introduced, NotFound};
+use super::{ClusterNodes, ReplicaView};
+use crate::model::address_book::{AddressBook, DirectoryStatement, JOINED_NODES_MAX};
+use crate::model::transport::{DiscoveredNode, NotFound};
 use crate::request::{AdminReply, InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_consensus::JoinedNode;
-use tidelog_metadata::{Command, Map};
+use tidelog_metadata::{Command, PartitionMap};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
@@ -32,7 +32,7 @@ const SOUGHT_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     /// The lookups of the nodes to admit.
-    sought: BTreeMap<NodeId, Sought>,
+    sought: BTreeMap<NodeId, PendingLookup>,
 }
 
 /// The step that a request for an admission has made necessary.
@@ -45,18 +45,18 @@ pub(crate) enum AdmissionAction {
 }
 
 /// The result of a lookup.
-type Found = Result<Introduced, NotFound>;
+type LookupResult = Result<DiscoveredNode, NotFound>;
 
 #[derive(Debug)]
-struct Sought {
+struct PendingLookup {
     address: Address,
     since: Monotonic,
-    found: Option<Found>,
+    found: Option<LookupResult>,
 }
 
 impl Admission {
     /// Records the result of a lookup.
-    pub(crate) fn found(&mut self, node: NodeId, found: Found) {
+    pub(crate) fn found(&mut self, node: NodeId, found: LookupResult) {
         if let Some(sought) = self.sought.get_mut(&node) {
             sought.found = Some(found);
         }
@@ -75,8 +75,8 @@ impl Admission {
         &mut self,
         now: Monotonic,
         (node, address, replace): (NodeId, &Address, bool),
-        (core, map): (&impl ReplicaView, Option<&Map>),
-        nodes: Nodes<'_>,
+        (core, map): (&impl ReplicaView, Option<&PartitionMap>),
+        nodes: ClusterNodes<'_>,
         action: &mut Option<AdmissionAction>,
     ) -> Response {
         if !core.is_leader() {
@@ -134,9 +134,9 @@ impl Admission {
         &mut self,
         now: Monotonic,
         (node, address, replace): (NodeId, &Address, bool),
-        nodes: Nodes<'_>,
+        nodes: ClusterNodes<'_>,
         action: &mut Option<AdmissionAction>,
-    ) -> Result<Stated, NotFound> {
+    ) -> Result<DirectoryStatement, NotFound> {
         let never = |why: String| NotFound { again: false, why };
         if node == nodes.own {
             // This node needs no lookup at its own address.
@@ -149,7 +149,7 @@ impl Admission {
         }
         let connected = nodes.connected.directory(node);
         // A connected node is dialled too: the connection to a machine that has lost its power looks alive for a while.
-        let Introduced { waits, statement } =
+        let DiscoveredNode { waits, statement } =
             self.at(now, node, address, || *action = Some(AdmissionAction::Lookup(node, address.clone())))?;
         if let Some(found) = waits
             && connected.is_none()
@@ -177,7 +177,7 @@ impl Admission {
             }
         };
         if nodes.initial_directory(node) == Some(incarnation) {
-            return Ok(Stated { node, incarnation, joined: false, statement });
+            return Ok(DirectoryStatement { node, incarnation, joined: false, statement });
         }
         // A directory that is connected was admitted before, though a recovery of the core may have lost that.
         let another = match nodes.book.joined_node(node) {
@@ -194,12 +194,12 @@ impl Admission {
                 "{JOINED_NODES_MAX} nodes of the cluster have joined it after its bootstrap, and this version admits no more"
             )));
         }
-        Ok(Stated { node, incarnation, joined: true, statement })
+        Ok(DirectoryStatement { node, incarnation, joined: true, statement })
     }
 
     /// Returns the directory of the node that waits at an address. Calls `seek` to start a lookup if there is no recent
     /// one.
-    fn at(&mut self, now: Monotonic, node: NodeId, address: &Address, seek: impl FnOnce()) -> Found {
+    fn at(&mut self, now: Monotonic, node: NodeId, address: &Address, seek: impl FnOnce()) -> LookupResult {
         let told = self.sought.get(&node).filter(|sought| sought.address == *address);
         let known = told.and_then(|sought| {
             let age = now.since(sought.since);
@@ -215,7 +215,7 @@ impl Admission {
             if self.sought.len() >= SOUGHT_MAX {
                 self.sought.clear();
             }
-            self.sought.insert(node, Sought { address: address.clone(), since: now, found: None });
+            self.sought.insert(node, PendingLookup { address: address.clone(), since: now, found: None });
             seek();
         }
         let looking =
@@ -243,12 +243,12 @@ impl Admission {
 pub(crate) fn check_members(
     (partition, leader): (PartitionId, &impl ReplicaView),
     (voters, learners, force): (&[NodeId], &[NodeId], bool),
-    map: Option<&Map>,
-    nodes: Nodes<'_>,
+    map: Option<&PartitionMap>,
+    nodes: ClusterNodes<'_>,
 ) -> Result<(), RequestError> {
     let refused = |why: String| Err(RequestError::invalid(InvalidReason::NotPermitted, why));
     let now = leader.configuration();
-    let usual = if partition == PartitionId::CORE { map.map(Map::replication) } else { None };
+    let usual = if partition == PartitionId::CORE { map.map(PartitionMap::replication) } else { None };
     let wanted = map.and_then(|map| map.held(partition)).map(|held| held.replicas as usize);
     let replication = wanted.or(usual).unwrap_or(now.voters().len());
     if voters.len() < replication.min(now.voters().len()) && !force {
@@ -299,7 +299,7 @@ mod tests {
             let mut action = None;
             let answer = admission.admit(at(ms), asked, core, cluster.nodes(), &mut action);
             actions.extend(action);
-            let found = Introduced { waits: Some(Incarnation(77)), statement: stated(node).statement };
+            let found = DiscoveredNode { waits: Some(Incarnation(77)), statement: stated(node).statement };
             admission.found(NodeId(node), Ok(found));
             answer
         });
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_new_node_is_looked_up_and_then_recorded() {
-        let stated = Stated { incarnation: Incarnation(77), joined: true, ..stated(4) };
+        let stated = DirectoryStatement { incarnation: Incarnation(77), joined: true, ..stated(4) };
         let record = AdmissionAction::Record(Command::Admit { stated, replaces: None });
         let lookup = AdmissionAction::Lookup(NodeId(4), address(4));
         assert_eq!(admit(&Cluster::new(3, &[]), 4, false), (true, vec![lookup, record]));
@@ -342,7 +342,7 @@ mod tests {
     fn a_final_answer_is_forgotten_when_a_node_is_looked_for_again() {
         let (node, address) = (NodeId(3), "db3:7301".parse::<Address>().unwrap());
         let mut admission = Admission::default();
-        let mut ask = |ms, answer: Option<Found>| {
+        let mut ask = |ms, answer: Option<LookupResult>| {
             answer.into_iter().for_each(|found| admission.found(node, found));
             admission.at(at(ms), node, &address, || {}).map_err(|not_found| not_found.again)
         };
@@ -355,7 +355,7 @@ mod tests {
             zone: String::new(),
             key: None,
         };
-        let found = Introduced { waits: Some(Incarnation(7)), statement };
+        let found = DiscoveredNode { waits: Some(Incarnation(7)), statement };
         assert_eq!(ask(5100, Some(Ok(found.clone()))), Ok(found));
     }
 }

@@ -22,7 +22,7 @@
 use super::{NEVER, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of leaderships that move at once.
@@ -39,12 +39,12 @@ const ROOM_FOR: Duration = Duration::from_secs(5);
 const DOUBLINGS_MAX: u32 = 6;
 
 /// A partition, and the node that is to lead it.
-type Move = (PartitionId, NodeId);
+type LeaderMove = (PartitionId, NodeId);
 
 /// The inputs of one check.
 pub(crate) struct BalancerView<'a, S> {
     pub(crate) replicas: &'a S,
-    pub(crate) map: Option<&'a Map>,
+    pub(crate) map: Option<&'a PartitionMap>,
     pub(crate) is_disk_steady: bool,
     /// Partitions whose numbers differ by a multiple of this step share a shard on each of the given nodes.
     pub(crate) step: &'a dyn Fn(&[NodeId]) -> u64,
@@ -65,9 +65,9 @@ pub(crate) struct LeaderBalancer {
     /// The time of the next check.
     look_at: Monotonic,
     /// Transfers that the last check began.
-    begun: Vec<Move>,
+    begun: Vec<LeaderMove>,
     /// Failed transfers of partitions that this node still led at the last check.
-    in_vain: BTreeSet<Move>,
+    in_vain: BTreeSet<LeaderMove>,
     /// The number of consecutive checks that found a failed transfer.
     failures: u32,
 }
@@ -99,21 +99,21 @@ impl LeaderBalancer {
     }
 
     /// Whether other nodes are to lead, where they can.
-    pub(crate) const fn stands_back(&self) -> bool {
+    pub(crate) const fn yields_leadership(&self) -> bool {
         self.drained || self.is_full
     }
 
     /// Records whether the disk is full. While it stays full, other nodes lead.
     pub(crate) fn note_space(&mut self, now: Monotonic, is_full: bool) {
         self.space = self.space.filter(|(before, _)| *before == is_full).or(Some((is_full, now)));
-        let full = self.lasting_space(now) == Some(true);
+        let full = self.stable_fullness(now) == Some(true);
         if full != std::mem::replace(&mut self.is_full, full) && full {
             self.look_at = now;
         }
     }
 
     /// Whether the disk is full, or `None` if that has changed only recently.
-    pub(crate) fn lasting_space(&self, now: Monotonic) -> Option<bool> {
+    pub(crate) fn stable_fullness(&self, now: Monotonic) -> Option<bool> {
         let lasts =
             |(full, since): &(bool, Monotonic)| now.since(*since) >= if *full { FULL_FOR } else { ROOM_FOR };
         self.space.filter(lasts).map(|(full, _)| full)
@@ -121,7 +121,7 @@ impl LeaderBalancer {
 
     /// Records that a partition's leader has changed.
     pub(crate) fn note_change(&mut self, now: Monotonic) {
-        if !self.stands_back() {
+        if !self.yields_leadership() {
             self.look_at = now.after(self.wait());
         } else if self.look_at == NEVER {
             self.look_at = now;
@@ -130,36 +130,40 @@ impl LeaderBalancer {
 
     /// The time of the next check, or `None` if the node neither yields nor balances its leaderships.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        (self.stands_back() || !self.balance_after.is_zero()).then_some(self.look_at)
+        (self.yields_leadership() || !self.balance_after.is_zero()).then_some(self.look_at)
     }
 
     /// Returns the transfers to begin, and schedules the next check.
-    pub(crate) fn check(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
+    pub(crate) fn check(
+        &mut self,
+        clock: Clock,
+        view: &BalancerView<'_, impl ReplicaSet>,
+    ) -> Vec<LeaderMove> {
         self.judge(
             |id| view.replicas.led(id).is_some(),
             |id| view.replicas.find(id).is_some_and(ReplicaView::is_transferring),
         );
         let all_succeeded = self.in_vain.is_empty();
-        let moves = match self.stands_back() {
+        let moves = match self.yields_leadership() {
             true => self.moves_of_drained(clock, view),
-            false if view.is_disk_steady => self.moves_to_level(clock, view),
+            false if view.is_disk_steady => self.balancing_moves(clock, view),
             false => Vec::new(), // leaderships go to other nodes for another reason
         };
         if moves.is_empty() && self.begun.is_empty() && all_succeeded {
             self.failures = 0;
         }
-        let rests = self.stands_back() && !view.replicas.all().any(|(_, replica)| replica.is_leader());
+        let rests = self.yields_leadership() && !view.replicas.all().any(|(_, replica)| replica.is_leader());
         self.look_at = if rests { NEVER } else { clock.now.after(self.wait()) };
         moves
     }
 
     /// Records that a transfer of the last check has begun. The next checks find out how it ends.
-    pub(crate) fn note_begun(&mut self, transfer: Move) {
+    pub(crate) fn note_begun(&mut self, transfer: LeaderMove) {
         self.begun.push(transfer);
     }
 
     fn wait(&self) -> Duration {
-        let wait = if self.stands_back() { DRAIN_EVERY } else { self.balance_after };
+        let wait = if self.yields_leadership() { DRAIN_EVERY } else { self.balance_after };
         wait.saturating_mul(1 << self.failures.min(DOUBLINGS_MAX))
     }
 
@@ -167,7 +171,7 @@ impl LeaderBalancer {
     /// `transfers` whether a transfer is in progress.
     fn judge(&mut self, leads: impl Fn(PartitionId) -> bool, transfers: impl Fn(PartitionId) -> bool) {
         self.in_vain.retain(|(id, _)| leads(*id));
-        let (under_way, ended): (Vec<Move>, Vec<Move>) =
+        let (under_way, ended): (Vec<LeaderMove>, Vec<LeaderMove>) =
             self.begun.drain(..).partition(|(id, _)| leads(*id) && transfers(*id));
         self.begun = under_way;
         if ended.is_empty() {
@@ -179,7 +183,7 @@ impl LeaderBalancer {
     }
 
     /// Whether `to` could take a partition over now, keeps its replica, and has not failed a transfer of it.
-    fn is_open(&self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>, (id, to): Move) -> bool {
+    fn is_open(&self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>, (id, to): LeaderMove) -> bool {
         !self.in_vain.contains(&(id, to))
             && keeps_lead(view.map, (id, to))
             && view
@@ -189,7 +193,11 @@ impl LeaderBalancer {
     }
 
     /// Returns the moves of a drained node: every partition that another voter can lead.
-    fn moves_of_drained(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
+    fn moves_of_drained(
+        &mut self,
+        clock: Clock,
+        view: &BalancerView<'_, impl ReplicaSet>,
+    ) -> Vec<LeaderMove> {
         let mut moves = Vec::new();
         for (id, replica) in view.replicas.all() {
             if moves.len() >= AT_ONCE || !replica.is_leader() || replica.is_transferring() {
@@ -207,9 +215,9 @@ impl LeaderBalancer {
     }
 
     /// Returns the moves of this node's leaderships that balance the partitions of each set of voters.
-    fn moves_to_level(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
+    fn balancing_moves(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<LeaderMove> {
         let (own, prefers) = (self.own, |id| view.map?.held(id)?.preferred());
-        let mut groups: BTreeMap<(&[NodeId], u64), Group> = BTreeMap::new();
+        let mut groups: BTreeMap<(&[NodeId], u64), VoterGroup> = BTreeMap::new();
         let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
         for (id, replica) in view.replicas.all().filter(|(id, _)| *id != PartitionId::CORE) {
             let voters = replica.configuration().voters();
@@ -224,7 +232,7 @@ impl LeaderBalancer {
         }
         let one_group = groups.len() == 1 && steps.values().all(|step| *step == 1);
         let mut moves = Vec::new();
-        for ((voters, _), Group { mut leads, mut led }) in groups {
+        for ((voters, _), VoterGroup { mut leads, mut led }) in groups {
             let able =
                 |node: &NodeId| *node == own || led.iter().any(|id| self.is_open(clock, view, (*id, *node)));
             let able: Vec<NodeId> = voters.iter().copied().filter(able).collect();
@@ -259,14 +267,14 @@ impl LeaderBalancer {
 }
 
 /// Whether a voter of a partition is to stay one and is not plain, as far as the partition map says.
-fn keeps_lead(map: Option<&Map>, (id, node): Move) -> bool {
+fn keeps_lead(map: Option<&PartitionMap>, (id, node): LeaderMove) -> bool {
     map.and_then(|map| map.order(id)).is_none_or(|order| order.to.voters.contains(&node))
         && !map.is_some_and(|map| map.is_plain(id, node))
 }
 
 /// Partitions that have the same voters.
 #[derive(Default)]
-struct Group {
+struct VoterGroup {
     /// The number of these partitions that each node leads.
     leads: BTreeMap<NodeId, usize>,
     /// The partitions that this node leads.
@@ -320,12 +328,15 @@ mod tests {
         balancer.note_space(at(100), true);
         balancer.note_space(at(900), false);
         balancer.note_space(at(1000), true);
-        assert!(!balancer.stands_back(), "there was room meanwhile");
+        assert!(!balancer.yields_leadership(), "there was room meanwhile");
         balancer.note_space(at(2000), true);
-        assert!(balancer.stands_back() && balancer.look_at == at(2000) && !balancer.is_drained());
+        assert!(balancer.yields_leadership() && balancer.look_at == at(2000) && !balancer.is_drained());
         balancer.note_space(at(2100), false);
-        assert!(!balancer.stands_back());
-        assert_eq!((balancer.lasting_space(at(7000)), balancer.lasting_space(at(7100))), (None, Some(false)));
+        assert!(!balancer.yields_leadership());
+        assert_eq!(
+            (balancer.stable_fullness(at(7000)), balancer.stable_fullness(at(7100))),
+            (None, Some(false))
+        );
     }
 
     /// A voter that refuses is not asked again at once, and clients do not wait for it every 100 ms.
@@ -344,7 +355,7 @@ mod tests {
         assert_eq!((balancer.in_vain.len(), balancer.wait()), (0, DRAIN_EVERY), "node 3 has taken over");
     }
 
-    fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<Move> {
+    fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<LeaderMove> {
         let view = BalancerView { replicas, map: None, is_disk_steady: true, step: &|_| 1 };
         let moves = balancer.check(clock(ms), &view);
         moves.iter().for_each(|transfer| balancer.note_begun(*transfer));

@@ -22,15 +22,15 @@ use super::moves::Moves;
 use super::planner::Planner;
 use super::reports::{DiskReporter, MachineReporter, MemberReporter};
 use super::{
-    Actions, CoreView, MemberChange, NEVER, Nodes, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet,
-    ReplicaView,
+    ClusterNodes, ControlActions, CoreView, MemberChange, NEVER, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER,
+    ReplicaSet, ReplicaView,
 };
 use crate::model::view::ShardEvent;
 use crate::request::WaitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::ChangeRefused;
-use tidelog_metadata::{Command, Core, Map};
+use tidelog_metadata::{Command, Core, PartitionMap};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// The interval at which the core's leader checks the nodes and the leases.
@@ -47,7 +47,7 @@ pub(crate) struct Controller {
     orders_at: Monotonic,
     report_at: Monotonic,
     /// The last map and the highest fencing token that were given to the node.
-    published_map: Option<Arc<Map>>,
+    published_map: Option<Arc<PartitionMap>>,
     published_token: u64,
     planner: Planner,
     leases: LeaseKeeper,
@@ -86,7 +86,7 @@ impl Controller {
         self.members.watch(partition);
         self.machines.watch(now, partition);
         self.goals.watch(partition);
-        self.hasten(now);
+        self.expedite(now);
     }
 
     /// Records that the map has changed for a partition that this shard leads.
@@ -96,7 +96,7 @@ impl Controller {
     }
 
     /// Brings all checks forward, because there may be work for the partitions of this shard.
-    pub(crate) fn hasten(&mut self, now: Monotonic) {
+    pub(crate) fn expedite(&mut self, now: Monotonic) {
         self.orders_at = Monotonic(0);
         self.report_at = self.report_at.min(now.after(REPORT_AFTER));
         if self.holds_core {
@@ -126,7 +126,7 @@ impl Controller {
     }
 
     /// The changes of members that wait, as far as this shard sees them.
-    pub(crate) fn waits(&self, now: Monotonic, map: &Map) -> impl Iterator<Item = WaitStatus> {
+    pub(crate) fn waits(&self, now: Monotonic, map: &PartitionMap) -> impl Iterator<Item = WaitStatus> {
         self.moves.waits(now, map).chain(self.planner.waits(now, map))
     }
 
@@ -153,18 +153,24 @@ impl Controller {
 
     /// Maintains the core's members and the partition map. `core` is `None` unless this node leads the core. The map is
     /// that of [`Self::publish`], which must have been called in this turn.
-    pub(crate) fn lead(&mut self, now: Monotonic, core: Option<CoreView<'_, impl ReplicaView>>) -> Actions {
+    pub(crate) fn lead(
+        &mut self,
+        now: Monotonic,
+        core: Option<CoreView<'_, impl ReplicaView>>,
+    ) -> ControlActions {
         let Some(core) = core else {
             self.planner.resign();
             self.moves.note_core(now, None);
             self.lead_at = NEVER; // a change of the leader or of the map wakes it
-            return Actions::default();
+            return ControlActions::default();
         };
         let is_new = self.published_map.as_ref().is_some_and(|map| !map.is_bootstrapped());
         // A new cluster serves nothing before its first log, which this leader creates as soon as it is current.
         self.lead_at = now.after(if is_new && !core.is_current { REPORT_AFTER } else { LEAD_EVERY });
         let map = self.published_map.as_deref().filter(|_| core.is_current);
-        let (Some(map), Some(members)) = (map, core.replica.led_members()) else { return Actions::default() };
+        let (Some(map), Some(members)) = (map, core.replica.led_members()) else {
+            return ControlActions::default();
+        };
         let actions = self.planner.check(now, map, &members, &core);
         self.lead_at = self.lead_at.min(self.planner.postponed_until());
         self.moves.note_core(now, actions.changes.first().map(|_| members.at));
@@ -195,7 +201,7 @@ impl Controller {
     pub(crate) fn check_goals(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         replicas: Option<&impl ReplicaSet>,
     ) -> GoalsDue {
         let Some(replicas) = replicas else {
@@ -227,16 +233,16 @@ impl Controller {
     pub(crate) fn check_orders(
         &mut self,
         clock: Clock,
-        map: &Map,
+        map: &PartitionMap,
         replicas: &impl ReplicaSet,
-        nodes: Nodes<'_>,
-    ) -> Actions {
+        nodes: ClusterNodes<'_>,
+    ) -> ControlActions {
         let due = self.moves.check(clock, map, replicas, nodes);
         // The core may have lost a report with the end of its log.
         due.to_report.into_iter().for_each(|partition| self.members.watch(partition));
         self.orders_at = if self.moves.are_under_way() { clock.now.after(ORDERS_EVERY) } else { NEVER };
         let confirm = (!due.to_confirm.is_empty()).then_some(Command::Confirm(due.to_confirm));
-        Actions { changes: due.changes, commands: Vec::from_iter(confirm), to_ask: due.to_ask }
+        ControlActions { changes: due.changes, commands: Vec::from_iter(confirm), to_ask: due.to_ask }
     }
 
     /// Returns the node to which a leader transfers its leadership instead of proposing a change.
@@ -263,7 +269,7 @@ impl Controller {
     pub(crate) fn report_members(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         replicas: &impl ReplicaSet,
     ) -> Option<Command> {
         if now < self.report_at || self.members.is_idle() {
@@ -279,7 +285,7 @@ impl Controller {
     pub(crate) fn report_disk(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         (shard_full, node_full): (Option<bool>, Option<bool>),
         shard_events: &mut Vec<ShardEvent>,
     ) -> Option<Command> {

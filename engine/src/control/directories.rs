@@ -1,6 +1,6 @@
 //! The reports of peers about data directories: their own, and that of this node.
 
-use crate::model::identity::Excluded;
+use crate::model::identity::ExclusionReason;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Incarnation, NodeId};
 
@@ -44,20 +44,20 @@ impl PeerDirectories {
     /// Judges a node's report that another data directory has replaced this one. If a second node reports it, or
     /// `other_nodes` is only one, this directory is excluded, even after a restart. One report is not enough, because
     /// anybody who listens at a node's address can impersonate it.
-    pub(crate) fn judge_replaced(&mut self, by: NodeId, other_nodes: usize) -> Option<Excluded> {
+    pub(crate) fn judge_replaced(&mut self, by: NodeId, other_nodes: usize) -> Option<ExclusionReason> {
         self.replaced_by.insert(by);
-        (self.replaced_by.len() >= other_nodes.clamp(1, 2)).then_some(Excluded::Replaced)
+        (self.replaced_by.len() >= other_nodes.clamp(1, 2)).then_some(ExclusionReason::Replaced)
     }
 
     /// Judges a node's report that it remembers a newer state of this data directory. The directory is excluded, even
     /// after a restart. One report is enough, because the other nodes may not have seen what this directory has lost. A
     /// report from a node that has accepted the current `epoch` is ignored, since it must come from an impostor.
-    pub(crate) fn judge_older(&self, by: NodeId, epoch: u64) -> Option<Excluded> {
+    pub(crate) fn judge_older(&self, by: NodeId, epoch: u64) -> Option<ExclusionReason> {
         if self.accepted_by.get(&by) == Some(&epoch) {
             tracing::warn!(%by, "a node that had accepted this data directory says now that it is an older state: it is not believed");
             return None;
         }
-        Some(Excluded::Older { by })
+        Some(ExclusionReason::Older { by })
     }
 }
 

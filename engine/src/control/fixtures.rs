@@ -1,11 +1,11 @@
 //! A cluster and replicas made of plain values, for the tests of the control plane. The tests run on node 1.
 
-use super::{Nodes, PeerDirectories, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, PeerDirectories, ReplicaSet, ReplicaView};
 use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::{Bootstrapped, Member};
+use crate::model::bootstrap::{BootstrapRecord, Member};
 use std::collections::BTreeMap;
 use tidelog_consensus::{ChangeRefused, Configuration};
-use tidelog_metadata::{Command, Core, Goal, Map, Members, Stated, Statement};
+use tidelog_metadata::{Command, Core, DirectoryStatement, Goal, Members, PartitionMap, Statement};
 use tidelog_types::{
     Address, Clock, ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position,
 };
@@ -30,9 +30,9 @@ pub(super) fn address(node: u64) -> Address {
 }
 
 /// The statement of an initial member.
-pub(super) fn stated(node: u64) -> Stated {
+pub(super) fn stated(node: u64) -> DirectoryStatement {
     let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
-    Stated { node: NodeId(node), incarnation: Incarnation(node), joined: false, statement }
+    DirectoryStatement { node: NodeId(node), incarnation: Incarnation(node), joined: false, statement }
 }
 
 /// The state of a core, and initial members that are all connected.
@@ -40,14 +40,14 @@ pub(super) struct Cluster {
     pub(super) core: Core,
     pub(super) connected: PeerDirectories,
     applied: u64,
-    bootstrapped: Bootstrapped,
+    bootstrapped: BootstrapRecord,
     book: AddressBook,
 }
 
 impl Cluster {
     /// `placement` has the initial voters of each partition.
     pub(super) fn new(nodes: u64, placement: &[&[u64]]) -> Cluster {
-        let member = |it: Stated| Member { node: it.node, incarnation: it.incarnation };
+        let member = |it: DirectoryStatement| Member { node: it.node, incarnation: it.incarnation };
         let members: Vec<Member> = (1..=nodes).map(stated).map(member).collect();
         let mut connected = PeerDirectories::default();
         members[1..].iter().for_each(|it| connected.connected(it.node, it.incarnation, 1));
@@ -55,17 +55,17 @@ impl Cluster {
             core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), 3),
             connected,
             applied: 0,
-            bootstrapped: Bootstrapped { cluster: ClusterId(1), members },
+            bootstrapped: BootstrapRecord { cluster: ClusterId(1), members },
             book: AddressBook::new(OWN, (1..=nodes).map(|node| (NodeId(node), address(node)))),
         }
     }
 
-    pub(super) fn map(&self) -> &Map {
+    pub(super) fn map(&self) -> &PartitionMap {
         self.core.map()
     }
 
-    pub(super) fn nodes(&self) -> Nodes<'_> {
-        Nodes {
+    pub(super) fn nodes(&self) -> ClusterNodes<'_> {
+        ClusterNodes {
             own: OWN,
             bootstrapped: Some(&self.bootstrapped),
             book: &self.book,
@@ -155,7 +155,7 @@ impl ReplicaView for FakeReplica {
         &self,
         _: Clock,
         _: &Members,
-        _: &Map,
+        _: &PartitionMap,
         _: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRefused> {
         Ok(())

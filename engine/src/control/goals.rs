@@ -6,7 +6,7 @@
 
 use super::{NEVER, REPEAT_AFTER, REPORT_AFTER, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_metadata::{Command, Eras, Goal, ITEMS_MAX, Map};
+use tidelog_metadata::{Command, Eras, Goal, ITEMS_MAX, PartitionMap};
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The partitions that may differ from the catalog.
@@ -30,7 +30,7 @@ pub(crate) struct GoalsDue {
 }
 
 /// The next step of a partition that differs from the catalog.
-enum Step {
+enum GoalStep {
     Pursue(Goal),
     Report(Goal),
 }
@@ -53,14 +53,19 @@ impl Goals {
     }
 
     /// Checks the partitions that have changed, and all open ones if that is due.
-    pub(super) fn check(&mut self, now: Monotonic, map: &Map, replicas: &impl ReplicaSet) -> GoalsDue {
+    pub(super) fn check(
+        &mut self,
+        now: Monotonic,
+        map: &PartitionMap,
+        replicas: &impl ReplicaSet,
+    ) -> GoalsDue {
         let mut due = GoalsDue::default();
         if now >= self.check_at {
             self.check_open(now, map, replicas, &mut due);
         }
         for partition in std::mem::take(&mut self.changed) {
             let Some(step) = next_step(partition, map, replicas) else { continue };
-            if let Step::Pursue(goal) = step {
+            if let GoalStep::Pursue(goal) = step {
                 due.to_pursue.push((partition, goal));
             }
             self.open.insert(partition, now);
@@ -69,18 +74,24 @@ impl Goals {
         due
     }
 
-    fn check_open(&mut self, now: Monotonic, map: &Map, replicas: &impl ReplicaSet, due: &mut GoalsDue) {
+    fn check_open(
+        &mut self,
+        now: Monotonic,
+        map: &PartitionMap,
+        replicas: &impl ReplicaSet,
+        due: &mut GoalsDue,
+    ) {
         let (mut reports, mut again) = (Vec::new(), REPEAT_AFTER);
         self.open.retain(|&partition, report_at| {
             match next_step(partition, map, replicas) {
                 None => return false,
-                Some(Step::Pursue(goal)) => {
+                Some(GoalStep::Pursue(goal)) => {
                     due.to_pursue.push((partition, goal));
                     again = REPORT_AFTER;
                 }
-                Some(Step::Report(_)) if now < *report_at => {}
-                Some(Step::Report(_)) if reports.len() >= ITEMS_MAX => again = REPORT_AFTER,
-                Some(Step::Report(attained)) => {
+                Some(GoalStep::Report(_)) if now < *report_at => {}
+                Some(GoalStep::Report(_)) if reports.len() >= ITEMS_MAX => again = REPORT_AFTER,
+                Some(GoalStep::Report(attained)) => {
                     *report_at = now.after(REPEAT_AFTER);
                     reports.push((partition, attained));
                 }
@@ -93,16 +104,16 @@ impl Goals {
 }
 
 /// Returns `None` if the partition is not led here, or if its log and the catalog agree.
-fn next_step(partition: PartitionId, map: &Map, replicas: &impl ReplicaSet) -> Option<Step> {
+fn next_step(partition: PartitionId, map: &PartitionMap, replicas: &impl ReplicaSet) -> Option<GoalStep> {
     let (leader, held) = (replicas.led(partition)?, map.held(partition)?);
     let goal = map.log(held.log)?.goal();
     let Some(attained) = leader.attained().filter(|attained| attained.meets(&goal)) else {
-        return Some(Step::Pursue(goal));
+        return Some(GoalStep::Pursue(goal));
     };
     // The core may have lost a deletion or newer settings with the end of its log.
     let is_ahead = attained.deleted || attained.version > goal.version;
     let has_new_era = Eras { partition: attained.era, core: map.era() }.any_after(held.compared);
-    (held.pending || is_ahead || has_new_era).then_some(Step::Report(attained))
+    (held.pending || is_ahead || has_new_era).then_some(GoalStep::Report(attained))
 }
 
 #[cfg(test)]

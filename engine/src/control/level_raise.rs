@@ -1,6 +1,6 @@
 //! An operator's request to raise the feature level. The shard checks the peers, and the node makes the level durable.
 
-use super::{Nodes, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, ReplicaSet, ReplicaView};
 use crate::request::{InvalidReason, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
 use tidelog_types::NodeId;
@@ -24,7 +24,7 @@ impl LevelRaise {
         &mut self,
         (in_use, level): (u32, u32),
         replicas: Option<&impl ReplicaSet>,
-        nodes: Nodes<'_>,
+        nodes: ClusterNodes<'_>,
     ) -> Result<(), RequestError> {
         let own = nodes.own;
         if let Some(why) = self.failure.take() {

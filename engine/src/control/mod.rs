@@ -41,7 +41,7 @@ pub(crate) use level_raise::LevelRaise;
 pub(crate) use moves::MemberChange;
 pub(crate) use planner::{CoreView, sites};
 pub(crate) use routes::{RouteCache, RouteTarget};
-pub(crate) use view::{Nodes, ReplicaSet, ReplicaView};
+pub(crate) use view::{ClusterNodes, ReplicaSet, ReplicaView};
 
 use crate::model::options::Options;
 use std::time::Duration;
@@ -85,7 +85,7 @@ impl ControlPlane {
 
 /// The decisions of one check. The shard proposes the changes first, and then sends the commands.
 #[derive(Debug, Default)]
-pub(crate) struct Actions {
+pub(crate) struct ControlActions {
     pub(crate) changes: Vec<MemberChange>,
     /// Commands for the core's log. Each may be lost.
     pub(crate) commands: Vec<Command>,

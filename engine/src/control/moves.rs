@@ -3,12 +3,12 @@
 //! [`Moves`] decides which steps are due, and remembers what the others wait for. It does no I/O.
 
 use super::view::{joined_node_in, tag_in};
-use super::{Nodes, REPEAT_AFTER, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, REPEAT_AFTER, ReplicaSet, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_consensus::{Change, ChangeRefused, JoinedNode};
-use tidelog_metadata::{Map, Members, Reason};
+use tidelog_metadata::{Members, PartitionMap, Reason};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId, Position, filled};
 
 /// A log of more bytes is large, and so is one that needs a snapshot.
@@ -78,7 +78,7 @@ impl MemberChange {
 
 /// The work that a check found to be due.
 #[derive(Debug, Default)]
-pub(super) struct Due {
+pub(super) struct DueMoves {
     pub(super) changes: Vec<MemberChange>,
     /// Orders whose last step is ready, by their numbers.
     pub(super) to_confirm: Vec<(PartitionId, u64)>,
@@ -90,7 +90,7 @@ pub(super) struct Due {
 
 /// The next step of one partition.
 #[derive(Debug)]
-struct Progress {
+struct MoveProgress {
     /// The number of the order, and the configuration that the step begins with.
     step: (u64, Position),
     since: Monotonic,
@@ -103,7 +103,7 @@ struct Progress {
 
 /// The progress of the orders for the partitions that this shard leads.
 #[derive(Debug, Default)]
-pub(super) struct Moves(BTreeMap<PartitionId, Progress>);
+pub(super) struct Moves(BTreeMap<PartitionId, MoveProgress>);
 
 impl Moves {
     /// Whether this shard leads a partition that has an order.
@@ -115,14 +115,14 @@ impl Moves {
     pub(super) fn check(
         &mut self,
         clock: Clock,
-        map: &Map,
+        map: &PartitionMap,
         replicas: &impl ReplicaSet,
-        nodes: Nodes<'_>,
-    ) -> Due {
+        nodes: ClusterNodes<'_>,
+    ) -> DueMoves {
         self.0.retain(|id, _| {
             (*id == PartitionId::CORE || map.order(*id).is_some()) && replicas.led(*id).is_some()
         });
-        let mut due = Due::default();
+        let mut due = DueMoves::default();
         let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
         let mut large = Vec::new();
         for (partition, order) in map.orders() {
@@ -145,10 +145,10 @@ impl Moves {
                 due.to_report.push(partition);
                 continue;
             };
-            let is_away = |node: &&NodeId| {
+            let is_unavailable = |node: &&NodeId| {
                 nodes.runs_on(**node) != Some(order.to.directory(**node)) || map.is_lost(&order.to, **node)
             };
-            let away = come.iter().filter(|node| !has_begun(node)).find(is_away);
+            let away = come.iter().filter(|node| !has_begun(node)).find(is_unavailable);
             let behind = next.voters.iter().copied().find(is_behind);
             progress.obstacle = away.copied().map(Obstacle::Unconnected).or(behind.map(Obstacle::Behind));
             if progress.obstacle.is_some() {
@@ -196,8 +196,13 @@ impl Moves {
         due
     }
 
-    fn progress(&mut self, now: Monotonic, partition: PartitionId, step: (u64, Position)) -> &mut Progress {
-        let new = || Progress { step, since: now, ask_at: now, obstacle: None, transfer_tried: None };
+    fn progress(
+        &mut self,
+        now: Monotonic,
+        partition: PartitionId,
+        step: (u64, Position),
+    ) -> &mut MoveProgress {
+        let new = || MoveProgress { step, since: now, ask_at: now, obstacle: None, transfer_tried: None };
         let progress = self.0.entry(partition).or_insert_with(new);
         if progress.step != step {
             *progress = new();
@@ -230,7 +235,7 @@ impl Moves {
     }
 
     /// The steps that have waited for some time.
-    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> impl Iterator<Item = WaitStatus> {
+    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> impl Iterator<Item = WaitStatus> {
         self.0.iter().filter_map(move |(partition, progress)| {
             let waited = Some(now.since(progress.since)).filter(|waited| *waited >= LISTED_AFTER)?;
             let obstacle = progress.obstacle.as_ref()?;

@@ -3,14 +3,14 @@
 
 use super::stalls::Stalls;
 use super::view::joined_node_in;
-use super::{Actions, MemberChange, NEVER, Nodes, REPEAT_AFTER, ReplicaView};
+use super::{ClusterNodes, ControlActions, MemberChange, NEVER, REPEAT_AFTER, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::GENERATIONS_LEFT_OUT;
 use tidelog_metadata::{
-    Command, CoreMembers, Map, Members, Presence, Site, Stated, Strays, directory_tag, next_core_members,
-    plan,
+    Command, CoreMembers, DirectoryStatement, LearnerTracker, Members, PartitionMap, PlacementNode, Presence,
+    directory_tag, next_core_members, plan,
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
@@ -29,7 +29,7 @@ pub(crate) struct CoreView<'a, R> {
     pub(crate) replica: &'a R,
     /// Whether the core's state includes everything that was committed before this leadership.
     pub(crate) is_current: bool,
-    pub(crate) nodes: Nodes<'a>,
+    pub(crate) nodes: ClusterNodes<'a>,
     pub(crate) initial_members: &'a [NodeId],
     /// The age of the oldest pending write on a node's disk.
     pub(crate) disk_delay: &'a dyn Fn(NodeId) -> Duration,
@@ -47,12 +47,12 @@ pub(super) struct Planner {
     is_postponed: bool,
     stalls: Stalls,
     /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
-    strays: Strays,
+    strays: LearnerTracker,
 }
 
 impl Planner {
     /// Records a new version of the map, whether or not this node leads the core.
-    pub(super) fn note_map(&mut self, map: &Map) {
+    pub(super) fn note_map(&mut self, map: &PartitionMap) {
         self.strays.note(map);
     }
 
@@ -62,7 +62,7 @@ impl Planner {
     }
 
     /// The stalled changes and idle orders, as lines of the status.
-    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> Vec<WaitStatus> {
+    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
         self.stalls.waits(now, map)
     }
 
@@ -75,10 +75,10 @@ impl Planner {
     pub(super) fn check(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         members: &Members,
         core: &CoreView<'_, impl ReplicaView>,
-    ) -> Actions {
+    ) -> ControlActions {
         self.is_postponed = false;
         let presence = self.observe(now, map, members, core);
         let changes = Vec::from_iter(next_members(map, members, core, &presence));
@@ -89,21 +89,21 @@ impl Planner {
             let site = |(node, (how, away)): (NodeId, (Presence, Duration))| {
                 // A node gets no replicas before its zone is known.
                 let has_stated = map.register().get(node).is_some();
-                (node, Site { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
+                (node, PlacementNode { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
             };
             let absent = presence.iter().filter(|(_, (how, _))| *how != Presence::Here);
             let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
             let sites = presence.into_iter().filter(|(node, _)| members.has(*node)).map(site).collect();
             commands.extend(self.plan_moves(now, map, &sites, &absent));
         }
-        Actions { changes, commands, to_ask: Vec::new() }
+        ControlActions { changes, commands, to_ask: Vec::new() }
     }
 
     /// Returns the presence of each present or initial member, and the time for which it has been unfit for a replica.
     fn observe(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         members: &Members,
         core: &CoreView<'_, impl ReplicaView>,
     ) -> BTreeMap<NodeId, (Presence, Duration)> {
@@ -135,8 +135,8 @@ impl Planner {
     fn plan_moves(
         &mut self,
         now: Monotonic,
-        map: &Map,
-        sites: &BTreeMap<NodeId, Site>,
+        map: &PartitionMap,
+        sites: &BTreeMap<NodeId, PlacementNode>,
         absent: &[NodeId],
     ) -> Option<Command> {
         let up: Vec<NodeId> = sites.iter().filter(|(_, site)| site.is_up).map(|(node, _)| *node).collect();
@@ -174,19 +174,23 @@ fn without_admission(at: Position, initial_members: &[NodeId]) -> &[NodeId] {
 
 /// Returns the nodes of the cluster for the placement of new partitions. A node is up if it is connected now, with the
 /// data directory that the register names.
-pub(crate) fn sites(core: &impl ReplicaView, map: Option<&Map>, nodes: Nodes<'_>) -> BTreeMap<NodeId, Site> {
+pub(crate) fn sites(
+    core: &impl ReplicaView,
+    map: Option<&PartitionMap>,
+    nodes: ClusterNodes<'_>,
+) -> BTreeMap<NodeId, PlacementNode> {
     let initial_members = nodes.initial_members();
     let come = without_admission(core.configured_at(), &initial_members).iter().copied();
     let site = |node| {
         let registered = directory_tag(map.and_then(|map| map.directory(node)));
-        (node, Site { is_up: node == nodes.own || nodes.runs_on(node) == Some(registered) })
+        (node, PlacementNode { is_up: node == nodes.own || nodes.runs_on(node) == Some(registered) })
     };
     core.configuration().members().into_iter().chain(come).map(site).collect()
 }
 
 /// Returns the next change of the core's own members, or `None` if they are right.
 fn next_members(
-    map: &Map,
+    map: &PartitionMap,
     now: &Members,
     core: &CoreView<'_, impl ReplicaView>,
     presence: &BTreeMap<NodeId, (Presence, Duration)>,
@@ -214,17 +218,18 @@ fn next_members(
 }
 
 /// Returns the command that records the statements which this node has adopted from members that are connected now.
-fn record_statements(map: &Map, members: &Members, nodes: Nodes<'_>) -> Option<Command> {
-    let is_present =
-        |it: &&Stated| it.node == nodes.own || nodes.connected.directory(it.node) == Some(it.incarnation);
+fn record_statements(map: &PartitionMap, members: &Members, nodes: ClusterNodes<'_>) -> Option<Command> {
+    let is_present = |it: &&DirectoryStatement| {
+        it.node == nodes.own || nodes.connected.directory(it.node) == Some(it.incarnation)
+    };
     let stated = members.all().filter_map(|node| nodes.book.stated(node)).filter(is_present);
-    let news: Vec<Stated> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
+    let news: Vec<DirectoryStatement> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
     // A single node needs no recorded address.
     (!news.is_empty() && members.all().count() > 1).then_some(Command::Record(news))
 }
 
 /// Returns the command that completes the removal or the admission of a node.
-fn finish_membership(map: &Map, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
+fn finish_membership(map: &PartitionMap, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
     let left = map.marked().find(|(node, marks)| marks.leaves && !members.has(*node) && !map.holds(*node));
     let joined = map.joining().find(|node| members.has(*node));
     // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
@@ -240,7 +245,7 @@ mod tests {
     use super::*;
     use crate::control::fixtures::{Cluster, FakeReplica, at, ids, replicas, stated};
 
-    fn check(planner: &mut Planner, ms: u64, cluster: &Cluster, replica: &FakeReplica) -> Actions {
+    fn check(planner: &mut Planner, ms: u64, cluster: &Cluster, replica: &FakeReplica) -> ControlActions {
         let core = CoreView {
             replica,
             is_current: true,

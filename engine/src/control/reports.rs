@@ -3,7 +3,7 @@
 use super::{NEVER, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_metadata::{Command, ITEMS_MAX, MachineReport, Map};
+use tidelog_metadata::{Command, ITEMS_MAX, MachineReport, PartitionMap};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The maximum number of partitions in one report.
@@ -33,7 +33,7 @@ impl MemberReporter {
     pub(super) fn check(
         &mut self,
         now: Monotonic,
-        map: &Map,
+        map: &PartitionMap,
         replicas: &impl ReplicaSet,
     ) -> (Option<Command>, Duration) {
         let (mut reports, mut again) = (Vec::new(), REPEAT_AFTER);
@@ -84,7 +84,7 @@ impl MachineReporter {
         &mut self,
         now: Monotonic,
         node: NodeId,
-        map: &Map,
+        map: &PartitionMap,
         replicas: Option<&impl ReplicaSet>,
     ) -> Option<Command> {
         self.check_at.filter(|at| now >= *at)?;

@@ -2,7 +2,7 @@
 
 use crate::model::address_book::AddressBook;
 use crate::model::view::NodeView;
-use crate::request::{Host, Routes, Way};
+use crate::request::{Host, PartitionRoute, Routes};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,13 +44,13 @@ impl RouteCache {
         let place =
             |node: NodeId| u8::try_from(hosts.binary_search_by_key(&node, |host| host.node).ok()?).ok();
         let way = |partition| match target(partition)? {
-            RouteTarget::Leader(node) => place(node).map(Way::Leader),
-            RouteTarget::Replica(node) => place(node).map(Way::Replica),
+            RouteTarget::Leader(node) => place(node).map(PartitionRoute::Leader),
+            RouteTarget::Replica(node) => place(node).map(PartitionRoute::Replica),
         };
         let (first, mut ways) = (live.first().copied().unwrap_or(start), Vec::new());
         for id in live {
-            ways.resize(usize::try_from(id - first).unwrap_or(0), Way::Unknown);
-            ways.push(way(PartitionId(id)).unwrap_or(Way::Unknown));
+            ways.resize(usize::try_from(id - first).unwrap_or(0), PartitionRoute::Unknown);
+            ways.push(way(PartitionId(id)).unwrap_or(PartitionRoute::Unknown));
         }
         let map_version = node.map.as_ref().map_or(0, |map| map.version());
         let routes = Arc::new(Routes { map_version, hosts, first: PartitionId(first), ways });
@@ -95,6 +95,14 @@ mod tests {
             cache.page(at(ms), P, (NodeId(1), &view, cluster.nodes().book), target).ways[0]
         };
         let ways = [(0, 2), (49, 3), (50, 3), (100, 9)].map(way);
-        assert_eq!(ways, [Way::Leader(1), Way::Leader(1), Way::Leader(2), Way::Unknown]);
+        assert_eq!(
+            ways,
+            [
+                PartitionRoute::Leader(1),
+                PartitionRoute::Leader(1),
+                PartitionRoute::Leader(2),
+                PartitionRoute::Unknown
+            ]
+        );
     }
 }

@@ -3,7 +3,7 @@
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{Map, Site, Stall, stalls};
+use tidelog_metadata::{PartitionMap, PlacementNode, Stall, stalls};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
 
 /// The status lists orders that have made no step for this long. The leaders of their partitions say why, if there are any.
@@ -20,7 +20,12 @@ pub(super) struct Stalls {
 
 impl Stalls {
     /// Updates the stalls after a change of the map or of the nodes.
-    pub(super) fn note(&mut self, now: Monotonic, map: &Map, sites: &BTreeMap<NodeId, Site>) {
+    pub(super) fn note(
+        &mut self,
+        now: Monotonic,
+        map: &PartitionMap,
+        sites: &BTreeMap<NodeId, PlacementNode>,
+    ) {
         let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
         let found = stalls(map, sites).into_iter();
         self.stalls = found.map(|(stall, (first, count))| (stall, (since(stall), first, count))).collect();
@@ -29,7 +34,7 @@ impl Stalls {
     }
 
     /// Returns the stalls and idle orders as lines of the status.
-    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> Vec<WaitStatus> {
+    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
         let wait =
             |kind: &str, (since, first, count): (Monotonic, PartitionId, usize), waits_for, command| {
                 let others = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };

@@ -2,10 +2,10 @@
 
 use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::Bootstrapped;
+use crate::model::bootstrap::BootstrapRecord;
 use crate::model::view::NodeView;
 use tidelog_consensus::{ChangeRefused, Configuration, JoinedNode};
-use tidelog_metadata::{Goal, Map, Members, directory_tag};
+use tidelog_metadata::{Goal, Members, PartitionMap, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
 /// The facts about one replica on which decisions depend.
@@ -36,7 +36,7 @@ pub(crate) trait ReplicaView {
         &self,
         clock: Clock,
         next: &Members,
-        map: &Map,
+        map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRefused>;
 
@@ -67,21 +67,21 @@ pub(crate) trait ReplicaSet {
 
 /// The nodes of the cluster, as a shard knows them.
 #[derive(Clone, Copy)]
-pub(crate) struct Nodes<'a> {
+pub(crate) struct ClusterNodes<'a> {
     pub(super) own: NodeId,
-    pub(super) bootstrapped: Option<&'a Bootstrapped>,
+    pub(super) bootstrapped: Option<&'a BootstrapRecord>,
     pub(super) book: &'a AddressBook,
     pub(super) connected: &'a PeerDirectories,
 }
 
-impl<'a> Nodes<'a> {
+impl<'a> ClusterNodes<'a> {
     pub(crate) fn new(
         own: NodeId,
         view: &'a NodeView,
         book: &'a AddressBook,
         connected: &'a PeerDirectories,
     ) -> Self {
-        Nodes { own, bootstrapped: view.bootstrapped.as_ref(), book, connected }
+        ClusterNodes { own, bootstrapped: view.bootstrapped.as_ref(), book, connected }
     }
 
     /// The nodes that took part in the bootstrap.
@@ -114,6 +114,6 @@ pub(super) fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32>
 }
 
 /// Returns the entry by which configurations name a node that was admitted after the bootstrap.
-pub(super) fn joined_node_in(map: &Map, node: NodeId) -> Option<JoinedNode> {
+pub(super) fn joined_node_in(map: &PartitionMap, node: NodeId) -> Option<JoinedNode> {
     Some(JoinedNode { node, incarnation: map.directory(node)? })
 }

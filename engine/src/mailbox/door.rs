@@ -21,7 +21,7 @@ impl Door {
     }
 
     /// Whether a sender that has just enqueued its message must drain the queue.
-    pub(crate) fn is_shut_behind_it(&self) -> bool {
+    pub(crate) fn is_shut_after_send(&self) -> bool {
         fence(Ordering::SeqCst);
         self.0.load(Ordering::Relaxed)
     }

@@ -100,11 +100,11 @@ pub enum Event {
 pub(crate) struct EventHub {
     /// The number of subscribers.
     count: AtomicUsize,
-    inner: Mutex<Inner>,
+    inner: Mutex<HubState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct HubState {
     subscribers: Vec<Subscriber>,
     /// The final event, once the node has ended.
     end: Option<Event>,
@@ -113,11 +113,11 @@ struct Inner {
 #[derive(Debug)]
 struct Subscriber {
     events: Sender<Event>,
-    shared: Arc<Shared>,
+    shared: Arc<SubscriptionState>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SubscriptionState {
     lost: AtomicU64,
     waiting: AtomicWaker,
     /// Set when the subscriber is dropped.
@@ -125,28 +125,28 @@ struct Shared {
 }
 
 impl EventHub {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, HubState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether anybody subscribes.
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn has_subscribers(&self) -> bool {
         self.count.load(Ordering::Acquire) > 0
     }
 
     pub(crate) fn publish(&self, event: Event) {
-        if !self.is_heard() {
+        if !self.has_subscribers() {
             return;
         }
         let mut inner = self.lock();
-        inner.tell(&event);
+        inner.notify(&event);
         self.count.store(inner.subscribers.len(), Ordering::Release);
     }
 
     /// Publishes the final event. Later subscribers also receive it.
     pub(crate) fn end(&self, event: Event) {
         let mut inner = self.lock();
-        inner.tell(&event);
+        inner.notify(&event);
         inner.end = Some(event);
         for subscriber in inner.subscribers.drain(..) {
             let waiting = Arc::clone(&subscriber.shared);
@@ -160,7 +160,7 @@ impl EventHub {
     pub(crate) fn subscribe(&self, capacity: usize) -> Events {
         // One extra slot is reserved for the final event.
         let (sender, receiver) = bounded(capacity.clamp(1, EVENTS_MAX) + 1);
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<SubscriptionState>::default();
         let mut inner = self.lock();
         match &inner.end {
             Some(end) => drop(sender.try_send(end.clone())),
@@ -171,8 +171,8 @@ impl EventHub {
     }
 }
 
-impl Inner {
-    fn tell(&mut self, event: &Event) {
+impl HubState {
+    fn notify(&mut self, event: &Event) {
         self.subscribers.retain(|subscriber| !subscriber.shared.gone.load(Ordering::Acquire));
         for Subscriber { events, shared } in &self.subscribers {
             let last = matches!(event, Event::Stopped { .. });
@@ -212,7 +212,7 @@ impl Inner {
 #[derive(Debug)]
 pub struct Events {
     events: Receiver<Event>,
-    shared: Arc<Shared>,
+    shared: Arc<SubscriptionState>,
     /// The number of lost events already reported.
     told: u64,
 }
@@ -340,6 +340,6 @@ mod tests {
         let hub = EventHub::default();
         drop(hub.subscribe(1));
         hub.publish(Event::DiskFull);
-        assert!(!hub.is_heard());
+        assert!(!hub.has_subscribers());
     }
 }

@@ -19,7 +19,7 @@ use tidelog_io::Waker;
 
 /// A request from this process, with the handle for its answer.
 #[derive(Debug)]
-pub(crate) struct Command {
+pub(crate) struct InboxCommand {
     pub(crate) request: Request,
     pub(crate) asker: Responder,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Command {
 /// The shard's side of the queue. Dropping it answers what is queued.
 #[derive(Debug)]
 pub struct Commands {
-    queue: Receiver<Command>,
+    queue: Receiver<InboxCommand>,
     door: Arc<Door>,
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Whether a caller has dropped a read since the shard last looked.
@@ -59,7 +59,7 @@ impl Commands {
     }
 
     #[inline]
-    pub(crate) fn next(&self) -> Option<Command> {
+    pub(crate) fn next(&self) -> Option<InboxCommand> {
         self.queue.try_recv().ok()
     }
 
@@ -80,8 +80,8 @@ impl Drop for Commands {
 }
 
 /// Refuses the requests that the shard did not take before it ended. None of them was carried out.
-fn refuse_all(queue: &Receiver<Command>, life_cycle: &LifeCycle) {
-    while let Ok(Command { asker, .. }) = queue.try_recv() {
+fn refuse_all(queue: &Receiver<InboxCommand>, life_cycle: &LifeCycle) {
+    while let Ok(InboxCommand { asker, .. }) = queue.try_recv() {
         asker.fail(ended(life_cycle));
     }
 }
@@ -98,9 +98,9 @@ fn ended(life_cycle: &LifeCycle) -> RequestError {
 /// The sending side.
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
-    queue: Sender<Command>,
+    queue: Sender<InboxCommand>,
     /// A second receiver, for draining the queue after the shard has ended.
-    left: Receiver<Command>,
+    left: Receiver<InboxCommand>,
     door: Arc<Door>,
     waker: Waker,
     life_cycle: Arc<LifeCycle>,
@@ -131,15 +131,15 @@ impl Inbox {
     /// Queues a request without waking the shard. Returns `false` if the request is already answered: a full
     /// queue answers *busy*, a stopped shard *unavailable*.
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
-        let (asker, error) = match self.queue.try_send(Command { request, asker }) {
+        let (asker, error) = match self.queue.try_send(InboxCommand { request, asker }) {
             Ok(()) => {
-                let closed = self.door.is_shut_behind_it();
+                let closed = self.door.is_shut_after_send();
                 if closed {
                     refuse_all(&self.left, &self.life_cycle);
                 }
                 return !closed;
             }
-            Err(TrySendError::Full(Command { asker, .. })) if !self.door.is_shut() => {
+            Err(TrySendError::Full(InboxCommand { asker, .. })) if !self.door.is_shut() => {
                 (asker, RequestError::busy(RETRY_AFTER))
             }
             Err(error) => (error.into_inner().asker, self.ended()),
@@ -195,7 +195,7 @@ impl Inbox {
     /// Queues a request and wakes the shard.
     pub(crate) fn request(&self, request: Request) -> TestAnswer {
         let answers = tidelog_api::backend::queue(1);
-        self.hand_over(request, answers.asker(0));
+        self.hand_over(request, answers.responder_for(0));
         self.ring();
         TestAnswer(answers)
     }

@@ -24,17 +24,17 @@ use std::task::Context;
 use tidelog_io::Waker;
 
 /// `Ok` if the node serves its log, otherwise the reason why it does not.
-pub(crate) type Serving = Result<(), String>;
+pub(crate) type ServingStatus = Result<(), String>;
 
 #[derive(Debug, Default)]
 pub(crate) struct LifeCycle {
-    process: Process,
+    process: OwnerProcess,
     stop: AtomicBool,
     /// The wakers of the shards.
     shards: Mutex<Vec<Waker>>,
     outcome: Mutex<Option<Result<(), Error>>>,
     /// `None` before the node's first turn.
-    serving: Mutex<Option<Serving>>,
+    serving: Mutex<Option<ServingStatus>>,
     ended: Condvar,
     /// Tasks that wait for a change of leadership or of `serving`, or for the node's end.
     waiting: Mutex<Vec<Weak<AtomicWaker>>>,
@@ -44,11 +44,11 @@ pub(crate) struct LifeCycle {
 
 /// The id of the process that has the node's threads.
 #[derive(Debug)]
-struct Process(u32);
+struct OwnerProcess(u32);
 
-impl Default for Process {
-    fn default() -> Process {
-        Process(std::process::id())
+impl Default for OwnerProcess {
+    fn default() -> OwnerProcess {
+        OwnerProcess(std::process::id())
     }
 }
 
@@ -72,7 +72,7 @@ impl LifeCycle {
     }
 
     /// Registers a shard to be woken when the node is asked to stop.
-    pub(crate) fn enlist(&self, shard: Waker) {
+    pub(crate) fn register_shard(&self, shard: Waker) {
         self.shards.lock().unwrap_or_else(PoisonError::into_inner).push(shard);
     }
 
@@ -111,13 +111,13 @@ impl LifeCycle {
     }
 
     /// Publishes that the node serves its log, or a new reason why it does not.
-    pub(crate) fn say_serving(&self, now: Serving) {
+    pub(crate) fn publish_serving(&self, now: ServingStatus) {
         *self.serving.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
         self.wake_tasks();
     }
 
     /// Whether the node serves its log. Returns `None` before its first turn.
-    pub(crate) fn serving(&self) -> Option<Serving> {
+    pub(crate) fn serving(&self) -> Option<ServingStatus> {
         self.serving.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -154,7 +154,7 @@ mod tests {
     /// A forked child hung when it dropped its copy of the engine.
     #[test]
     fn a_forked_child_neither_stops_the_node_nor_waits_for_it() {
-        let copy = LifeCycle { process: Process(std::process::id() + 1), ..LifeCycle::default() };
+        let copy = LifeCycle { process: OwnerProcess(std::process::id() + 1), ..LifeCycle::default() };
         copy.stop();
         assert!(!copy.is_stopping() && matches!(copy.wait(), Err(Error::Forked)));
     }

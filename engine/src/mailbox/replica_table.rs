@@ -9,10 +9,10 @@ use tidelog_types::PartitionId;
 
 /// The marks of the replicas on this node, and of the partitions to which handles exist.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicaTable(Mutex<Table>);
+pub(crate) struct ReplicaTable(Mutex<ReplicaTableState>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct ReplicaTableState {
     /// Partitions that have or had a replica here, until they are deleted.
     held: BTreeMap<PartitionId, Arc<SharedMarks>>,
     /// Partitions for which only handles have asked.
@@ -22,7 +22,7 @@ struct Table {
 }
 
 impl ReplicaTable {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, ReplicaTableState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -14,7 +14,7 @@ use tidelog_types::ShardId;
 const SHARD_EVENTS_MAX: usize = 256;
 
 /// An event and the shard that sent it.
-type Told = (ShardId, ShardEvent);
+type PostedEvent = (ShardId, ShardEvent);
 
 /// The view, event queue and inboxes that a node shares with its shards.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct SharedView {
     /// The number of views published so far.
     posted: AtomicU64,
     view: Mutex<Arc<NodeView>>,
-    shard_events: (Sender<Told>, Receiver<Told>),
+    shard_events: (Sender<PostedEvent>, Receiver<PostedEvent>),
     /// The inboxes of all shards, in their order.
     inboxes: OnceLock<Box<[Inbox]>>,
 }
@@ -72,7 +72,7 @@ impl SharedView {
     }
 
     /// Sends a shard's events to the node, as far as there is room.
-    pub(crate) fn tell(&self, shard: ShardId, shard_events: &mut Vec<ShardEvent>) {
+    pub(crate) fn notify(&self, shard: ShardId, shard_events: &mut Vec<ShardEvent>) {
         let mut told = false;
         while !shard_events.is_empty() {
             match self.shard_events.0.try_send((shard, shard_events.remove(0))) {

@@ -11,14 +11,14 @@
 
 mod file;
 
-pub use tidelog_metadata::{Stated, Statement};
+pub use tidelog_metadata::{DirectoryStatement, Statement};
 
 use crate::model::bootstrap::Hello;
 use crate::model::roster::Roster;
 use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::JoinedNode;
-use tidelog_metadata::{Map, Register};
+use tidelog_metadata::{PartitionMap, Register};
 use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId, PartitionId, ShardId};
 
 /// The maximum number of joined nodes, whose data directories entered the cluster after its bootstrap.
@@ -30,16 +30,16 @@ const LEADS_MAX: usize = 3;
 
 /// The shards of a node, as its hello names them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Host {
+pub struct NodeShards {
     /// Number of shards.
     pub shards: u32,
     /// The ports of the shards. Empty until all of them listen.
     ports: Vec<u16>,
 }
 
-impl Host {
-    pub(crate) fn of(hello: &Hello) -> Host {
-        Host { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
+impl NodeShards {
+    pub(crate) fn of(hello: &Hello) -> NodeShards {
+        NodeShards { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
     }
 
     /// The ports of its shards; empty while they are not known.
@@ -60,12 +60,12 @@ pub struct AddressBook {
     own: NodeId,
     seeds: BTreeMap<NodeId, Address>,
     /// The adopted statements, this node's own included.
-    statements: BTreeMap<NodeId, Stated>,
+    statements: BTreeMap<NodeId, DirectoryStatement>,
     register: Register,
     /// Unverified addresses of each node, oldest first.
     leads: BTreeMap<NodeId, Vec<Address>>,
     /// The shards of each node. A node that is not listed is assumed to have one shard.
-    hosts: BTreeMap<NodeId, Host>,
+    hosts: BTreeMap<NodeId, NodeShards>,
     /// Only a node with a certificate keeps it.
     roster: Roster,
 }
@@ -97,13 +97,14 @@ impl AddressBook {
         if key.is_none() {
             self.roster = Roster::default();
         }
-        self.statements.insert(self.own, Stated { node: self.own, incarnation, joined, statement });
+        self.statements
+            .insert(self.own, DirectoryStatement { node: self.own, incarnation, joined, statement });
         true
     }
 
     /// Raises the number of this node's statement above `number`, which another node holds for it. The current
     /// statement must be the newer one, even if this node has forgotten the other.
-    pub fn outdo(&mut self, number: u64) -> bool {
+    pub fn raise_statement_above(&mut self, number: u64) -> bool {
         let own = self.statements.get_mut(&self.own).map(|own| &mut own.statement.number);
         let Some(own) = own.filter(|own| **own < number) else { return false };
         *own = number.min(own.saturating_add(Statement::STEP_MAX - 1)).saturating_add(1);
@@ -111,16 +112,16 @@ impl AddressBook {
     }
 
     /// Adopts the statement of another node, if it is the newest. The caller has reached the node at that address.
-    pub fn adopt(&mut self, stated: &Stated) -> bool {
+    pub fn adopt(&mut self, stated: &DirectoryStatement) -> bool {
         let Some(statement) = self.news(stated) else { return false };
         self.leads.remove(&stated.node);
-        self.statements.insert(stated.node, Stated { statement, ..*stated });
+        self.statements.insert(stated.node, DirectoryStatement { statement, ..*stated });
         true
     }
 
     /// Records an unverified address of another node.
     pub fn lead(&mut self, node: NodeId, address: &Address) -> bool {
-        if !self.is_lead(node, address) {
+        if !self.is_new_hint(node, address) {
             return false;
         }
         let leads = self.leads.entry(node).or_default();
@@ -130,7 +131,7 @@ impl AddressBook {
     }
 
     /// Updates the book from the core's register. The core's leader has verified its statements by a dial-back.
-    pub fn follow(&mut self, map: &Map) -> bool {
+    pub fn follow(&mut self, map: &PartitionMap) -> bool {
         if self.register == *map.register() {
             return false;
         }
@@ -148,11 +149,16 @@ impl AddressBook {
                 continue;
             }
             if node == own {
-                self.outdo(it.number);
+                self.raise_statement_above(it.number);
             } else if it.joined || !self.seeds.contains_key(&node) {
                 // An initial member in the configuration is dialled at its configured address. A restored copy of a
                 // cluster has the register of the original, and must not connect to the original's nodes.
-                self.adopt(&Stated { node, incarnation: it.incarnation, joined: it.joined, statement });
+                self.adopt(&DirectoryStatement {
+                    node,
+                    incarnation: it.incarnation,
+                    joined: it.joined,
+                    statement,
+                });
             }
         }
         true
@@ -165,7 +171,7 @@ impl AddressBook {
 
     /// Records a node's shard count and ports from its hello. A first report of one shard is no change.
     pub fn hears(&mut self, hello: &Hello) -> bool {
-        let host = Host::of(hello);
+        let host = NodeShards::of(hello);
         self.hosts.insert(hello.node, host.clone()).map_or(host.shards > 1, |before| before != host)
     }
 
@@ -177,7 +183,7 @@ impl AddressBook {
     }
 
     /// Returns the statement that [`Self::adopt`] would keep, or `None` if it would change nothing.
-    pub fn news(&self, stated: &Stated) -> Option<Statement> {
+    pub fn news(&self, stated: &DirectoryStatement) -> Option<Statement> {
         let has_room = self.statements.len() < KNOWN_MAX
             || self.statements.contains_key(&stated.node)
             || self.register.get(stated.node).is_some();
@@ -187,7 +193,7 @@ impl AddressBook {
     }
 
     /// Whether [`Self::lead`] would keep this address.
-    pub fn is_lead(&self, node: NodeId, address: &Address) -> bool {
+    pub fn is_new_hint(&self, node: NodeId, address: &Address) -> bool {
         node != self.own
             && !address.is_wildcard()
             && address.port() != 0
@@ -197,7 +203,7 @@ impl AddressBook {
     }
 
     /// The adopted statement of a node, of whichever data directory.
-    pub fn stated(&self, node: NodeId) -> Option<&Stated> {
+    pub fn stated(&self, node: NodeId) -> Option<&DirectoryStatement> {
         self.statements.get(&node)
     }
 
@@ -248,7 +254,7 @@ impl AddressBook {
     }
 
     /// The shards of a node, if they are known.
-    pub fn host(&self, node: NodeId) -> Option<&Host> {
+    pub fn host(&self, node: NodeId) -> Option<&NodeShards> {
         self.hosts.get(&node)
     }
 
@@ -303,7 +309,10 @@ impl AddressBook {
 }
 
 /// Whether the directory that made a statement was replaced, or has left the cluster.
-fn is_out(register: &Register, &Stated { node, incarnation, joined, .. }: &Stated) -> bool {
+fn is_out(
+    register: &Register,
+    &DirectoryStatement { node, incarnation, joined, .. }: &DirectoryStatement,
+) -> bool {
     register.is_replaced(node, incarnation, joined)
         || register.get(node).is_some_and(|it| it.left && it.incarnation == incarnation)
 }
@@ -322,9 +331,14 @@ mod tests {
         format!("db:{port}").parse().unwrap()
     }
 
-    pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> Stated {
+    pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> DirectoryStatement {
         let statement = Statement { number, address: at(port), zone: "a".into(), key: None };
-        Stated { node: NodeId(node), incarnation: Incarnation(incarnation), joined: node > 3, statement }
+        DirectoryStatement {
+            node: NodeId(node),
+            incarnation: Incarnation(incarnation),
+            joined: node > 3,
+            statement,
+        }
     }
 
     /// The book of node 1 in a cluster of three initial members at the ports 1, 2 and 3.
@@ -333,7 +347,7 @@ mod tests {
     }
 
     /// The map of a core that has admitted these directories, one after the other.
-    fn admitted(all: &[Stated]) -> Map {
+    fn admitted(all: &[DirectoryStatement]) -> PartitionMap {
         let mut core = Core::bootstrap([nodes(&[1, 2, 3])], 3);
         for stated in all.iter().cloned() {
             let replaces = core.map().register().get(stated.node).map(|it| it.incarnation);
@@ -390,11 +404,11 @@ mod tests {
                 && !book.state(own, at(1), "", None)
                 && book.state(own, at(1), "a", None)
         );
-        assert!(!book.outdo(2) && book.outdo(5));
+        assert!(!book.raise_statement_above(2) && book.raise_statement_above(5));
         assert_eq!(number(&book), 6);
         book.follow(&admitted(&[stated(1, 7, 20, 30)]));
         assert_eq!((number(&book), book.get(&NodeId(1))), (21, Some(&at(1))));
-        assert!(book.outdo(u64::MAX));
+        assert!(book.raise_statement_above(u64::MAX));
         assert_eq!(number(&book), 21 + Statement::STEP_MAX);
     }
 }

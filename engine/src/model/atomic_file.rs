@@ -33,7 +33,7 @@ pub(crate) enum FileStep {
 }
 
 /// The state in which the owner's writes have left the content.
-pub(crate) enum Content {
+pub(crate) enum ContentState {
     Unsynced,
     /// Each write was an [`Op::WriteDurable`].
     Durable,
@@ -125,12 +125,12 @@ impl AtomicFile {
     }
 
     /// Ends the writing, after the last write has succeeded. With a length, the file is read back before it gets its name.
-    pub(crate) fn commit(&mut self, content: Content, read_back_bytes: Option<u64>) {
+    pub(crate) fn commit(&mut self, content: ContentState, read_back_bytes: Option<u64>) {
         assert_eq!(self.stage, FileStage::Write, "only a file that is being written is committed");
         self.read_back_bytes = read_back_bytes;
         self.stage = match content {
-            Content::Unsynced => FileStage::Sync,
-            Content::Durable => FileStage::Close,
+            ContentState::Unsynced => FileStage::Sync,
+            ContentState::Durable => FileStage::Close,
         };
     }
 
@@ -174,7 +174,7 @@ mod tests {
                         return names.join(" ");
                     }
                 }
-                FileStep::Write(_) => file.commit(Content::Unsynced, read_back_bytes),
+                FileStep::Write(_) => file.commit(ContentState::Unsynced, read_back_bytes),
                 FileStep::ReadBack(_) => file.verified(),
                 FileStep::Done => return names.join(" "),
             }

@@ -17,8 +17,8 @@
 //! bootstrapped never campaigns against the others, and a node with a wiped directory is recognised by its new
 //! incarnation.
 
-use crate::model::address_book::{AddressBook, Stated, Statement};
-use crate::model::openings::{Contradiction, Opening};
+use crate::model::address_book::{AddressBook, DirectoryStatement, Statement};
+use crate::model::openings::{Contradiction, WalOpening};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
 /// One voter of the cluster, as fixed at bootstrap.
@@ -32,7 +32,7 @@ pub struct Member {
 
 /// The cluster's id and initial members, as fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Bootstrapped {
+pub struct BootstrapRecord {
     /// Random name of the cluster.
     pub cluster: ClusterId,
     /// All initial members, ordered by node id.
@@ -76,9 +76,9 @@ pub struct Hello {
     /// [`crate::internal::identity::Identity::joined`].
     pub joined: bool,
     /// The newest openings of the shard's WAL, in order.
-    pub openings: Vec<Opening>,
+    pub openings: Vec<WalOpening>,
     /// Set once the node is bootstrapped.
-    pub bootstrapped: Option<Bootstrapped>,
+    pub bootstrapped: Option<BootstrapRecord>,
     /// The node's address and zone, or `None` until it listens.
     pub statement: Option<Statement>,
 }
@@ -226,20 +226,20 @@ pub enum HelloRefused {
 
 /// The result of accepting a peer's hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum HelloVerdict {
     /// Both nodes are bootstrapped and know each other. The channel may carry messages.
     Established,
     /// One of the nodes is not bootstrapped yet. The connection stays open but carries nothing else.
     Bootstrapping,
 }
 
-impl Bootstrapped {
+impl BootstrapRecord {
     /// The most initial members that a hello or an identity has. The configuration allows fewer.
     pub const MEMBERS_MAX: usize = 100;
 
     /// Whether a decoded value is within its bounds.
     pub fn is_valid(&self) -> bool {
-        self.cluster.get() != 0 && (1..=Bootstrapped::MEMBERS_MAX).contains(&self.members.len())
+        self.cluster.get() != 0 && (1..=BootstrapRecord::MEMBERS_MAX).contains(&self.members.len())
     }
 
     /// The member that is `node`.
@@ -289,9 +289,9 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
 
 impl Hello {
     /// Returns the node's statement, with the data directory that makes it.
-    pub fn stated(&self) -> Option<Stated> {
+    pub fn stated(&self) -> Option<DirectoryStatement> {
         let Hello { node, incarnation, joined, .. } = *self;
-        Some(Stated { node, incarnation, joined, statement: self.statement.clone()? })
+        Some(DirectoryStatement { node, incarnation, joined, statement: self.statement.clone()? })
     }
 
     /// Returns the reduced hello that nodes exchange when one only asks for the other's identity.
@@ -339,10 +339,10 @@ pub fn judge_joined_node(own: &Hello, peer: &Hello) -> Result<Option<Incarnation
 ///
 /// # Errors
 /// The mismatch. The caller must send the reason to the peer and close the connection.
-pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, HelloRefused> {
+pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<HelloVerdict, HelloRefused> {
     agree(own, peer)?;
     let node = peer.node;
-    let known = |bootstrapped: &Bootstrapped, node: NodeId, incarnation: Incarnation| match bootstrapped
+    let known = |bootstrapped: &BootstrapRecord, node: NodeId, incarnation: Incarnation| match bootstrapped
         .member(node)
     {
         Some(m) if m.incarnation == incarnation => Ok(()),
@@ -384,9 +384,9 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, H
         }
     }
     Ok(if own.bootstrapped.is_some() && peer.bootstrapped.is_some() {
-        Verdict::Established
+        HelloVerdict::Established
     } else {
-        Verdict::Bootstrapping
+        HelloVerdict::Bootstrapping
     })
 }
 
@@ -415,7 +415,7 @@ mod tests {
             heartbeat_ms: 50,
             joined: incarnation != 100 + node,
             bootstrapped: bootstrapped
-                .then(|| Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
+                .then(|| BootstrapRecord { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
             ..Hello::default()
         }
     }
@@ -425,7 +425,7 @@ mod tests {
         let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
             let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
-            let stated = Stated { node: NodeId(node), incarnation, joined: true, statement };
+            let stated = DirectoryStatement { node: NodeId(node), incarnation, joined: true, statement };
             core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
             replaces = Some(incarnation);
         }
@@ -438,12 +438,12 @@ mod tests {
     fn a_formed_node_hears_newcomers_that_were_admitted() {
         let own = hello(1, 101, true);
         let nobody = book(4, &[]);
-        let refused = |of: Result<Verdict, HelloRefused>| of.unwrap_err();
+        let refused = |of: Result<HelloVerdict, HelloRefused>| of.unwrap_err();
         let waits = hello(4, 44, false);
         assert_eq!(refused(judge(&own, &nobody, &waits)), HelloRefused::NotAdmitted { node: NodeId(4) });
-        assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(Verdict::Bootstrapping));
+        assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(HelloVerdict::Bootstrapping));
         // The peer knows the cluster's id, so some node has admitted it.
-        assert_eq!(judge(&own, &nobody, &hello(4, 44, true)), Ok(Verdict::Established));
+        assert_eq!(judge(&own, &nobody, &hello(4, 44, true)), Ok(HelloVerdict::Established));
         let replaced = refused(judge(&own, &book(4, &[44, 45]), &hello(4, 44, true)));
         assert_eq!(replaced, HelloRefused::Replaced { node: NodeId(4) });
         let emptied = Hello { joined: false, ..hello(3, 33, false) };
@@ -462,13 +462,13 @@ mod tests {
     #[test]
     fn a_founder_that_was_replaced_is_refused_in_its_first_directory() {
         let (own, initial_member) = (hello(1, 101, true), hello(3, 103, true));
-        assert_eq!(judge(&own, &book(4, &[44]), &initial_member), Ok(Verdict::Established));
+        assert_eq!(judge(&own, &book(4, &[44]), &initial_member), Ok(HelloVerdict::Established));
         let with_another = book(3, &[33]);
         assert_eq!(
             judge(&own, &with_another, &initial_member),
             Err(HelloRefused::Replaced { node: NodeId(3) })
         );
-        assert_eq!(judge(&own, &with_another, &hello(3, 33, true)), Ok(Verdict::Established));
+        assert_eq!(judge(&own, &with_another, &hello(3, 33, true)), Ok(HelloVerdict::Established));
     }
 
     #[test]
@@ -478,8 +478,8 @@ mod tests {
         for (own, peer) in [(&initial_member, &joins), (&joins, &initial_member)] {
             assert_eq!(judge(own, &nobody, peer), Err(HelloRefused::NotAdmitted { node: NodeId(3) }));
         }
-        assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(Verdict::Bootstrapping));
-        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(Verdict::Bootstrapping));
+        assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(HelloVerdict::Bootstrapping));
+        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(HelloVerdict::Bootstrapping));
         let stranger = HelloRefused::Incarnation { node: NodeId(2) };
         assert_eq!(judge(&initial_member, &nobody, &hello(2, 22, true)), Err(stranger));
     }

@@ -127,7 +127,9 @@ impl DataDir {
     fn not_locked(&self, error: LockError) -> Error {
         match error {
             LockError::Io(error) => self.unusable(&error),
-            LockError::Held { holder, .. } => self.refusal(format!("it is {}", LockError::use_by(holder))),
+            LockError::Held { holder, .. } => {
+                self.refusal(format!("it is {}", LockError::in_use_message(holder)))
+            }
         }
     }
 }

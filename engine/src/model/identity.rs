@@ -1,15 +1,15 @@
 //! The identity of a data directory, and the page that stores it (`docs/formats/identity.md`).
 //!
 //! Any flipped bit of a page is noticed, and its content is never guessed. The file holds two copies of the
-//! page ([`Found`]).
+//! page ([`IdentityFile`]).
 
 mod file;
 
-pub use file::{Copy, FileError, Flaw, Found, LoadedIdentity, file_name};
+pub use file::{CopyDamage, FileError, IdentityCopy, IdentityFile, LoadedIdentity, file_name};
 
-use crate::model::bootstrap::Bootstrapped;
-use crate::model::openings::{OPENINGS_MAX, Opening};
-use tidelog_io::Place;
+use crate::model::bootstrap::BootstrapRecord;
+use crate::model::openings::{OPENINGS_MAX, WalOpening};
+use tidelog_io::FileIdentity;
 use tidelog_types::envelope::{EnvelopeError, FileFormat};
 use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
@@ -34,16 +34,16 @@ pub struct Identity {
     /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
-    pub bootstrapped: Option<Bootstrapped>,
+    pub bootstrapped: Option<BootstrapRecord>,
     /// The epoch that this shard's WAL began at the node's last start, or 0 if it was never opened. A WAL without that
     /// epoch has been rolled back.
     pub wal_epoch: u32,
     /// The newest recorded openings of the WAL, in order.
-    pub openings: Vec<Opening>,
+    pub openings: Vec<WalOpening>,
     /// The place where the file was written; a copy has another place. `None` until the file is stored.
-    pub place: Option<Place>,
+    pub place: Option<FileIdentity>,
     /// Set when the directory is excluded, because it turned out to lack what it once confirmed.
-    pub excluded: Option<Excluded>,
+    pub excluded: Option<ExclusionReason>,
     /// Whether the directory was created to join an existing cluster. It then takes no part in a bootstrap, and holds
     /// none of a partition's initial replicas, whatever its node's id is.
     pub joined: bool,
@@ -56,7 +56,7 @@ pub struct Identity {
 
 /// The reason why a directory is excluded from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum Excluded {
+pub enum ExclusionReason {
     /// The directory lacks an entry that it had confirmed.
     Lacks {
         /// The partition.
@@ -73,30 +73,30 @@ pub enum Excluded {
     },
 }
 
-impl Excluded {
+impl ExclusionReason {
     /// Returns advice for the operator.
     pub(crate) fn advice(&self) -> &'static str {
         match self {
-            Excluded::Lacks { .. } | Excluded::Older { .. } => {
+            ExclusionReason::Lacks { .. } | ExclusionReason::Older { .. } => {
                 "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog member replace`"
             }
-            Excluded::Replaced => "Stop it and remove the directory",
+            ExclusionReason::Replaced => "Stop it and remove the directory",
         }
     }
 }
 
-impl std::fmt::Display for Excluded {
+impl std::fmt::Display for ExclusionReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Excluded::Lacks { partition, confirmed: Position { index, generation } } => write!(
+            ExclusionReason::Lacks { partition, confirmed: Position { index, generation } } => write!(
                 f,
                 "this data directory lacks entry {index} of generation {generation} of partition {partition}, which the node had confirmed: the directory was restored to an older state, or the disk lost writes that it had reported as durable"
             ),
-            Excluded::Replaced => write!(
+            ExclusionReason::Replaced => write!(
                 f,
                 "this data directory was replaced: another one has taken its place in the cluster (`tidelog member replace`)"
             ),
-            Excluded::Older { by } => write!(
+            ExclusionReason::Older { by } => write!(
                 f,
                 "this data directory is an older state of itself, as node {by} remembers it: the directory or its disk was restored, or the disk lost writes that it had reported as durable"
             ),
@@ -180,7 +180,10 @@ impl Identity {
 
     fn check_bounds(&self) -> Result<(), IdentityError> {
         require(self.cluster_name.len() <= NAME_BYTES_MAX, "cluster name")?;
-        require(self.bootstrapped.as_ref().is_none_or(Bootstrapped::is_valid), "cluster id or member count")?;
+        require(
+            self.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid),
+            "cluster id or member count",
+        )?;
         require(self.openings.len() <= OPENINGS_MAX, "number of openings")?;
         require(self.skip_eras <= 7, "number of eras to skip")
     }
@@ -203,15 +206,18 @@ pub(crate) mod tests {
             incarnation: Incarnation(77),
             shard_count: 1,
             key_hash: 1,
-            bootstrapped: Some(Bootstrapped {
+            bootstrapped: Some(BootstrapRecord {
                 cluster: ClusterId(5),
                 members: (1..=3)
                     .map(|n| Member { node: NodeId(n), incarnation: Incarnation(n + 75) })
                     .collect(),
             }),
             wal_epoch: 3,
-            openings: vec![Opening { epoch: 2, name: 5, taken: 7 }, Opening { epoch: 3, name: 6, taken: 0 }],
-            place: Some(Place { inode: 9, born_ns: Some(10) }),
+            openings: vec![
+                WalOpening { epoch: 2, name: 5, taken: 7 },
+                WalOpening { epoch: 3, name: 6, taken: 0 },
+            ],
+            place: Some(FileIdentity { inode: 9, born_ns: Some(10) }),
             excluded: None,
             joined: false,
             skip_eras: 0,
@@ -224,12 +230,15 @@ pub(crate) mod tests {
         let unbootstrapped = Identity { bootstrapped: None, wal_epoch: 0, ..sample() };
         assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
         assert_eq!(Identity::decode(&unbootstrapped.encode()), Ok(unbootstrapped));
-        let by_inode = Identity { place: Some(Place { inode: 9, born_ns: None }), ..sample() };
+        let by_inode = Identity { place: Some(FileIdentity { inode: 9, born_ns: None }), ..sample() };
         assert_eq!(Identity::decode(&by_inode.encode()), Ok(by_inode));
         let confirmed = Position::new(Index(7), Generation(3));
-        let older = Excluded::Older { by: NodeId(9) };
-        for excluded in [Excluded::Lacks { partition: PartitionId(4), confirmed }, Excluded::Replaced, older]
-        {
+        let older = ExclusionReason::Older { by: NodeId(9) };
+        for excluded in [
+            ExclusionReason::Lacks { partition: PartitionId(4), confirmed },
+            ExclusionReason::Replaced,
+            older,
+        ] {
             let excluded = Identity { excluded: Some(excluded), ..sample() };
             assert_eq!(Identity::decode(&excluded.encode()), Ok(excluded));
         }
@@ -243,7 +252,7 @@ pub(crate) mod tests {
     fn the_largest_identity_fits_a_page_and_a_larger_one_is_refused() {
         let (long, short) = (u64::MAX, u32::MAX);
         let (node, incarnation) = (NodeId(long), Incarnation(long));
-        let members = vec![Member { node, incarnation }; Bootstrapped::MEMBERS_MAX];
+        let members = vec![Member { node, incarnation }; BootstrapRecord::MEMBERS_MAX];
         let confirmed = Position::new(Index(long), Generation(long));
         let largest = Identity {
             cluster_name: "n".repeat(NAME_BYTES_MAX),
@@ -251,11 +260,11 @@ pub(crate) mod tests {
             incarnation,
             shard_count: short,
             key_hash: short,
-            bootstrapped: Some(Bootstrapped { cluster: ClusterId(long), members }),
+            bootstrapped: Some(BootstrapRecord { cluster: ClusterId(long), members }),
             wal_epoch: short,
-            openings: vec![Opening { epoch: short, name: long, taken: long }; OPENINGS_MAX],
-            place: Some(Place { inode: long, born_ns: Some(long) }),
-            excluded: Some(Excluded::Lacks { partition: PartitionId(long), confirmed }),
+            openings: vec![WalOpening { epoch: short, name: long, taken: long }; OPENINGS_MAX],
+            place: Some(FileIdentity { inode: long, born_ns: Some(long) }),
+            excluded: Some(ExclusionReason::Lacks { partition: PartitionId(long), confirmed }),
             joined: true,
             skip_eras: 7,
             feature_level: short,

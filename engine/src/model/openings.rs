@@ -24,7 +24,7 @@ const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGP", version: 2 };
 
 /// An opening of a node's WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Opening {
+pub struct WalOpening {
     /// The number of the opening. Numbers rise, and may have gaps.
     pub epoch: u32,
     /// The random name of the opening.
@@ -35,12 +35,12 @@ pub struct Opening {
 
 /// Adds an opening to a node's list. `taken` is an earlier epoch and the last batch that this opening recovered from
 /// it.
-pub(crate) fn begin(openings: &mut Vec<Opening>, taken: (u64, u64), epoch: u32, name: u64) {
+pub(crate) fn begin(openings: &mut Vec<WalOpening>, taken: (u64, u64), epoch: u32, name: u64) {
     if let Some(last) = openings.last_mut().filter(|last| u64::from(last.epoch) == taken.0) {
         last.taken = taken.1;
     }
     openings.retain(|opening| opening.epoch < epoch);
-    openings.push(Opening { epoch, name, taken: 0 });
+    openings.push(WalOpening { epoch, name, taken: 0 });
     openings.drain(..openings.len().saturating_sub(OPENINGS_MAX));
 }
 
@@ -75,9 +75,9 @@ pub enum Contradiction {
 }
 
 /// A WAL, identified by the node and shard that write it.
-pub type Log = (NodeId, ShardId);
+pub type WalId = (NodeId, ShardId);
 /// A WAL and the incarnation of its data directory.
-pub type Directory = (Log, Incarnation);
+pub type WalIncarnation = (WalId, Incarnation);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 struct KnownOpening {
@@ -92,7 +92,7 @@ struct KnownOpening {
 /// The newest known opening of each peer's WAL.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerOpenings {
-    known: BTreeMap<Log, KnownOpening>,
+    known: BTreeMap<WalId, KnownOpening>,
 }
 
 impl PeerOpenings {
@@ -100,13 +100,17 @@ impl PeerOpenings {
     ///
     /// # Errors
     /// If the node's directory was rolled back, or the list is out of date.
-    pub fn judge(&self, (log, incarnation): Directory, openings: &[Opening]) -> Result<(), Contradiction> {
+    pub fn judge(
+        &self,
+        (log, incarnation): WalIncarnation,
+        openings: &[WalOpening],
+    ) -> Result<(), Contradiction> {
         let known = self.known.get(&log).filter(|known| known.incarnation == incarnation);
         let Some(&KnownOpening { epoch, name, durable, .. }) = known else { return Ok(()) };
         let listed = openings.iter().find(|opening| opening.epoch == epoch);
         match listed {
             Some(opening) if opening.name != name => Err(Contradiction::Opening { epoch }),
-            Some(&Opening { taken, .. }) if taken != 0 && taken < durable => {
+            Some(&WalOpening { taken, .. }) if taken != 0 && taken < durable => {
                 Err(Contradiction::Batch { epoch, durable, taken })
             }
             Some(_) => Ok(()),
@@ -120,8 +124,8 @@ impl PeerOpenings {
     }
 
     /// Records the newest opening of an accepted node. Returns `true` if it is new, so that the file must be written.
-    pub fn note(&mut self, (log, incarnation): Directory, openings: &[Opening]) -> bool {
-        let Some(&Opening { epoch, name, .. }) = openings.last() else { return false };
+    pub fn note(&mut self, (log, incarnation): WalIncarnation, openings: &[WalOpening]) -> bool {
+        let Some(&WalOpening { epoch, name, .. }) = openings.last() else { return false };
         let same =
             |known: &KnownOpening| (known.incarnation, known.epoch, known.name) == (incarnation, epoch, name);
         if self.known.get(&log).is_some_and(same)
@@ -134,7 +138,7 @@ impl PeerOpenings {
     }
 
     /// Records the batch that a node reports as durable in an opening of its WAL.
-    pub fn note_durable(&mut self, log: Log, epoch: u64, batch: u64) {
+    pub fn note_durable(&mut self, log: WalId, epoch: u64, batch: u64) {
         if let Some(known) = self.known.get_mut(&log).filter(|known| u64::from(known.epoch) == epoch) {
             known.durable = known.durable.max(batch);
         }
@@ -147,7 +151,7 @@ impl PeerOpenings {
 
     /// Decodes the file. Returns `None` if it is damaged or has an unknown version.
     pub fn decode(file: &[u8]) -> Option<PeerOpenings> {
-        let known: BTreeMap<Log, KnownOpening> = FORMAT.decode(file).ok()?;
+        let known: BTreeMap<WalId, KnownOpening> = FORMAT.decode(file).ok()?;
         (known.len() <= PEERS_MAX).then_some(PeerOpenings { known })
     }
 }
@@ -157,12 +161,12 @@ mod tests {
     use super::*;
     use tidelog_types::limits::PAGE_BYTES;
 
-    const LOG: Log = (NodeId(2), ShardId(0));
-    const OWN: Directory = (LOG, Incarnation(102));
+    const LOG: WalId = (NodeId(2), ShardId(0));
+    const OWN: WalIncarnation = (LOG, Incarnation(102));
 
     /// Returns the list of a node that was started `times` times. Opening n is named 100 + n, and 10 n batches were
     /// recovered from it.
-    fn started(times: u32) -> Vec<Opening> {
+    fn started(times: u32) -> Vec<WalOpening> {
         let mut openings = Vec::new();
         for epoch in 1..=times {
             let before = u64::from(epoch - 1);

@@ -5,9 +5,9 @@
 //! the roster, and takes a newer one from the hello of a node that is on its own.
 
 use super::address_book::KNOWN_MAX;
-use super::bootstrap::Bootstrapped;
+use super::bootstrap::BootstrapRecord;
 use std::collections::BTreeMap;
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{DirectoryKey, Incarnation, NodeId};
 
 type Members = BTreeMap<NodeId, (Incarnation, Option<DirectoryKey>)>;
@@ -25,7 +25,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    pub(crate) fn of(map: &Map, cluster: &Bootstrapped) -> Roster {
+    pub(crate) fn of(map: &PartitionMap, cluster: &BootstrapRecord) -> Roster {
         let initial = cluster.members.iter().map(|member| (member.node, (member.incarnation, None)));
         let registered = map.register().iter().map(|(node, it)| (node, (it.incarnation, it.key)));
         let members = initial.chain(registered).filter(|(node, _)| !map.is_gone(*node)).collect();

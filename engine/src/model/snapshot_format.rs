@@ -2,7 +2,7 @@
 //!
 //! A file has a header page, chunks that each begin on a page of their own, and a trailer page. Checksums
 //! cover everything. Each chunk names its number and the header of its file, and the trailer names the number
-//! of chunks. [`Walk`] verifies any bytes from start to end. It does no I/O.
+//! of chunks. [`SnapshotVerifier`] verifies any bytes from start to end. It does no I/O.
 
 use bytes::Bytes;
 use tidelog_io::{AlignedBuf, BufferPool};
@@ -24,7 +24,7 @@ const TRAILER_MAGIC: [u8; 4] = *b"TDSE";
 
 /// The identity of a snapshot, stored in its header page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct SnapshotHeader {
     /// The partition.
     pub partition: PartitionId,
     /// The last entry covered.
@@ -35,7 +35,7 @@ pub struct Header {
 
 /// The kind of a chunk's content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Part {
+pub enum ChunkKind {
     /// The protocol's state of the log up to the covered entry ([`tidelog_consensus::SnapshotMeta`]).
     Base,
     /// The state machine's own bytes.
@@ -44,7 +44,7 @@ pub enum Part {
 
 /// Totals, at the end of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Totals {
+pub struct SnapshotTotals {
     /// The number of chunks.
     pub chunks: u64,
     /// Bytes in chunks of the base.
@@ -87,9 +87,9 @@ pub enum FormatError {
     #[error("it is a snapshot of {found:?}, not of {expected:?}")]
     Other {
         /// The header in the file.
-        found: Header,
+        found: SnapshotHeader,
         /// The expected header.
-        expected: Header,
+        expected: SnapshotHeader,
     },
     /// The checksum is right, but the parts do not fit each other.
     #[error("the {what} at byte {at} contradicts what is before it")]
@@ -125,25 +125,32 @@ fn seal(out: &mut [u8]) -> u32 {
 
 /// Makes a file's bytes piece by piece.
 #[derive(Clone, Debug)]
-pub struct Writer {
-    header: Header,
+pub struct SnapshotWriter {
+    header: SnapshotHeader,
     has_state: bool,
     salt: u64,
     header_crc: u32,
-    totals: Totals,
+    totals: SnapshotTotals,
     at: u64,
 }
 
-impl Writer {
+impl SnapshotWriter {
     /// Creates a writer for the snapshot with this header.
-    pub fn new(header: Header) -> Writer {
-        Writer { header, has_state: true, salt: 0, header_crc: 0, totals: Totals::default(), at: 0 }
+    pub fn new(header: SnapshotHeader) -> SnapshotWriter {
+        SnapshotWriter {
+            header,
+            has_state: true,
+            salt: 0,
+            header_crc: 0,
+            totals: SnapshotTotals::default(),
+            at: 0,
+        }
     }
 
     /// Says whether the state follows the base. Different `salt`s tell files apart that cover the same entry.
     #[must_use]
-    pub fn with(self, has_state: bool, salt: u64) -> Writer {
-        Writer { has_state, salt, ..self }
+    pub fn with(self, has_state: bool, salt: u64) -> SnapshotWriter {
+        SnapshotWriter { has_state, salt, ..self }
     }
 
     /// The header page.
@@ -171,7 +178,7 @@ impl Writer {
     ///
     /// # Panics
     /// If `len` is 0 or more than a chunk holds.
-    pub fn chunk(&mut self, mut buffer: AlignedBuf, part: Part, len: usize) -> Bytes {
+    pub fn chunk(&mut self, mut buffer: AlignedBuf, part: ChunkKind, len: usize) -> Bytes {
         assert!((1..=CHUNK_PAYLOAD_MAX).contains(&len), "a chunk holds 1..={CHUNK_PAYLOAD_MAX} bytes: {len}");
         let end = CHUNK_HEAD_BYTES + len;
         let padded = end.next_multiple_of(PAGE_BYTES);
@@ -180,7 +187,7 @@ impl Writer {
         buffer[..CHUNK_HEAD_BYTES].fill(0);
         put(&mut buffer, 0, &CHUNK_MAGIC);
         put(&mut buffer, 8, &self.totals.chunks.to_le_bytes());
-        let part_code: u32 = if part == Part::Base { 1 } else { 2 };
+        let part_code: u32 = if part == ChunkKind::Base { 1 } else { 2 };
         put(&mut buffer, 16, &part_code.to_le_bytes());
         put(&mut buffer, 20, &u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
         put(&mut buffer, 24, &self.header_crc.to_le_bytes());
@@ -212,17 +219,17 @@ impl Writer {
     }
 
     /// The totals of the chunks written so far.
-    pub fn totals(&self) -> Totals {
+    pub fn totals(&self) -> SnapshotTotals {
         self.totals
     }
 }
 
-impl Totals {
-    fn add(&mut self, part: Part, len: usize, crc: u32) {
+impl SnapshotTotals {
+    fn add(&mut self, part: ChunkKind, len: usize, crc: u32) {
         self.chunks += 1;
         match part {
-            Part::Base => self.base_bytes += len as u64,
-            Part::State => self.state_bytes += len as u64,
+            ChunkKind::Base => self.base_bytes += len as u64,
+            ChunkKind::State => self.state_bytes += len as u64,
         }
         self.chunks_crc = crc32c::crc32c_append(self.chunks_crc, &crc.to_le_bytes());
     }
@@ -233,27 +240,27 @@ pub fn payload_of(buffer: &mut AlignedBuf) -> &mut [u8] {
     &mut buffer[CHUNK_HEAD_BYTES..]
 }
 
-/// A piece that [`Walk::take`] has verified.
+/// A piece that [`SnapshotVerifier::take`] has verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Piece<'a> {
+pub enum VerifiedPiece<'a> {
     /// The header page.
-    Header(Header),
+    Header(SnapshotHeader),
     /// A chunk's payload.
-    Chunk(Part, &'a [u8]),
+    Chunk(ChunkKind, &'a [u8]),
     /// The trailer. The whole file is valid.
-    End(Totals),
+    End(SnapshotTotals),
 }
 
 /// Verifies a file from its start to its end.
 #[derive(Clone, Debug, Default)]
-pub struct Walk {
+pub struct SnapshotVerifier {
     at: u64,
     header_crc: Option<u32>,
     is_stateless: bool,
-    totals: Totals,
+    totals: SnapshotTotals,
 }
 
-impl Walk {
+impl SnapshotVerifier {
     /// The offset of the next piece.
     pub fn at(&self) -> u64 {
         self.at
@@ -277,19 +284,19 @@ impl Walk {
     pub fn take_all<'a>(
         &mut self,
         bytes: &'a [u8],
-        expected: Header,
-        mut chunk: impl FnMut(Part, &'a [u8]),
+        expected: SnapshotHeader,
+        mut chunk: impl FnMut(ChunkKind, &'a [u8]),
     ) -> Result<bool, FormatError> {
         let from = self.at;
         loop {
             let taken = usize::try_from(self.at - from).unwrap_or(usize::MAX);
             match self.take(bytes.get(taken..).unwrap_or_default()) {
-                Ok(Piece::Header(found)) if found != expected => {
+                Ok(VerifiedPiece::Header(found)) if found != expected => {
                     return Err(FormatError::Other { found, expected });
                 }
-                Ok(Piece::Header(_)) => {}
-                Ok(Piece::Chunk(part, payload)) => chunk(part, payload),
-                Ok(Piece::End(_)) => return Ok(true),
+                Ok(VerifiedPiece::Header(_)) => {}
+                Ok(VerifiedPiece::Chunk(part, payload)) => chunk(part, payload),
+                Ok(VerifiedPiece::End(_)) => return Ok(true),
                 Err(_) if taken > 0 => return Ok(false),
                 Err(error) => return Err(error),
             }
@@ -297,7 +304,7 @@ impl Walk {
     }
 
     /// The totals of the chunks verified so far.
-    pub fn totals(&self) -> Totals {
+    pub fn totals(&self) -> SnapshotTotals {
         self.totals
     }
 
@@ -306,7 +313,7 @@ impl Walk {
     ///
     /// # Errors
     /// The reason why the bytes are not the next piece of a snapshot.
-    pub fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<Piece<'a>, FormatError> {
+    pub fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<VerifiedPiece<'a>, FormatError> {
         let at = self.at;
         let Some(header_crc) = self.header_crc else {
             let page = verified_page(bytes, at, HEADER_MAGIC, "header")?;
@@ -321,11 +328,11 @@ impl Walk {
             self.at += PAGE_BYTES as u64;
             let covered = Position::new(Index(u64_at(page, 24)), Generation(u64_at(page, 32)));
             let (cluster, partition) = (u32_at(page, 12), PartitionId(u64_at(page, 16)));
-            return Ok(Piece::Header(Header { partition, covered, cluster }));
+            return Ok(VerifiedPiece::Header(SnapshotHeader { partition, covered, cluster }));
         };
         if bytes.get(..4) == Some(&TRAILER_MAGIC) {
             let page = verified_page(bytes, at, TRAILER_MAGIC, "trailer")?;
-            let totals = Totals {
+            let totals = SnapshotTotals {
                 chunks: u64_at(page, 8),
                 base_bytes: u64_at(page, 16),
                 state_bytes: u64_at(page, 24),
@@ -337,7 +344,7 @@ impl Walk {
                 return Err(FormatError::Contradiction { at, what: "trailer" });
             }
             self.at = end;
-            return Ok(Piece::End(totals));
+            return Ok(VerifiedPiece::End(totals));
         }
         let head = bytes.get(..CHUNK_HEAD_BYTES).ok_or(FormatError::Short { at })?;
         if head.get(..4) != Some(&CHUNK_MAGIC) {
@@ -356,22 +363,22 @@ impl Walk {
             return Err(FormatError::Checksum { at, what });
         }
         let part = match u32_at(head, 16) {
-            1 => Part::Base,
-            2 => Part::State,
+            1 => ChunkKind::Base,
+            2 => ChunkKind::State,
             _ => return Err(FormatError::Contradiction { at, what }),
         };
         let placed = u64_at(head, 8) == self.totals.chunks
             && u32_at(head, 24) == header_crc
             && u32_at(head, 28) == 0
             && u64_at(head, 32) == at;
-        let ordered = part == Part::State || self.totals.state_bytes == 0;
+        let ordered = part == ChunkKind::State || self.totals.state_bytes == 0;
         let zeros = whole.get(end..).is_some_and(|rest| rest.iter().all(|b| *b == 0));
         if !placed || !ordered || !zeros {
             return Err(FormatError::Contradiction { at, what });
         }
         self.totals.add(part, len, crc);
         self.at += padded as u64;
-        Ok(Piece::Chunk(part, whole.get(CHUNK_HEAD_BYTES..end).unwrap_or_default()))
+        Ok(VerifiedPiece::Chunk(part, whole.get(CHUNK_HEAD_BYTES..end).unwrap_or_default()))
     }
 }
 
@@ -396,7 +403,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const HEADER: Header = Header {
+    const HEADER: SnapshotHeader = SnapshotHeader {
         partition: PartitionId(3),
         covered: Position { index: Index(700), generation: Generation(4) },
         cluster: 0xc1a5_7e12,
@@ -404,11 +411,11 @@ mod tests {
 
     fn file(base: &[u8], state: &[u8]) -> Vec<u8> {
         let buffers = BufferPool::new(1 << 20);
-        let mut writer = Writer::new(HEADER);
+        let mut writer = SnapshotWriter::new(HEADER);
         let mut file = writer.header(&buffers).to_vec();
-        for (part, bytes) in [(Part::Base, base), (Part::State, state)] {
+        for (part, bytes) in [(ChunkKind::Base, base), (ChunkKind::State, state)] {
             for piece in bytes.chunks(CHUNK_PAYLOAD_MAX) {
-                let mut buffer = Writer::buffer(&buffers);
+                let mut buffer = SnapshotWriter::buffer(&buffers);
                 payload_of(&mut buffer)[..piece.len()].copy_from_slice(piece);
                 file.extend_from_slice(&writer.chunk(buffer, part, piece.len()));
                 assert_eq!(writer.at(), file.len() as u64);
@@ -419,15 +426,15 @@ mod tests {
     }
 
     fn walk(file: &[u8]) -> Result<(Vec<u8>, Vec<u8>), FormatError> {
-        let (mut walk, mut base, mut state) = (Walk::default(), Vec::new(), Vec::new());
+        let (mut walk, mut base, mut state) = (SnapshotVerifier::default(), Vec::new(), Vec::new());
         loop {
             let from = usize::try_from(walk.at()).unwrap().min(file.len());
             let to = (from + CHUNK_BYTES).min(file.len());
             match walk.take(&file[from..to])? {
-                Piece::Header(header) => assert_eq!(header, HEADER),
-                Piece::Chunk(Part::Base, bytes) => base.extend_from_slice(bytes),
-                Piece::Chunk(Part::State, bytes) => state.extend_from_slice(bytes),
-                Piece::End(totals) => {
+                VerifiedPiece::Header(header) => assert_eq!(header, HEADER),
+                VerifiedPiece::Chunk(ChunkKind::Base, bytes) => base.extend_from_slice(bytes),
+                VerifiedPiece::Chunk(ChunkKind::State, bytes) => state.extend_from_slice(bytes),
+                VerifiedPiece::End(totals) => {
                     assert_eq!(
                         (totals.base_bytes, totals.state_bytes),
                         (base.len() as u64, state.len() as u64)

@@ -363,13 +363,13 @@ pub fn files(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Sn
         parts.push((Cursor::new(head), file.take(bytes)));
     }
     parts.reverse();
-    Ok(Box::new(Files(parts)))
+    Ok(Box::new(SnapshotFileStream(parts)))
 }
 
 /// The files that are left of a snapshot, the next one last. Each follows the length of its name, its name and its length.
-struct Files(Vec<(Cursor<Vec<u8>>, io::Take<File>)>);
+struct SnapshotFileStream(Vec<(Cursor<Vec<u8>>, io::Take<File>)>);
 
-impl Read for Files {
+impl Read for SnapshotFileStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while let Some((head, file)) = self.0.last_mut().filter(|_| !out.is_empty()) {
             match head.chain(&mut *file).read(out)? {

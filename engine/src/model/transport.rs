@@ -3,7 +3,7 @@
 //! The network crate implements it. A node that is alone uses [`NoTransport`].
 
 use crate::config::Config;
-use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated, Statement};
+use crate::model::address_book::{AddressBook, DirectoryStatement, JOINED_NODES_MAX, Statement};
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
@@ -12,9 +12,9 @@ pub use crate::model::router::{PeerShard, owner, share_partition};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{Disk, Message, Repair};
+use tidelog_consensus::{DiskState, Message, RepairMessage};
 use tidelog_io::{Completion, Io};
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{
     Address, DirectoryKey, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
 };
@@ -36,7 +36,7 @@ pub fn connections_max(config: &Config) -> usize {
 
 /// The fill level of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Queue {
+pub struct QueueLevel {
     /// The queue's name in the status, which ends with the unit.
     pub name: &'static str,
     /// The amount that the queue holds.
@@ -45,10 +45,10 @@ pub struct Queue {
     pub limit: Option<usize>,
 }
 
-impl Queue {
+impl QueueLevel {
     /// A queue with a limit of its own.
-    pub const fn new(name: &'static str, used: usize, limit: usize) -> Queue {
-        Queue { name, used, limit: Some(limit) }
+    pub const fn new(name: &'static str, used: usize, limit: usize) -> QueueLevel {
+        QueueLevel { name, used, limit: Some(limit) }
     }
 }
 
@@ -58,7 +58,7 @@ pub enum PeerBody {
     /// A message between the replicas, for [`tidelog_consensus::Replica::step`].
     Raft(Message),
     /// A request for the bytes of damaged entries, or its answer.
-    Repair(Repair),
+    Repair(RepairMessage),
     /// A request for a piece of a snapshot, or its answer.
     Snapshot(SnapshotMessage),
     /// A command of this node to the consistent core, for its leader. Its bytes travel beside this.
@@ -159,7 +159,7 @@ pub struct ShardHeartbeat {
     /// The sender's wall clock.
     pub wall: WallMs,
     /// The health of the disk under the sender's WAL.
-    pub disk: Disk,
+    pub disk: DiskState,
     /// Leaderships in which the sender has stopped leading or following the receiver. At most [`ENDED_MAX`].
     pub ended: Vec<(PartitionId, Generation)>,
     /// High-water marks of partitions that the sender leads. At most [`MARKS_MAX`].
@@ -180,7 +180,7 @@ pub struct ClientRef {
 
 /// A node that was found at the address that it states.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Introduced {
+pub struct DiscoveredNode {
     /// The data directory of a node that waits to be admitted, or `None` if the node already belongs to a cluster.
     pub waits: Option<Incarnation>,
     /// The node's statement.
@@ -189,9 +189,9 @@ pub struct Introduced {
 
 /// New information for the node's [`AddressBook`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Learned {
+pub enum AddressUpdate {
     /// A connected node has made this statement, and was reached at that address.
-    Statement(Stated),
+    Statement(DirectoryStatement),
     /// A peer or a seed has named these addresses.
     Leads(Vec<(NodeId, Address)>),
     /// A peer holds a statement of this node with this number.
@@ -211,7 +211,7 @@ pub struct NotFound {
 
 /// The reason why a peer says that a data directory must be excluded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Expelled {
+pub enum ExpulsionReason {
     /// Another directory has replaced it.
     Replaced,
     /// The directory was rolled back to an older state.
@@ -220,7 +220,7 @@ pub enum Expelled {
 
 /// An event that a transport reports to its shard.
 #[derive(Debug)]
-pub enum Event {
+pub enum TransportEvent {
     /// The current process of a peer sent a hello, or sent it again with something new. `Shard` decides about the
     /// bootstrap.
     Hello {
@@ -236,10 +236,10 @@ pub enum Event {
         /// The node.
         node: NodeId,
         /// The node's introduction, or the reason why it was not found.
-        found: Result<Introduced, NotFound>,
+        found: Result<DiscoveredNode, NotFound>,
     },
     /// The transport has learned about the addresses of nodes.
-    Learned(Learned),
+    Learned(AddressUpdate),
     /// The channel to a peer is established: identities agreed.
     Up(PeerShard),
     /// The channel to a peer is closed or has timed out. This is also reported for the connection over which a peer
@@ -256,7 +256,7 @@ pub enum Event {
         reason: String,
         /// Set if the peer says, over a connection that this node made to the peer's address, that this data directory
         /// must be excluded.
-        verdict: Option<Expelled>,
+        verdict: Option<ExpulsionReason>,
     },
     /// The known openings of the peers have changed, and must be stored.
     Remember(PeerOpenings),
@@ -318,11 +318,11 @@ pub trait Transport {
     /// Closes every channel to a peer and allows no new one, because this node is excluded.
     fn excluded(&mut self, io: &mut dyn Io);
     /// Closes the channel to a peer that violated the protocol for a partition, and tells it why.
-    fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
     /// Applies a new address book. Connections of directories that were replaced are closed.
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook);
     /// Applies a new partition map, which has the rights of clients.
-    fn follow_map(&mut self, _: &Arc<Map>) {}
+    fn follow_map(&mut self, _: &Arc<PartitionMap>) {}
     /// The key with which the data directory proves itself, from the start on. `None` without TLS.
     fn directory_key(&self) -> Option<DirectoryKey> {
         None
@@ -330,9 +330,9 @@ pub trait Transport {
     /// Connects to an address, where a node waits to be admitted, and finds out its data directory.
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
     /// Handles a completion of one of this transport's operations.
-    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>);
+    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>);
     /// Runs the timers that are due.
-    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>);
+    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>);
     /// The time at which `tick` must be called next.
     fn deadline(&self) -> Option<Monotonic>;
     /// Queues a message to the shard that holds its partition. Returns `false`, and drops the message, if the channel
@@ -347,7 +347,7 @@ pub trait Transport {
     /// Sends everything queued at the end of the turn, gathered into one send per connection.
     fn flush(&mut self, io: &mut dyn Io);
     /// The transport's queues, for the status.
-    fn queues(&self) -> Vec<Queue> {
+    fn queues(&self) -> Vec<QueueLevel> {
         Vec::new()
     }
     /// The transport's counters, for the shard's report.
@@ -368,11 +368,11 @@ impl Transport for NoTransport {
     fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
     fn excluded(&mut self, _: &mut dyn Io) {}
-    fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
-    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
-    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<Event>) {}
+    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
+    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<TransportEvent>) {}
     fn deadline(&self) -> Option<Monotonic> {
         None
     }

@@ -1,20 +1,20 @@
 //! The data that a node and its shards exchange: the node publishes a [`NodeView`], and the shards report [`ShardEvent`].
 
 use super::address_book::AddressBook;
-use super::bootstrap::{Bootstrapped, Hello};
-use super::identity::{Excluded, Identity};
+use super::bootstrap::{BootstrapRecord, Hello};
+use super::identity::{ExclusionReason, Identity};
 use super::options::Options;
-use super::transport::Learned;
+use super::transport::AddressUpdate;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog_metadata::{Granted, Map};
+use tidelog_metadata::{GrantedTokens, PartitionMap};
 use tidelog_types::NodeId;
 
 /// An immutable snapshot of the node's state, for its shards.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeView {
     /// The cluster, once it is bootstrapped.
-    pub(crate) bootstrapped: Option<Bootstrapped>,
+    pub(crate) bootstrapped: Option<BootstrapRecord>,
     /// Why the node does not serve its log, or takes no part in its cluster.
     pub(crate) waiting: Option<String>,
     pub(crate) address: Option<SocketAddr>,
@@ -30,9 +30,9 @@ pub(crate) struct NodeView {
     /// The feature level that the node uses.
     pub(crate) feature_level: u32,
     /// The partition map of this node's replica of the consistent core, or `None` if there is no such replica.
-    pub(crate) map: Option<Arc<Map>>,
+    pub(crate) map: Option<Arc<PartitionMap>>,
     /// The fencing tokens that the consistent core has granted, according to that replica.
-    pub(crate) granted: Arc<Granted>,
+    pub(crate) granted: Arc<GrantedTokens>,
     /// Whether the disk of any shard is full, or `None` if that is not known yet.
     pub(crate) full: Option<bool>,
 }
@@ -80,7 +80,7 @@ pub(crate) enum ShardEvent {
     /// A peer refuses this node, or this node refuses the peer, for the given reason.
     Refused(NodeId, String),
     /// This node must be excluded, because it lacks what it had confirmed.
-    Excluded(Excluded),
+    Excluded(ExclusionReason),
     /// An operator raises the feature level, and every member that the shard knows supports it.
     Raise(u32),
     /// A shard other than 0 listens at this address.
@@ -88,11 +88,11 @@ pub(crate) enum ShardEvent {
     /// The reason why the WAL of a shard other than 0 is not open, or `None` if it is open.
     Log(Option<String>),
     /// The transport has learned about the addresses of nodes.
-    Learned(Learned),
+    Learned(AddressUpdate),
     /// The consistent core has changed the partition map.
-    Map(Arc<Map>),
+    Map(Arc<PartitionMap>),
     /// The consistent core has granted fencing tokens.
-    Granted(Arc<Granted>),
+    Granted(Arc<GrantedTokens>),
     /// The disk of a shard is full, or has room.
     Full(bool),
 }

@@ -7,9 +7,9 @@
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::identity::{Identity, LoadedIdentity};
-use crate::node::directory_checks::is_same_place;
+use crate::node::directory_checks::is_same_file;
 use std::path::Path;
-use tidelog_io::{Foreground, Io, Place};
+use tidelog_io::{FileIdentity, Foreground, Io};
 use tidelog_types::ShardId;
 
 /// A recovery skips three eras. A move skips fewer, so that a recovery on a node that missed the move still passes it.
@@ -23,9 +23,9 @@ pub struct Adoption {
     /// The identity of the directory.
     pub identity: Identity,
     /// The place recorded in the identity file, if any.
-    pub written: Option<Place>,
+    pub written: Option<FileIdentity>,
     /// The current place of the directory.
-    pub found: Place,
+    pub found: FileIdentity,
     /// Whether the directory is in its recorded place, so that there was nothing to adopt.
     pub in_place: bool,
     /// Whether it was adopted.
@@ -48,11 +48,11 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
     };
     let mut identity = found.identity;
     let written = identity.place;
-    let mut in_place = written.is_some_and(|written| is_same_place(written, place)) && found.flaw.is_none();
+    let mut in_place = written.is_some_and(|written| is_same_file(written, place)) && found.flaw.is_none();
     let mut logs = Vec::new();
     for shard in (1..identity.shard_count).map(ShardId) {
         let Some(LoadedIdentity { found, place }) = Identity::load_of(&mut fg, dir, shard)? else { continue };
-        in_place &= found.identity.place.is_some_and(|written| is_same_place(written, place));
+        in_place &= found.identity.place.is_some_and(|written| is_same_file(written, place));
         logs.push((shard, found.identity));
     }
     let lifted = apply && lift;

@@ -7,16 +7,16 @@
 use super::directory_checks;
 use super::shard_identity::ShardIdentity;
 use crate::mailbox::inbox::Commands;
-use crate::mailbox::life_cycle::{LifeCycle, Serving};
+use crate::mailbox::life_cycle::{LifeCycle, ServingStatus};
 use crate::mailbox::shared_view::SharedView;
 use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::{Bootstrapped, Hello, Member};
+use crate::model::bootstrap::{BootstrapRecord, Hello, Member};
 use crate::model::error::Error;
 use crate::model::feature_level;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::model::roster::Roster;
-use crate::model::transport::{Learned, Transport};
+use crate::model::transport::{AddressUpdate, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::shard::files::peer_memory;
 use crate::shard::{MachineFactory, Shard};
@@ -48,7 +48,7 @@ pub(super) struct Coordinator {
     opened: Monotonic,
     life_cycle: Arc<LifeCycle>,
     /// The serving state that was last published.
-    serving: Option<Serving>,
+    serving: Option<ServingStatus>,
     /// `None` if the node has only one shard.
     shared_view: Option<Arc<SharedView>>,
     /// The port of each other shard that listens.
@@ -125,25 +125,25 @@ impl Coordinator {
     ) -> Result<bool, Error> {
         let mut told = !events.is_empty();
         for event in events.drain(..) {
-            self.heed(io, shard, ShardId(0), event)?;
+            self.handle_shard_event(io, shard, ShardId(0), event)?;
         }
         while let Some((from, event)) = self.shared_view.as_deref().and_then(SharedView::next) {
             told = true;
             if let ShardEvent::Excluded(excluded) = &event {
                 shard.exclude(*excluded);
             }
-            self.heed(io, shard, from, event)?;
+            self.handle_shard_event(io, shard, from, event)?;
         }
         let opens = self.record.reopen(io, shard)?;
         let now = shard.clock().now;
         if !self.refusals.is_empty() {
             self.refusals.retain(|_, (at, _)| now.since(*at) < REFUSAL_KEPT);
         }
-        self.say_serving(shard);
+        self.publish_serving(shard);
         Ok(told || opens)
     }
 
-    fn heed(
+    fn handle_shard_event(
         &mut self,
         io: &mut dyn Io,
         shard: &mut Shard,
@@ -227,12 +227,14 @@ impl Coordinator {
         }
     }
 
-    fn learn(&mut self, io: &mut dyn Io, shard: &mut Shard, learned: Learned) {
+    fn learn(&mut self, io: &mut dyn Io, shard: &mut Shard, learned: AddressUpdate) {
         let changed = match learned {
-            Learned::Statement(stated) => self.book.adopt(&stated),
-            Learned::Leads(leads) => leads.iter().filter(|(node, at)| self.book.lead(*node, at)).count() > 0,
-            Learned::Held(number) => self.book.outdo(number),
-            Learned::Roster(roster) => {
+            AddressUpdate::Statement(stated) => self.book.adopt(&stated),
+            AddressUpdate::Leads(leads) => {
+                leads.iter().filter(|(node, at)| self.book.lead(*node, at)).count() > 0
+            }
+            AddressUpdate::Held(number) => self.book.raise_statement_above(number),
+            AddressUpdate::Roster(roster) => {
                 self.view.map.as_ref().is_none_or(|map| map.version() < roster.version)
                     && self.book.take_roster(roster)
             }
@@ -346,14 +348,14 @@ impl Coordinator {
         members.sort();
         let cluster = ClusterId(io.random().max(1));
         let level = feature_level::of_initial_members(self.options.feature_level, self.hellos.values());
-        self.become_bootstrapped(io, shard, Bootstrapped { cluster, members }, level)
+        self.become_bootstrapped(io, shard, BootstrapRecord { cluster, members }, level)
     }
 
     fn become_bootstrapped(
         &mut self,
         io: &mut dyn Io,
         shard: &mut Shard,
-        bootstrapped: Bootstrapped,
+        bootstrapped: BootstrapRecord,
         level: u32,
     ) -> Result<(), Error> {
         let what = if self.record.identity.joined {
@@ -404,7 +406,7 @@ impl Coordinator {
             };
         }
         if self.record.identity.bootstrapped.is_some() {
-            let why = shard.status().space_trouble();
+            let why = shard.status().describe_space_shortage();
             return Some(why.unwrap_or_else(|| "the WAL is being opened again after a failure".to_owned()));
         }
         if self.record.identity.joined {
@@ -441,7 +443,7 @@ impl Coordinator {
     }
 
     /// Publishes the serving state to its waiters, if it has changed.
-    fn say_serving(&mut self, shard: &mut Shard) {
+    fn publish_serving(&mut self, shard: &mut Shard) {
         let waiting = self.waiting(shard);
         if self.view.waiting != waiting {
             self.publish(shard, |view| view.waiting.clone_from(&waiting));
@@ -449,7 +451,7 @@ impl Coordinator {
         let now = waiting.map_or(Ok(()), Err);
         if self.serving.as_ref() != Some(&now) {
             self.serving = Some(now.clone());
-            self.life_cycle.say_serving(now);
+            self.life_cycle.publish_serving(now);
         }
     }
 

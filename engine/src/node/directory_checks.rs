@@ -8,10 +8,10 @@ use crate::config::Config;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::feature_level::FIRST;
-use crate::model::identity::{Flaw, Found, Identity, LoadedIdentity, file_name};
+use crate::model::identity::{CopyDamage, Identity, IdentityFile, LoadedIdentity, file_name};
 use crate::model::options::Options;
 use std::path::Path;
-use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, Place, open_back_end};
+use tidelog_io::{BackEnd, FileIdentity, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{Incarnation, ShardId};
 
 /// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
@@ -32,18 +32,18 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
     let identity = match Identity::load(&mut fg, &options.data_dir)? {
-        Some(LoadedIdentity { found: Found { identity, flaw: None }, place })
+        Some(LoadedIdentity { found: IdentityFile { identity, flaw: None }, place })
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
             check(&identity, options)?;
-            check_place(&identity, place, options)?;
+            check_file_identity(&identity, place, options)?;
             let mut identity = Identity { incarnation, joined: true, ..identity };
             identity.store(&mut fg, &options.data_dir)?;
             identity
         }
-        Some(LoadedIdentity { found: Found { mut identity, flaw }, place }) => {
+        Some(LoadedIdentity { found: IdentityFile { mut identity, flaw }, place }) => {
             check(&identity, options)?;
-            check_place(&identity, place, options)?;
+            check_file_identity(&identity, place, options)?;
             // If a process ended between the file's rename and the directory's sync, a power loss can still undo the
             // rename, and with it the member list. Sync the directory before anything depends on the file.
             fg.run(options.data_dir.sync())?;
@@ -93,7 +93,8 @@ pub fn init(config: &Config) -> Result<(), Error> {
         .map_err(|error| Error::Host { why: error.to_string() })?;
     let check_new = |io: &mut dyn Io| {
         let mut fg = Foreground::new(io);
-        let Some(LoadedIdentity { found: Found { identity, .. }, .. }) = Identity::load(&mut fg, dir)? else {
+        let Some(LoadedIdentity { found: IdentityFile { identity, .. }, .. }) = Identity::load(&mut fg, dir)?
+        else {
             return check_empty(&mut fg, &options);
         };
         let (node, cluster) = (identity.node, identity.cluster_name);
@@ -180,13 +181,13 @@ fn refuse<T>(options: &Options, why: String) -> Result<T, Error> {
 
 /// Whether a file's recorded place and its current place may be the same. If either lacks the birth time, the inode
 /// alone decides.
-pub fn is_same_place(written: Place, found: Place) -> bool {
+pub fn is_same_file(written: FileIdentity, found: FileIdentity) -> bool {
     written.inode == found.inode
         && written.born_ns.zip(found.born_ns).is_none_or(|(written, found)| written == found)
 }
 
 /// Formats a place for a message.
-pub fn describe_place(place: Place) -> String {
+pub fn describe_file_identity(place: FileIdentity) -> String {
     match place.born_ns {
         Some(born) => {
             format!("inode {}, made at {}.{:09}", place.inode, born / 1_000_000_000, born % 1_000_000_000)
@@ -197,7 +198,7 @@ pub fn describe_place(place: Place) -> String {
 
 /// Checks that the identity file is in its recorded place. A copy is in another place, and lacks what the original has
 /// confirmed since.
-fn check_place(identity: &Identity, place: Place, options: &Options) -> Result<(), Error> {
+fn check_file_identity(identity: &Identity, place: FileIdentity, options: &Options) -> Result<(), Error> {
     if !options.place_checked {
         tracing::warn!(
             directory = %options.data_dir.path().display(),
@@ -211,18 +212,18 @@ fn check_place(identity: &Identity, place: Place, options: &Options) -> Result<(
 /// Checks the place of one shard's identity file. It logs no warning if the check is disabled.
 pub(super) fn is_in_place(
     identity: &Identity,
-    place: Place,
+    place: FileIdentity,
     options: &Options,
     shard: ShardId,
 ) -> Result<(), Error> {
     match identity.place {
-        Some(written) if options.place_checked && !is_same_place(written, place) => refuse(
+        Some(written) if options.place_checked && !is_same_file(written, place) => refuse(
             options,
             format!(
                 "it was copied or restored: its file `{}` was written at {}, and is at {} now. A copy lacks the records that node {} has confirmed since the copy was made, so the node does not start on it: use the original. If the directory was moved and the original is gone for good, run `tidelog node adopt {}`",
                 file_name(shard),
-                describe_place(written),
-                describe_place(place),
+                describe_file_identity(written),
+                describe_file_identity(place),
                 identity.node,
                 options.data_dir.path().display()
             ),
@@ -236,7 +237,7 @@ fn repair_identity(
     fg: &mut Foreground<'_>,
     dir: &DataDir,
     identity: &mut Identity,
-    flaw: &Flaw,
+    flaw: &CopyDamage,
 ) -> Result<(), Error> {
     let file = dir.file("identity", ShardId(0));
     tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");

@@ -4,7 +4,7 @@
 //! thread of each shard's host, the simulator on its only one.
 //!
 //! A shard sees its node only as an immutable `NodeView`, and reports to it in events (`ShardEvent`). The `Coordinator`
-//! on shard 0 handles the events and replaces the view. Each other shard has a `Subscriber`, which exchanges both with
+//! on shard 0 handles the events and replaces the view. Each other shard has a `ViewSubscriber`, which exchanges both with
 //! the coordinator through a `SharedView`. A node with one shard has no `SharedView`.
 
 pub(crate) mod adoption;
@@ -26,7 +26,7 @@ use coordinator::Coordinator;
 use shard_identity::ShardIdentity;
 use std::net::SocketAddr;
 use std::time::Duration;
-use subscriber::Subscriber;
+use subscriber::ViewSubscriber;
 use tidelog_io::{Io, Wait};
 use tidelog_types::{PartitionId, ShardId};
 
@@ -37,13 +37,13 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 pub struct Node {
     shard: Shard,
     events: Vec<ShardEvent>,
-    duty: Duty,
+    duty: ShardRole,
 }
 
 #[allow(clippy::large_enum_variant)] // a shard has one
-enum Duty {
+enum ShardRole {
     Coordinator(Coordinator),
-    Subscriber(Subscriber),
+    Subscriber(ViewSubscriber),
 }
 
 impl Node {
@@ -64,11 +64,11 @@ impl Node {
     ) -> Result<Node, Error> {
         let (duty, shard) = if options.shard == ShardId(0) {
             let (coordinator, shard) = Coordinator::open(io, options, transport, inbox, machines)?;
-            (Duty::Coordinator(coordinator), shard)
+            (ShardRole::Coordinator(coordinator), shard)
         } else {
             let shared_view = inbox.shared_view.clone().expect("the shards of a node are connected");
-            let subscriber = Subscriber::new(options.clone(), shared_view);
-            (Duty::Subscriber(subscriber), Shard::new(io, options, transport, inbox, machines))
+            let subscriber = ViewSubscriber::new(options.clone(), shared_view);
+            (ShardRole::Subscriber(subscriber), Shard::new(io, options, transport, inbox, machines))
         };
         Ok(Node { shard, events: Vec::new(), duty })
     }
@@ -79,14 +79,14 @@ impl Node {
     /// If the shard cannot continue. The whole node must end with this error.
     pub fn turn(&mut self, io: &mut dyn Io, mut wait: Wait) -> Result<Turn, Error> {
         let Node { shard, events, duty } = self;
-        if let Duty::Subscriber(subscriber) = duty {
+        if let ShardRole::Subscriber(subscriber) = duty {
             if let Some(view) = subscriber.newer() {
                 wait = Wait::No;
                 subscriber.follow(io, shard, events, view)?;
             }
             if subscriber.record().is_none() {
                 io.poll(wait, &mut Vec::new());
-                return Ok(if shard.is_to_stop() {
+                return Ok(if shard.is_stop_requested() {
                     Turn::Stopped
                 } else {
                     Turn::Until(io.clock().now.after(LOOK_AGAIN))
@@ -96,8 +96,8 @@ impl Node {
         let turn = shard.turn(io, wait, events)?;
         let again = match duty {
             _ if turn == Turn::Stopped => false,
-            Duty::Coordinator(coordinator) => coordinator.end_turn(io, shard, events)?,
-            Duty::Subscriber(subscriber) => subscriber.end_turn(io, shard, events)?,
+            ShardRole::Coordinator(coordinator) => coordinator.end_turn(io, shard, events)?,
+            ShardRole::Subscriber(subscriber) => subscriber.end_turn(io, shard, events)?,
         };
         Ok(if again { Turn::Until(shard.request_turn(io)) } else { turn })
     }
@@ -105,15 +105,15 @@ impl Node {
     /// Whether a view or an event of another shard waits. A caller without threads must then run a turn.
     pub fn has_news(&self) -> bool {
         match &self.duty {
-            Duty::Coordinator(coordinator) => coordinator.has_news(),
-            Duty::Subscriber(subscriber) => subscriber.has_news(),
+            ShardRole::Coordinator(coordinator) => coordinator.has_news(),
+            ShardRole::Subscriber(subscriber) => subscriber.has_news(),
         }
     }
 
     fn record(&self) -> Option<&ShardIdentity> {
         match &self.duty {
-            Duty::Coordinator(coordinator) => Some(coordinator.record()),
-            Duty::Subscriber(subscriber) => subscriber.record(),
+            ShardRole::Coordinator(coordinator) => Some(coordinator.record()),
+            ShardRole::Subscriber(subscriber) => subscriber.record(),
         }
     }
 
@@ -124,7 +124,7 @@ impl Node {
 
     /// The address on which shard 0 listens. `None` for the other shards.
     pub fn address(&self) -> Option<SocketAddr> {
-        if let Duty::Coordinator(coordinator) = &self.duty { coordinator.address() } else { None }
+        if let ShardRole::Coordinator(coordinator) = &self.duty { coordinator.address() } else { None }
     }
 
     /// The directory's identity, once the shard knows it. Shard 0 always does.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tidelog_io::Io;
 
 /// One shard's end of the [`SharedView`].
-pub(super) struct Subscriber {
+pub(super) struct ViewSubscriber {
     options: Options,
     shared_view: Arc<SharedView>,
     /// `None` before the node has published its identity.
@@ -25,9 +25,9 @@ pub(super) struct Subscriber {
     trouble: Option<Option<String>>,
 }
 
-impl Subscriber {
-    pub(super) fn new(options: Options, shared_view: Arc<SharedView>) -> Subscriber {
-        Subscriber { options, shared_view, record: None, seen: 0, trouble: None }
+impl ViewSubscriber {
+    pub(super) fn new(options: Options, shared_view: Arc<SharedView>) -> ViewSubscriber {
+        ViewSubscriber { options, shared_view, record: None, seen: 0, trouble: None }
     }
 
     /// Takes the node's view, if the shard has not seen it.
@@ -87,14 +87,15 @@ impl Subscriber {
         let trouble = if shard.is_bootstrapped() {
             None
         } else {
-            let why = shard.status().space_trouble().unwrap_or_else(|| "its WAL is not open".to_owned());
+            let why =
+                shard.status().describe_space_shortage().unwrap_or_else(|| "its WAL is not open".to_owned());
             Some(format!("shard {}: {why}", self.options.shard))
         };
         if self.trouble.as_ref() != Some(&trouble) {
             self.trouble = Some(trouble.clone());
             events.push(ShardEvent::Log(trouble));
         }
-        self.shared_view.tell(self.options.shard, events);
+        self.shared_view.notify(self.options.shard, events);
         Ok(opens || self.has_news())
     }
 

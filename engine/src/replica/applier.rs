@@ -6,27 +6,27 @@
 //! entry is damaged here, if the state machine has stopped or is rebuilt, or if this node stops leading first.
 
 use super::machine::Machine;
-use super::stall::Stall;
+use super::stall::CoreStall;
 use super::waiters::WaitingList;
 use super::{AwaitedEntry, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::marks::Marks;
 use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
-use crate::services::Task;
+use crate::services::CallHandle;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position, record};
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// The number of appends that may wait for a partition's state machine. Further ones are told *busy*.
 const WAITING_MAX: usize = 64 << 10;
 
 /// The answers to queries, each with the number that its caller gave it, and the applied index that they reflect at least.
-pub(super) type Answers = (Index, Vec<(u64, Response)>);
+pub(super) type QueryAnswers = (Index, Vec<(u64, Response)>);
 
 /// The state machine of one replica, if it has one, and the appends that wait for their answers.
 pub(super) struct Applier {
@@ -42,7 +42,7 @@ pub(super) struct Applier {
 struct HostedMachine {
     machine: Machine,
     /// The queries that are with the apply threads.
-    asking: Option<Task<Answers>>,
+    asking: Option<CallHandle<QueryAnswers>>,
     /// Whether a result over the size limit was already logged.
     told_of_long: bool,
     /// The time at which the last batch went to the apply threads.
@@ -50,7 +50,7 @@ struct HostedMachine {
 }
 
 /// The clock of an applier, and the receiver of its answers.
-pub(super) trait Host {
+pub(super) trait ApplierHost {
     /// The time now, which moves within a turn.
     fn moment(&self) -> Monotonic;
 
@@ -71,7 +71,7 @@ impl Applier {
             Box::new(HostedMachine { machine, asking: None, told_of_long: false, batch_began: Monotonic(0) })
         });
         let mut applier = Applier { machine, floor, reading: false, waiting: WaitingList::new() };
-        applier.pass_over(floor);
+        applier.skip_to(floor);
         applier
     }
 
@@ -88,9 +88,9 @@ impl Applier {
         self.machine.map(|it| it.machine)
     }
 
-    /// See [`Machine::is_away`].
-    pub(super) fn is_away(&self) -> bool {
-        self.machine().is_some_and(|machine| machine.is_away(self.floor))
+    /// See [`Machine::is_unavailable`].
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.machine().is_some_and(|machine| machine.is_unavailable(self.floor))
     }
 
     /// See [`Machine::is_stopped`].
@@ -191,7 +191,7 @@ impl Applier {
     }
 
     /// Answers the appends whose entries are committed but will not be applied while they wait.
-    pub(super) fn answer_unapplied(&mut self, replica: &Replica, host: &mut impl Host) {
+    pub(super) fn answer_unapplied(&mut self, replica: &Replica, host: &mut impl ApplierHost) {
         if self.waiting.is_empty() {
             return;
         }
@@ -212,7 +212,7 @@ impl Applier {
 
     /// Answers all waiting appends when leadership is lost or the WAL closes. Committed appends get their position, and
     /// the others get *unknown*.
-    pub(super) fn abandon(&mut self, host: &mut impl Host) {
+    pub(super) fn abandon(&mut self, host: &mut impl ApplierHost) {
         if !self.machine().is_some_and(Machine::has_failed) {
             let committed = self.waiting.committed_to();
             self.waiting.take(committed, |position, waiter| host.acknowledge(position, waiter, None));
@@ -221,7 +221,7 @@ impl Applier {
     }
 
     /// Answers the requests for the entries up to `last`, with their results if those are in `results`.
-    fn answer(&mut self, last: Index, results: &Results, host: &mut impl Host) {
+    fn answer(&mut self, last: Index, results: &Results, host: &mut impl ApplierHost) {
         let Some(held) = &mut self.machine else { return };
         // A batch may have begun before the WAL was reopened, and its entries be committed only in the earlier log.
         self.waiting.take(last.min(self.waiting.committed_to()), |position, waiter| {
@@ -240,8 +240,8 @@ impl Applier {
     // --- applying -------------------------------------------------------------------------------------------
 
     /// The last entry that was applied or, during a stall, scanned.
-    pub(super) fn seen_to(&self) -> Index {
-        self.machine().map_or(self.floor, |machine| machine.seen_to().max(self.floor))
+    pub(super) fn processed_to(&self) -> Index {
+        self.machine().map_or(self.floor, |machine| machine.processed_to().max(self.floor))
     }
 
     /// Lets the state machine of a new replica begin to restore its state. No request waits for it yet.
@@ -251,7 +251,7 @@ impl Applier {
     }
 
     /// See [`Machine::advance`]. Answers the appends of a batch that has ended.
-    pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl Host) {
+    pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl ApplierHost) {
         let floor = self.floor;
         let Some(HostedMachine { machine, batch_began, .. }) = self.machine.as_deref_mut() else { return };
         if let Some(results) = machine.advance(replica, floor, now) {
@@ -272,7 +272,7 @@ impl Applier {
     }
 
     /// Whether a run that was read from the disk is still the next one.
-    pub(super) fn is_next(&self, run: &Run) -> bool {
+    pub(super) fn is_next(&self, run: &RecordRun) -> bool {
         self.next_run(run.last).is_some_and(|(first, ..)| first == run.first)
     }
 
@@ -280,10 +280,10 @@ impl Applier {
     /// stops after the entry that ends at `until` or later. Returns the record bytes that the shard has applied.
     pub(super) fn apply_run(
         &mut self,
-        (replica, run): (&Replica, Run),
+        (replica, run): (&Replica, RecordRun),
         (now, until): (Monotonic, Monotonic),
         results: &mut Results,
-        host: &mut impl Host,
+        host: &mut impl ApplierHost,
     ) -> usize {
         let (mut bytes, begun) = (0, host.moment());
         if let Some(machine) = self.machine_mut()
@@ -292,7 +292,7 @@ impl Applier {
             machine.begin_import(run, awaited);
             return 0;
         }
-        if let Some(held) = self.machine.as_mut().filter(|held| held.machine.here().is_none()) {
+        if let Some(held) = self.machine.as_mut().filter(|held| held.machine.on_shard().is_none()) {
             held.batch_began = now;
             held.machine.begin_batch(run, now);
             return 0;
@@ -300,7 +300,7 @@ impl Applier {
         for record in record::in_pieces(&run.pieces) {
             let (header, _, payload) = record.expect("runs hold verified records");
             let machine = self.machine_mut().expect("only called with a state machine");
-            if !machine.apply_here((&header, payload), results, (replica, now)) {
+            if !machine.apply_on_shard((&header, payload), results, (replica, now)) {
                 break;
             }
             if self.waiting.has_waiter_up_to(header.index) {
@@ -325,15 +325,15 @@ impl Applier {
     }
 
     /// Records that a peer's snapshot or base has replaced the entries up to `covered`.
-    pub(super) fn pass_over(&mut self, covered: Index) {
+    pub(super) fn skip_to(&mut self, covered: Index) {
         if let Some(machine) = self.machine_mut() {
-            machine.pass_over(covered);
+            machine.skip_to(covered);
             self.floor = self.floor.max(covered);
         }
     }
 
     /// The stall of the consistent core's state machine, if it has failed at an entry.
-    pub(super) fn stall(&self) -> Option<&Stall> {
+    pub(super) fn stall(&self) -> Option<&CoreStall> {
         self.machine()?.stall()
     }
 
@@ -351,12 +351,12 @@ impl Applier {
             let why = format!("partition {id} has no state machine on this node");
             return Some(Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
         };
-        Some(answer_of(machine.here().filter(|_| !self.is_away())?, id, query))
+        Some(answer_of(machine.on_shard().filter(|_| !self.is_unavailable())?, id, query))
     }
 
     /// Whether [`Self::ask`] may be called now.
     pub(super) fn may_ask(&self) -> bool {
-        self.machine.as_ref().is_some_and(|it| it.asking.is_none()) && !self.is_away()
+        self.machine.as_ref().is_some_and(|it| it.asking.is_none()) && !self.is_unavailable()
     }
 
     /// Queues numbered queries. [`Self::take_answers`] returns their answers.
@@ -373,7 +373,7 @@ impl Applier {
         }));
     }
 
-    pub(super) fn take_answers(&mut self) -> Option<Answers> {
+    pub(super) fn take_answers(&mut self) -> Option<QueryAnswers> {
         let asking = &mut self.machine.as_mut()?.asking;
         asking.as_ref()?.take().inspect(|_| *asking = None)
     }
@@ -436,12 +436,12 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Told {
+    struct FakeHost {
         results: Vec<(u64, Option<u8>)>,
         unknown: usize,
     }
 
-    impl Host for Told {
+    impl ApplierHost for FakeHost {
         fn moment(&self) -> Monotonic {
             Monotonic(5)
         }
@@ -459,11 +459,11 @@ mod tests {
 
     /// An applier with appends that wait for the entries 1 to 4, of which three are committed. It has applied those up to
     /// the time `until`.
-    fn applied(machine: FailsAt, until: u64) -> (Applier, Told) {
+    fn applied(machine: FailsAt, until: u64) -> (Applier, FakeHost) {
         let lane = ApplyThreads::new(None, Default::default()).lane(ID);
         let machine = Machine::new(Box::new(machine), lane, (0, ID), Default::default());
         let (mut applier, mut told, replica) =
-            (Applier::new(Some(machine), Index::ZERO), Told::default(), follower(|_| {}));
+            (Applier::new(Some(machine), Index::ZERO), FakeHost::default(), follower(|_| {}));
         applier.start(&replica, Monotonic(0));
         for index in 1..=4 {
             let waiter = Waiter {

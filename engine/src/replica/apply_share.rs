@@ -20,13 +20,13 @@ const RUN_BYTES: (usize, usize) = (4 << 10, 1 << 20);
 
 /// The remaining share of this turn, and the partitions that wait for the next.
 #[derive(Debug, Default)]
-pub(crate) struct Applying {
+pub(crate) struct ApplyBudget {
     until: Monotonic,
     bytes_left: usize,
     waiting: VecDeque<PartitionId>,
 }
 
-impl Applying {
+impl ApplyBudget {
     /// Renews the share at the start of a turn.
     pub(crate) fn begin(&mut self, now: Monotonic) {
         self.until = now.after(TURN_TIME_MAX);
@@ -50,7 +50,7 @@ impl Applying {
     }
 
     /// Whether a partition may apply entries in this turn. If not, it is queued for the next.
-    pub(super) fn may(&mut self, id: PartitionId, now: Monotonic) -> bool {
+    pub(super) fn may_apply(&mut self, id: PartitionId, now: Monotonic) -> bool {
         let may = self.bytes_left > 0 && now < self.until;
         if !may && !self.waiting.contains(&id) {
             self.waiting.push_back(id);
@@ -58,22 +58,22 @@ impl Applying {
         may
     }
 
-    pub(super) fn took(&mut self, bytes: usize) {
+    pub(super) fn consume(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
     }
 }
 
 /// The record bytes that a state machine is given in one run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace(usize);
+pub(super) struct ApplyPace(usize);
 
-impl Default for Pace {
+impl Default for ApplyPace {
     fn default() -> Self {
-        Pace(RUN_BYTES.0)
+        ApplyPace(RUN_BYTES.0)
     }
 }
 
-impl Pace {
+impl ApplyPace {
     pub(super) fn bytes(self) -> usize {
         self.0
     }
@@ -97,24 +97,28 @@ mod tests {
 
     #[test]
     fn a_turn_has_its_time_and_its_bytes_and_the_rest_waits_in_line() {
-        let mut applying = Applying::default();
+        let mut applying = ApplyBudget::default();
         let at = |ms: u64| Monotonic(ms * 1_000_000);
         applying.begin(at(1));
         assert!(applying.take_waiting().is_empty());
-        assert!(applying.may(A, at(1)) && applying.may(A, at(10)) && !applying.is_waited_for());
-        assert!(!applying.may(A, at(11)) && !applying.may(B, at(11)) && !applying.may(A, at(11)));
+        assert!(applying.may_apply(A, at(1)) && applying.may_apply(A, at(10)) && !applying.is_waited_for());
+        assert!(
+            !applying.may_apply(A, at(11))
+                && !applying.may_apply(B, at(11))
+                && !applying.may_apply(A, at(11))
+        );
         applying.begin(at(20));
         assert_eq!(applying.take_waiting(), [B, A]);
         assert!(!applying.is_waited_for());
-        applying.took(TURN_BYTES_MAX);
-        assert!(!applying.may(B, at(20)));
+        applying.consume(TURN_BYTES_MAX);
+        assert!(!applying.may_apply(B, at(20)));
         applying.begin(at(20));
         assert_eq!(applying.take_waiting(), [B]);
     }
 
     #[test]
     fn a_run_is_as_long_as_its_state_machine_is_quick() {
-        let mut pace = Pace::default();
+        let mut pace = ApplyPace::default();
         for _ in 0..20 {
             pace.note(Duration::from_micros(100));
         }

@@ -1,18 +1,20 @@
 //! The parts of the shard that a replica needs during a call.
 
-use super::applier::Host;
-use super::apply_share::Applying;
+use super::applier::ApplierHost;
+use super::apply_share::ApplyBudget;
 use super::{AwaitedEntry, Outbox, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
 use crate::model::transport::{PeerBody, PeerMessage, ReplicaPair, SnapshotMessage, Transport};
 use crate::request::{AdminReply, Reply, RequestError, Response};
-use crate::services::{BatchDelay, Liveness, PendingRead, Ration, ReadScheduler, WalLoad};
+use crate::services::{BatchDelay, FullDiskBudget, Liveness, PendingRead, ReadScheduler, WalLoad};
 use bytes::Bytes;
-use tidelog_consensus::{Asserting, Disk, Effects, Member, Message, Outgoing, Reconfiguration, Replica};
+use tidelog_consensus::{
+    AssertingMessage, DiskState, Effects, Member, Message, Outgoing, Reconfiguration, Replica,
+};
 use tidelog_io::{Io, Pieces};
-use tidelog_metadata::{Granted, Map};
+use tidelog_metadata::{GrantedTokens, PartitionMap};
 use tidelog_types::{Clock, EntryMeta, Incarnation, Index, Monotonic, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
@@ -44,17 +46,17 @@ pub(crate) struct Context<'a> {
     pub(crate) returning: &'a mut BatchDelay,
     pub(crate) liveness: &'a mut Liveness,
     pub(crate) load: &'a WalLoad,
-    pub(crate) applying: &'a mut Applying,
-    pub(crate) ration: &'a mut Ration,
+    pub(crate) applying: &'a mut ApplyBudget,
+    pub(crate) ration: &'a mut FullDiskBudget,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(crate) granted: &'a Granted,
+    pub(crate) granted: &'a GrantedTokens,
     /// This node's copy of the catalog.
-    pub(crate) catalog: Option<&'a Map>,
+    pub(crate) catalog: Option<&'a PartitionMap>,
     pub(crate) outbox: &'a mut Outbox,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) clock: Clock,
     /// The health of the disk under the WAL.
-    pub(crate) disk: Disk,
+    pub(crate) disk: DiskState,
     pub(crate) cluster: u32,
     pub(crate) addresses: &'a AddressBook,
 }
@@ -88,7 +90,7 @@ impl Context<'_> {
     }
 
     /// Sends a message whose ticket is durable.
-    pub(super) fn send_asserting(&mut self, replica: &Replica, out: Outgoing<Asserting>) {
+    pub(super) fn send_asserting(&mut self, replica: &Replica, out: Outgoing<AssertingMessage>) {
         self.send(replica, out.to, PeerBody::Raft(Message::Asserting(out.message)), Pieces::new());
     }
 
@@ -120,7 +122,7 @@ impl Context<'_> {
     }
 }
 
-impl Host for Context<'_> {
+impl ApplierHost for Context<'_> {
     fn moment(&self) -> Monotonic {
         self.io.moment()
     }

@@ -13,8 +13,8 @@ use super::{Context, PartitionReplica};
 use crate::model::transport::{PeerBody, StateCopy};
 use std::time::Duration;
 use tidelog_consensus::{ChangeRefused, Member};
-use tidelog_metadata::Map;
-use tidelog_types::memory::Unused;
+use tidelog_metadata::PartitionMap;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId};
 
 /// The shortest time between two questions.
@@ -26,7 +26,7 @@ const TRANSFER_EVERY: Duration = Duration::from_secs(3);
 
 /// The answers of the other members.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct StateCopies {
     /// The last answer of each, with the time of its question.
     answers: Vec<(Member, Monotonic, StateCopy)>,
     /// The last entry that a usable copy has had.
@@ -35,8 +35,8 @@ pub(super) struct Copies {
     transfer_at: Monotonic,
 }
 
-impl Unused for Copies {
-    const UNUSED: &'static Copies = &Copies {
+impl ConstDefault for StateCopies {
+    const UNUSED: &'static StateCopies = &StateCopies {
         answers: Vec::new(),
         secured: Index::ZERO,
         ask_at: Monotonic(0),
@@ -44,7 +44,7 @@ impl Unused for Copies {
     };
 }
 
-impl Copies {
+impl StateCopies {
     /// The first entry that a plain replica must keep.
     pub(super) fn needed(&self) -> Index {
         self.secured.next()
@@ -87,7 +87,7 @@ fn own(local: &PartitionReplica, now: Monotonic) -> StateCopy {
     let outlasts_restart = mark >= log.base().index && log.damaged_from(mark.next()).is_none();
     // An empty replica lacks nothing until it hears where the log begins. Its first `apply` may also fail.
     let has_begun = marks.applied >= local.replica.member().added.index;
-    match has_begun && outlasts_restart && !local.applier.is_away() && !local.lacks_state() {
+    match has_begun && outlasts_restart && !local.applier.is_unavailable() && !local.lacks_state() {
         true => StateCopy::Usable(marks.high_water.min(marks.durable)),
         false => StateCopy::Incomplete,
     }
@@ -117,7 +117,7 @@ pub(super) fn tick_plain(local: &mut PartitionReplica, cx: &mut Context<'_>) {
 
 /// Handles a question or an answer.
 #[cold]
-pub(super) fn hear(
+pub(super) fn handle_incoming(
     local: &mut PartitionReplica,
     cx: &mut Context<'_>,
     (from, asked, copy): (Member, Monotonic, Option<StateCopy>),
@@ -136,11 +136,11 @@ pub(super) fn hear(
         return;
     }
     local.copies.note((from, asked, copy), local.replica.log().base().index);
-    local.heartbeats().hear(cx.liveness, cx.clock);
+    local.heartbeats().handle_incoming(cx.liveness, cx.clock);
     if local.replica.status().environment.is_plain
         && matches!(copy, StateCopy::Usable(_))
         && now >= local.copies.transfer_at
-        && local.replica.heir(cx.clock, &|node| node == from.node).is_some()
+        && local.replica.steady_transfer_target(cx.clock, &|node| node == from.node).is_some()
         && local.begin_transfer(cx, Some(from.node)).is_ok()
     {
         local.copies.transfer_at = now.after(TRANSFER_EVERY);
@@ -152,7 +152,7 @@ pub(crate) fn check(
     leader: &PartitionReplica,
     now: Monotonic,
     (voters, learners): (&[NodeId], &[NodeId]),
-    map: Option<&Map>,
+    map: Option<&PartitionMap>,
     is_connected: &dyn Fn(NodeId) -> bool,
 ) -> Result<(), ChangeRefused> {
     let (replica, held) = (&leader.replica, map.and_then(|map| map.held(leader.id)));
@@ -175,10 +175,10 @@ pub(crate) fn check(
         let marks = map.and_then(|map| map.marks(node)).filter(|marks| marks.leaves);
         let was_plain = is_gone && current.is_some_and(|(_, held)| held.machines.is_plain(node));
         let is_lost = copy.is_none() && current.is_some_and(|(map, held)| map.is_lost(&held.members, node));
-        (!is_lost).then(|| Seat {
+        (!is_lost).then(|| MemberTransition {
             node,
             copy: copy.or(was_plain.then_some(StateCopy::Plain)),
-            is_given_up: marks.is_some_and(|marks| marks.forced || is_gone),
+            is_from_dropped_replica: marks.is_some_and(|marks| marks.forced || is_gone),
             voted: members.is_voter(node),
             votes: voters.contains(&node),
             stays: voters.contains(&node) || learners.contains(&node),
@@ -191,18 +191,18 @@ pub(crate) fn check(
 
 /// A member before and after a change.
 #[derive(Clone, Copy)]
-struct Seat {
+struct MemberTransition {
     node: NodeId,
     /// Its answer, if there is one.
     copy: Option<StateCopy>,
     /// Whether an operator removes its node by force, or while it is down.
-    is_given_up: bool,
+    is_from_dropped_replica: bool,
     voted: bool,
     votes: bool,
     stays: bool,
 }
 
-impl Seat {
+impl MemberTransition {
     fn is_usable(&self) -> bool {
         matches!(self.copy, Some(StateCopy::Usable(_)))
     }
@@ -213,18 +213,20 @@ impl Seat {
 }
 
 /// The rule. In doubt, a voter that goes counts as a copy, and one that stays does not.
-fn judge(seats: &[Seat], replicas: usize) -> Result<(), ChangeRefused> {
-    let count = |is: fn(&Seat) -> bool| seats.iter().filter(|seat| is(seat)).count();
-    let before =
-        count(|it| it.voted && if it.votes { it.is_usable() } else { !it.is_plain() && !it.is_given_up });
+fn judge(seats: &[MemberTransition], replicas: usize) -> Result<(), ChangeRefused> {
+    let count = |is: fn(&MemberTransition) -> bool| seats.iter().filter(|seat| is(seat)).count();
+    let before = count(|it| {
+        it.voted && if it.votes { it.is_usable() } else { !it.is_plain() && !it.is_from_dropped_replica }
+    });
     // Even a plain voter may have the last state, from a program that ran on its directory before.
     let may_be_last = count(|it| if it.voted { !it.votes } else { !it.stays && it.is_usable() }) > 0;
     let is_short = count(|it| it.votes && it.is_usable()) < before.min(replicas).max(may_be_last.into());
     // A new voter that waits for its state would confirm no entry.
-    let hinders = |it: &&Seat| it.votes && !it.is_usable() && (is_short || !it.voted && !it.is_plain());
+    let hinders =
+        |it: &&MemberTransition| it.votes && !it.is_usable() && (is_short || !it.voted && !it.is_plain());
     let Some(seat) = seats.iter().filter(hinders).min_by_key(|it| (it.voted, it.is_plain())) else {
         let why = "the data directories of the new voters are lost".into();
-        return if is_short { Err(ChangeRefused::Copies { why, may_pass: false }) } else { Ok(()) };
+        return if is_short { Err(ChangeRefused::Copies { why, is_retryable: false }) } else { Ok(()) };
     };
     let node = seat.node;
     let why = match seat.copy {
@@ -233,12 +235,12 @@ fn judge(seats: &[Seat], replicas: usize) -> Result<(), ChangeRefused> {
         Some(StateCopy::Stopped) => format!("the state machine on node {node} has stopped or hangs"),
         Some(_) => format!("node {node} does not have the whole state yet"),
     };
-    let may_pass = seats.iter().any(|it| matches!(it.copy, None | Some(StateCopy::Incomplete)));
-    Err(ChangeRefused::Copies { why, may_pass })
+    let is_retryable = seats.iter().any(|it| matches!(it.copy, None | Some(StateCopy::Incomplete)));
+    Err(ChangeRefused::Copies { why, is_retryable })
 }
 
 /// Whether this replica may have the last copy: the catalog knows all other members to be plain.
-pub(super) fn is_last(local: &PartitionReplica, map: Option<&Map>) -> bool {
+pub(super) fn is_last(local: &PartitionReplica, map: Option<&PartitionMap>) -> bool {
     let Some(held) = map.and_then(|map| map.held(local.id)) else { return false };
     !is_lacking(local) && held.members.all().all(|node| held.machines.is_plain(node))
 }
@@ -261,7 +263,14 @@ mod tests {
                 _ => None,
             };
             let (voted, votes) = ("=-".contains(step), "=+".contains(step));
-            Seat { node: NodeId(1), copy, is_given_up: kind == "g", voted, votes, stays: votes }
+            MemberTransition {
+                node: NodeId(1),
+                copy,
+                is_from_dropped_replica: kind == "g",
+                voted,
+                votes,
+                stays: votes,
+            }
         };
         judge(&Vec::from_iter(change.split(' ').map(seat)), replicas).is_ok()
     }
@@ -284,7 +293,7 @@ mod tests {
 
     #[test]
     fn an_answer_counts_for_its_replica_for_a_while_and_only_if_it_reaches_the_log() {
-        let (mut copies, asked) = (Copies::default(), Monotonic(5));
+        let (mut copies, asked) = (StateCopies::default(), Monotonic(5));
         let (member, usable) =
             (Member { node: NodeId(2), added: Position::ZERO }, StateCopy::Usable(Index(7)));
         copies.note((member, asked, usable), Index(8));

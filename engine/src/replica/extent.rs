@@ -1,7 +1,7 @@
 //! The committed records of a replica as readers see them, and the part of them that a read gets.
 //!
 //! Every verdict here rests on committed entries. A replica that is behind may say that an offset is beyond its end, but
-//! it never calls a position diverged: an era that it does not know is [`Verdict::LaterEra`].
+//! it never calls a position diverged: an era that it does not know is [`ReadLocation::LaterEra`].
 
 use crate::request::{Bounds, RequestError, Start};
 use tidelog_consensus::{Lineage, Replica};
@@ -10,7 +10,7 @@ use tidelog_types::{At, Index, Offset, Offsets, record};
 
 /// The place of a read in the committed records.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum ReadLocation {
     /// The log has records for the read, from this offset on.
     Records(Offset),
     /// The read's own range is empty, or the log is sealed at this offset.
@@ -45,27 +45,27 @@ pub(super) fn judge(
     lineage: impl FnOnce(At) -> Lineage,
     (from, least): (Start, Offset),
     to: Option<Offset>,
-) -> Verdict {
+) -> ReadLocation {
     let first = match from {
         Start::First | Start::Time(_) => least.max(bounds.start),
         Start::End => bounds.end,
         Start::At(at) => match lineage(at) {
             Lineage::Shared => at.offset,
-            Lineage::Diverged { end } => return Verdict::Refused(RequestError::Diverged { from: end }),
-            Lineage::Later => return Verdict::LaterEra,
+            Lineage::Diverged { end } => return ReadLocation::Refused(RequestError::Diverged { from: end }),
+            Lineage::Later => return ReadLocation::LaterEra,
         },
     };
     if first < bounds.start {
-        Verdict::Refused(RequestError::Truncated { first: bounds.start })
+        ReadLocation::Refused(RequestError::Truncated { first: bounds.start })
     } else if first > bounds.end && bounds.sealed {
-        Verdict::Refused(RequestError::BeyondEnd { asked: first, end: bounds.end })
+        ReadLocation::Refused(RequestError::BeyondEnd { asked: first, end: bounds.end })
     } else if first <= bounds.end && to.is_some_and(|to| to <= first) || first == bounds.end && bounds.sealed
     {
-        Verdict::Nothing(first)
+        ReadLocation::Nothing(first)
     } else if first >= bounds.end {
-        Verdict::NotYet(first)
+        ReadLocation::NotYet(first)
     } else {
-        Verdict::Records(first)
+        ReadLocation::Records(first)
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
 
     const OPEN: Bounds = Bounds { start: Offset(10), end: Offset(20), era: Era(1), sealed: false };
 
-    fn read(bounds: Bounds, from: impl Into<Start>, to: Option<u64>) -> Verdict {
+    fn read(bounds: Bounds, from: impl Into<Start>, to: Option<u64>) -> ReadLocation {
         judge(bounds, |_| Lineage::Shared, (from.into(), Offset::ZERO), to.map(Offset))
     }
 
@@ -105,28 +105,28 @@ mod tests {
     fn a_read_begins_between_the_start_and_the_end() {
         assert_eq!(
             read(OPEN, Offset(9), None),
-            Verdict::Refused(RequestError::Truncated { first: Offset(10) })
+            ReadLocation::Refused(RequestError::Truncated { first: Offset(10) })
         );
-        assert_eq!(read(OPEN, Start::First, None), Verdict::Records(Offset(10)));
-        assert_eq!(read(OPEN, Start::First, Some(5)), Verdict::Nothing(Offset(10)));
-        assert_eq!(read(OPEN, Offset(19), Some(20)), Verdict::Records(Offset(19)));
-        assert_eq!(read(OPEN, Start::End, None), Verdict::NotYet(Offset(20)));
-        assert_eq!(read(OPEN, Offset(21), Some(21)), Verdict::NotYet(Offset(21)));
+        assert_eq!(read(OPEN, Start::First, None), ReadLocation::Records(Offset(10)));
+        assert_eq!(read(OPEN, Start::First, Some(5)), ReadLocation::Nothing(Offset(10)));
+        assert_eq!(read(OPEN, Offset(19), Some(20)), ReadLocation::Records(Offset(19)));
+        assert_eq!(read(OPEN, Start::End, None), ReadLocation::NotYet(Offset(20)));
+        assert_eq!(read(OPEN, Offset(21), Some(21)), ReadLocation::NotYet(Offset(21)));
     }
 
     #[test]
     fn nobody_waits_at_a_sealed_log() {
         let (sealed, end) = (Bounds { sealed: true, ..OPEN }, OPEN.end);
-        assert_eq!(read(sealed, end, None), Verdict::Nothing(end));
+        assert_eq!(read(sealed, end, None), ReadLocation::Nothing(end));
         let asked = end.next();
-        assert_eq!(read(sealed, asked, None), Verdict::Refused(RequestError::BeyondEnd { asked, end }));
+        assert_eq!(read(sealed, asked, None), ReadLocation::Refused(RequestError::BeyondEnd { asked, end }));
     }
 
     #[test]
     fn a_replica_that_is_behind_calls_no_position_diverged() {
         let from = (At::new(Offset(15), Era(2)).into(), Offset::ZERO);
-        assert_eq!(judge(OPEN, |_| Lineage::Later, from, None), Verdict::LaterEra);
-        let lost = Verdict::Refused(RequestError::Diverged { from: Offset(12) });
+        assert_eq!(judge(OPEN, |_| Lineage::Later, from, None), ReadLocation::LaterEra);
+        let lost = ReadLocation::Refused(RequestError::Diverged { from: Offset(12) });
         assert_eq!(judge(OPEN, |_| Lineage::Diverged { end: Offset(12) }, from, None), lost);
     }
 

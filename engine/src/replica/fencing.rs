@@ -1,11 +1,11 @@
 //! The check of a fencing token against the grants of the consistent core.
 
-use tidelog_metadata::Granted;
+use tidelog_metadata::GrantedTokens;
 use tidelog_types::Fence;
 
 /// The result of checking an append's fencing token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Standing {
+pub(super) enum FenceCheck {
     /// The token is valid, unless the log has a higher one.
     Good,
     /// This node has not learned from the core that the token was granted.
@@ -22,13 +22,13 @@ pub(super) enum Standing {
 /// tokens up to `floor`. Such a token must then be the newest one, according to a state of the core that knows all
 /// tokens up to the floor. A core that has lost the end of its log knows this only for the tokens that it granted
 /// afterwards.
-pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: &Granted) -> Standing {
+pub(super) fn check_token(fence: Fence, known: u64, floor: u64, granted: &GrantedTokens) -> FenceCheck {
     let Fence { resource, token } = fence;
     let may_be_forgotten = known == 0 && token <= floor;
     if !resource.is_named() {
-        return Standing::Good;
+        return FenceCheck::Good;
     } else if token == 0 {
-        return Standing::Over;
+        return FenceCheck::Over;
     }
     let newest = granted.newest(resource);
     let good = if may_be_forgotten {
@@ -39,9 +39,9 @@ pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: &Granted) 
     // The core grants tokens in their order, so it knows all up to the last one.
     let is_over = newest != token && granted.last() >= token || token < granted.since();
     match (good, is_over) {
-        (true, _) => Standing::Good,
-        (false, true) => Standing::Over,
-        (false, false) => Standing::Unheard,
+        (true, _) => FenceCheck::Good,
+        (false, true) => FenceCheck::Over,
+        (false, false) => FenceCheck::Unheard,
     }
 }
 
@@ -75,18 +75,18 @@ mod tests {
         let (other, later) = grant("printer", "a");
 
         // The log had `second`, and has forgotten it.
-        assert_eq!(standing(first, 0, second.token, &behind), Standing::Unheard);
-        assert_eq!(standing(first, 0, second.token, &up_to_date), Standing::Over);
-        assert_eq!(standing(second, 0, second.token, &up_to_date), Standing::Good);
-        assert_eq!(standing(first, 0, second.token, &Granted::default()), Standing::Unheard);
+        assert_eq!(check_token(first, 0, second.token, &behind), FenceCheck::Unheard);
+        assert_eq!(check_token(first, 0, second.token, &up_to_date), FenceCheck::Over);
+        assert_eq!(check_token(second, 0, second.token, &up_to_date), FenceCheck::Good);
+        assert_eq!(check_token(first, 0, second.token, &GrantedTokens::default()), FenceCheck::Unheard);
         // It has also forgotten a later token, of another resource.
-        assert_eq!(standing(second, 0, other.token, &up_to_date), Standing::Unheard);
-        assert_eq!(standing(second, 0, other.token, &later), Standing::Good);
+        assert_eq!(check_token(second, 0, other.token, &up_to_date), FenceCheck::Unheard);
+        assert_eq!(check_token(second, 0, other.token, &later), FenceCheck::Good);
         // Only a token that the log has need not be the newest.
-        assert_eq!(standing(first, 0, 0, &up_to_date), Standing::Over);
-        assert_eq!(standing(first, first.token, 0, &up_to_date), Standing::Good);
-        assert_eq!(standing(second, second.token, 0, &behind), Standing::Good);
-        assert_eq!(standing(second, 0, 0, &behind), Standing::Unheard);
+        assert_eq!(check_token(first, 0, 0, &up_to_date), FenceCheck::Over);
+        assert_eq!(check_token(first, first.token, 0, &up_to_date), FenceCheck::Good);
+        assert_eq!(check_token(second, second.token, 0, &behind), FenceCheck::Good);
+        assert_eq!(check_token(second, 0, 0, &behind), FenceCheck::Unheard);
     }
 
     /// The core has lost the grant to the later holder, whose records are in a log that has forgotten them.
@@ -105,11 +105,11 @@ mod tests {
         };
         let (earlier, then) = grant(13, 1, "disk");
         let floor = 2515; // of the later holder
-        assert_eq!(standing(earlier, 0, floor, &then), Standing::Unheard);
+        assert_eq!(check_token(earlier, 0, floor, &then), FenceCheck::Unheard);
         let (_, recovered) = grant(14, 1 + (1 << 16), "printer");
-        assert_eq!(standing(earlier, 0, floor, &recovered), Standing::Over);
+        assert_eq!(check_token(earlier, 0, floor, &recovered), FenceCheck::Over);
         let (again, now) = grant(15, 1 + (1 << 16), "scanner");
-        assert_eq!(standing(again, 0, floor, &now), Standing::Good);
+        assert_eq!(check_token(again, 0, floor, &now), FenceCheck::Good);
     }
 
     /// The states of the core, one for each command.
@@ -144,11 +144,14 @@ mod tests {
         let [first, other, second] = [(0, 0), (1, 1), (0, 2)].map(|(resource, by)| core.grant(resource, by));
         let granted = core.0[core.0.len() - 1].granted();
         for known in [0, first.token] {
-            assert_eq!(standing(Fence { token: other.token, ..first }, known, 0, granted), Standing::Over);
-            assert_eq!(standing(second, known, 0, granted), Standing::Good);
+            assert_eq!(
+                check_token(Fence { token: other.token, ..first }, known, 0, granted),
+                FenceCheck::Over
+            );
+            assert_eq!(check_token(second, known, 0, granted), FenceCheck::Good);
         }
         let unknown = Fence { resource: tidelog_types::ResourceId::named(7), token: 0 };
-        assert_eq!(standing(unknown, 0, 0, granted), Standing::Over);
+        assert_eq!(check_token(unknown, 0, 0, granted), FenceCheck::Over);
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -189,7 +192,7 @@ mod tests {
                         let fence = granted[who % granted.len()];
                         let copy = &core.0[core.0.len().saturating_sub(1 + behind)];
                         let known = tokens.get(&fence.resource).copied().unwrap_or(0);
-                        let good = standing(fence, known, floor, copy.granted()) == Standing::Good;
+                        let good = check_token(fence, known, floor, copy.granted()) == FenceCheck::Good;
                         if good && fence.token >= known {
                             let last = log.insert(fence.resource, fence.token).unwrap_or(0);
                             prop_assert!(fence.token >= last, "{fence:?} behind {last}");

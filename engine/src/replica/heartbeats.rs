@@ -34,7 +34,7 @@ impl Heartbeats<'_> {
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.
     #[inline]
-    pub(crate) fn hear(&mut self, liveness: &Liveness, clock: Clock) {
+    pub(crate) fn handle_incoming(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
             self.state.heard = 0;
             return self.note_lease_promise(liveness, clock);
@@ -123,7 +123,7 @@ mod tests {
     use crate::model::transport::PeerShard;
     use crate::replica::testing::{CLOCK, ID, follower};
     use std::time::Duration;
-    use tidelog_consensus::{Entries, Free, Message};
+    use tidelog_consensus::{Entries, FreeMessage, Message};
     use tidelog_types::ShardId;
 
     #[test]
@@ -133,7 +133,8 @@ mod tests {
         for (node, generation) in [(2, 1), (2, 1), (3, 2), (3, 2)].map(|(n, g)| (NodeId(n), Generation(g))) {
             liveness.connected(PeerShard { node, shard: ShardId(0), shards: 1 });
             let from = replica.configuration().member(node).unwrap();
-            let message = Message::Free(Free::Heartbeat { generation, high_water: Index::ZERO, round: 1 });
+            let message =
+                Message::Free(FreeMessage::Heartbeat { generation, high_water: Index::ZERO, round: 1 });
             replica.step(
                 CLOCK,
                 from,

@@ -4,7 +4,7 @@
 //! in a file. The last piece installs it. The file needs no sync: no snapshot is taken before the installation, so a restart
 //! finds all pieces in the log again.
 
-use super::slot::Guarded;
+use super::slot::GuardedMachine;
 use super::snapshot_files;
 use crate::model::state_machine::{Entry, MachineError, Result};
 use bytes::{Buf, Bytes};
@@ -17,7 +17,7 @@ use tidelog_consensus::ImportedState;
 use tidelog_io::{FileId, Foreground, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Control, Import, Index, Offset, Position, RecordHeader, record};
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// The bytes that the file has for each piece, with the header of its entry.
 const SLOT_BYTES: usize = Import::PIECE_BYTES + PAGE_BYTES;
@@ -29,8 +29,8 @@ const WRITE_AGAIN: Duration = Duration::from_secs(1);
 pub(super) fn take(
     fg: &mut Foreground<'_>,
     (dir, awaited): (&Path, ImportedState),
-    run: &Run,
-    guarded: &mut Guarded,
+    run: &RecordRun,
+    guarded: &mut GuardedMachine,
     ending: &AtomicBool,
 ) -> Result<(Index, Offset)> {
     guarded.check()?;
@@ -52,7 +52,8 @@ pub(super) fn take(
         })?;
         if number + 1 == awaited.pieces {
             with_file(fg, &path, OpenMode::Read, |fg, file| {
-                let mut pieces = Pieces { fg, file, left: 0..awaited.pieces, piece: Bytes::new(), ending };
+                let mut pieces =
+                    ImportedPieces { fg, file, left: 0..awaited.pieces, piece: Bytes::new(), ending };
                 Ok(guarded.machine.install(Entry::new(&header, payload).applied(), &mut pieces))
             })??;
             drop(fg.run(Op::Remove { path }));
@@ -98,7 +99,7 @@ fn with_file<T>(
 }
 
 /// The verified bytes of the pieces in the file.
-struct Pieces<'f, 'io> {
+struct ImportedPieces<'f, 'io> {
     fg: &'f mut Foreground<'io>,
     file: FileId,
     /// The numbers of the pieces that are not read yet.
@@ -107,7 +108,7 @@ struct Pieces<'f, 'io> {
     ending: &'f AtomicBool,
 }
 
-impl Read for Pieces<'_, '_> {
+impl Read for ImportedPieces<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() && !self.left.is_empty() {
             if self.ending.load(Ordering::Acquire) {

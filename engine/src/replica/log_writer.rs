@@ -7,14 +7,14 @@
 use super::Context;
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tidelog_consensus::{Asserting, LogOpKind, Outgoing};
+use tidelog_consensus::{AssertingMessage, LogOpKind, Outgoing};
 use tidelog_types::limits::RECORD_ALIGN;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
 
 /// The source of the bytes for a step's `Append`.
-pub(super) enum Source<'a> {
+pub(super) enum AppendSource<'a> {
     None,
     Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
     Message { records: &'a Bytes, metas: &'a [EntryMeta] },
@@ -22,7 +22,7 @@ pub(super) enum Source<'a> {
 
 /// One durable step. It owns its data, so that it can wait for room.
 #[derive(Debug)]
-enum Write {
+enum DurableStep {
     HardState {
         generation: Generation,
         vote: Option<NodeId>,
@@ -61,14 +61,14 @@ enum Write {
 #[derive(Debug)]
 pub(super) struct LogWriter {
     durable: Ticket,
-    held: VecDeque<(Ticket, Outgoing<Asserting>)>,
+    held: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
     /// Steps that the growing batch had no room for, in order.
-    unwritten: Rare<VecDeque<(Ticket, Write)>>,
+    unwritten: LazyBox<VecDeque<(Ticket, DurableStep)>>,
 }
 
 impl LogWriter {
     pub(super) fn new() -> LogWriter {
-        LogWriter { durable: Ticket(0), held: VecDeque::new(), unwritten: Rare::default() }
+        LogWriter { durable: Ticket(0), held: VecDeque::new(), unwritten: LazyBox::default() }
     }
 
     /// Whether steps wait for room in the WAL.
@@ -88,22 +88,23 @@ impl LogWriter {
         id: PartitionId,
         ticket: Ticket,
         kind: &LogOpKind,
-        source: &Source<'_>,
+        source: &AppendSource<'_>,
     ) {
         let write = match (kind, source) {
             (LogOpKind::HardState { generation, vote }, _) => {
-                Write::HardState { generation: *generation, vote: *vote }
+                DurableStep::HardState { generation: *generation, vote: *vote }
             }
-            (LogOpKind::Truncate { keep }, _) => Write::Truncate { keep: *keep },
-            (LogOpKind::SnapshotMark { covered }, _) => Write::SnapshotMark { covered: *covered },
-            (LogOpKind::LowWater { first }, _) => Write::LowWater { first: *first },
+            (LogOpKind::Truncate { keep }, _) => DurableStep::Truncate { keep: *keep },
+            (LogOpKind::SnapshotMark { covered }, _) => DurableStep::SnapshotMark { covered: *covered },
+            (LogOpKind::LowWater { first }, _) => DurableStep::LowWater { first: *first },
             (LogOpKind::Base { start, keeps, snapshot, base }, _) => {
-                Write::Base { start: *start, keeps: *keeps, snapshot: *snapshot, base: base.clone() }
+                DurableStep::Base { start: *start, keeps: *keeps, snapshot: *snapshot, base: base.clone() }
             }
-            (LogOpKind::Make(meta), _) => {
-                Write::Entry { header: RecordHeader::of_meta(meta, id, cx.cluster), payload: Bytes::new() }
-            }
-            (LogOpKind::Configure { entry, payload }, _) => Write::Entry {
+            (LogOpKind::Make(meta), _) => DurableStep::Entry {
+                header: RecordHeader::of_meta(meta, id, cx.cluster),
+                payload: Bytes::new(),
+            },
+            (LogOpKind::Configure { entry, payload }, _) => DurableStep::Entry {
                 header: RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("a configuration is small"),
                     payload_crc: entry.payload_crc,
@@ -111,16 +112,16 @@ impl LogWriter {
                 },
                 payload: Bytes::copy_from_slice(payload),
             },
-            (LogOpKind::Append { first, last }, Source::Proposal { meta, payload }) => {
+            (LogOpKind::Append { first, last }, AppendSource::Proposal { meta, payload }) => {
                 assert!(*first == meta.position.index && first == last, "a proposal is one entry");
                 return self.write_entry(cx, id, ticket, meta, payload, false);
             }
-            (LogOpKind::Append { first, last }, Source::Message { records, metas }) => {
+            (LogOpKind::Append { first, last }, AppendSource::Message { records, metas }) => {
                 return self.write_records(cx, id, ticket, *first, *last, records, metas);
             }
-            (LogOpKind::Repair { first, last }, Source::Message { records, metas }) => {
+            (LogOpKind::Repair { first, last }, AppendSource::Message { records, metas }) => {
                 let (records, metas) = part_of(records, metas, *first, *last);
-                Write::Moved { records, metas: metas.to_vec() }
+                DurableStep::Moved { records, metas: metas.to_vec() }
             }
             (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => panic!("entries without their bytes"),
         };
@@ -147,7 +148,7 @@ impl LogWriter {
             false => cx.wal.append_entry(ticket, header, payload),
         };
         if self.is_blocked() || append().is_err() {
-            self.wait_for_room(cx, id, ticket, Write::Entry { header, payload: payload.clone() });
+            self.wait_for_room(cx, id, ticket, DurableStep::Entry { header, payload: payload.clone() });
         }
     }
 
@@ -169,18 +170,18 @@ impl LogWriter {
             }
             .is_ok();
         if !written {
-            self.wait_for_room(cx, id, ticket, Write::Records { records, metas: metas.to_vec() });
+            self.wait_for_room(cx, id, ticket, DurableStep::Records { records, metas: metas.to_vec() });
         }
     }
 
-    fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: Write) {
+    fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
         if self.unwritten.is_empty() {
             cx.outbox.blocked(id);
         }
         self.unwritten.push_back((ticket, write));
     }
 
-    fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: Write) {
+    fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
         if !self.unwritten.is_empty() || !write.try_into_log(cx.wal, ticket, id) {
             self.wait_for_room(cx, id, ticket, write);
         }
@@ -209,8 +210,8 @@ impl LogWriter {
 
     /// Holds a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
     /// older one that it supersedes. Otherwise, on a hanging disk, every heartbeat of the leader would add a message.
-    pub(super) fn hold(&mut self, ticket: Ticket, out: Outgoing<Asserting>) {
-        let said = |(waits, older): &&mut (Ticket, Outgoing<Asserting>)| {
+    pub(super) fn hold(&mut self, ticket: Ticket, out: Outgoing<AssertingMessage>) {
+        let said = |(waits, older): &&mut (Ticket, Outgoing<AssertingMessage>)| {
             *waits == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
         };
         match self.held.iter_mut().rev().find(said) {
@@ -220,7 +221,7 @@ impl LogWriter {
     }
 
     /// Removes the oldest held message, if its ticket is durable.
-    pub(super) fn release(&mut self) -> Option<Outgoing<Asserting>> {
+    pub(super) fn release(&mut self) -> Option<Outgoing<AssertingMessage>> {
         self.held.front().filter(|(ticket, _)| *ticket <= self.durable)?;
         self.held.pop_front().map(|(_, out)| out)
     }
@@ -243,22 +244,22 @@ impl LogWriter {
     }
 }
 
-impl Write {
+impl DurableStep {
     /// Returns `false` if the WAL has no room for the step now.
     fn try_into_log(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
         let written = match self {
-            Write::HardState { generation, vote } => {
+            DurableStep::HardState { generation, vote } => {
                 wal.append_hard_state(ticket, partition, *generation, *vote)
             }
-            Write::Truncate { keep } => wal.append_truncation(ticket, partition, *keep),
-            Write::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
-            Write::LowWater { first } => wal.append_low_water(ticket, partition, *first),
-            Write::Base { start, keeps, snapshot, base } => {
+            DurableStep::Truncate { keep } => wal.append_truncation(ticket, partition, *keep),
+            DurableStep::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
+            DurableStep::LowWater { first } => wal.append_low_water(ticket, partition, *first),
+            DurableStep::Base { start, keeps, snapshot, base } => {
                 wal.append_base(ticket, partition, *start, *keeps, *snapshot, base)
             }
-            Write::Entry { header, payload } => wal.append_entry(ticket, *header, payload),
-            Write::Records { records, metas } => wal.append_records(ticket, partition, records, metas),
-            Write::Moved { records, metas } => wal.append_repair(ticket, partition, records, metas),
+            DurableStep::Entry { header, payload } => wal.append_entry(ticket, *header, payload),
+            DurableStep::Records { records, metas } => wal.append_records(ticket, partition, records, metas),
+            DurableStep::Moved { records, metas } => wal.append_repair(ticket, partition, records, metas),
         };
         written.is_ok()
     }
@@ -302,8 +303,9 @@ mod tests {
     use super::*;
     use crate::replica::testing::{follower, header};
 
-    fn reply(matched: u64) -> Outgoing<Asserting> {
-        let message = Asserting::AppendReply { generation: Generation(1), matched: Index(matched), round: 1 };
+    fn reply(matched: u64) -> Outgoing<AssertingMessage> {
+        let message =
+            AssertingMessage::AppendReply { generation: Generation(1), matched: Index(matched), round: 1 };
         Outgoing { to: follower(|_| {}).member(), message }
     }
 

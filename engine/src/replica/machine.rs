@@ -8,24 +8,24 @@
 //!
 //! The *floor* of a replica is the last entry that its log cannot give to the state machine.
 
-use super::apply_share::Pace;
+use super::apply_share::ApplyPace;
 use super::core_machine::CoreMachine;
 use super::imported_state;
-use super::slot::{Guarded, Slot};
-use super::snapshot_files::{self, Installed, Order};
-use super::stall::Stall;
+use super::slot::{GuardedMachine, MachineSlot};
+use super::snapshot_files::{self, InstallOutcome, InstallRequest};
+use super::stall::CoreStall;
 use crate::model::error::{Error, RecoveryReason};
-use crate::model::snapshot_format::Header;
+use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
-use crate::services::{Lane, STALLS_AFTER, Task};
+use crate::services::{CallHandle, Lane, STALLS_AFTER};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{ImportedState, Lineage, Replica};
 use tidelog_types::{At, Index, Monotonic, Offset, PartitionId, Position, RecordHeader, RecordKind, record};
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// The limits of a batch on an apply thread.
 const BATCH_ENTRIES_MAX: u64 = 1024;
@@ -38,11 +38,11 @@ const PLANNED_MAX: usize = 16;
 const SNAPSHOT_DUE: u64 = u64::MAX / 2;
 
 /// The state part of a snapshot, or the reason why there is none. A state on disk that was only flushed gives `None`.
-pub(crate) type Captured = std::result::Result<Option<Snapshot>, String>;
+pub(crate) type CapturedState = std::result::Result<Option<Snapshot>, String>;
 
 /// The use of a snapshot.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Purpose {
+pub(super) enum SnapshotPurpose {
     /// It lets a restart do without old entries. A state on disk is only flushed.
     Restart,
     Peer,
@@ -50,7 +50,7 @@ pub(super) enum Purpose {
 
 /// A state machine and its progress. Its applied index may be ahead of the replica's marks.
 pub(crate) struct Machine {
-    slot: Slot,
+    slot: MachineSlot,
     partition: PartitionId,
     cluster: u32,
     /// The directory of the partition's snapshots.
@@ -68,26 +68,26 @@ pub(crate) struct Machine {
     useless: (Index, String),
     /// A peer's snapshot below that mark. No restart finds it, so it counts only when the state that it gave is flushed.
     unmarked: Option<Position>,
-    health: Health,
-    call: Option<Call>,
+    health: MachineHealth,
+    call: Option<MachineCall>,
     /// The result of the last flush, until it is heeded.
-    flush: Option<Task<Result<()>>>,
+    flush: Option<CallHandle<Result<()>>>,
     /// The snapshots that are made when the state has reached their entries, in that order. A batch ends at the first.
-    planned: Vec<(Index, Purpose, Task<Captured>)>,
+    planned: Vec<(Index, SnapshotPurpose, CallHandle<CapturedState>)>,
     /// The time before which the state machine wants no call.
     retry_at: Option<Monotonic>,
     /// Record bytes applied since the last snapshot began.
     bytes: u64,
-    pace: Pace,
+    pace: ApplyPace,
     /// Set if this is the consistent core's state machine and it has failed at an entry.
-    stall: Option<Box<Stall>>,
+    stall: Option<Box<CoreStall>>,
     /// The time since which the state machine cannot serve, and that of the next leadership transfer.
     unfit: Option<(Monotonic, Monotonic)>,
     /// The time since which its calls say "later", or since which its replica leads before the state is open.
     put_off: Option<Monotonic>,
 }
 
-enum Health {
+enum MachineHealth {
     Sound,
     /// The state is damaged, and only a snapshot can replace it.
     Broken(String),
@@ -97,19 +97,19 @@ enum Health {
 }
 
 /// The call in flight.
-enum Call {
-    Open(Task<Result<Stored>>),
+enum MachineCall {
+    Open(CallHandle<Result<Stored>>),
     /// It installs the snapshot that covers this entry.
-    Install(Index, Task<Installed>),
+    Install(Index, CallHandle<InstallOutcome>),
     /// It flushes the state of an unmarked snapshot.
-    Flush(Task<Result<()>>),
+    Flush(CallHandle<Result<()>>),
     /// It takes entries that lead to an imported state.
-    Import(Task<Result<(Index, Offset)>>),
+    Import(CallHandle<Result<(Index, Offset)>>),
     Apply {
         last: Index,
         bytes: usize,
         since: Monotonic,
-        task: Task<Result<(Offset, Results)>>,
+        task: CallHandle<Result<(Offset, Results)>>,
     },
 }
 
@@ -121,9 +121,9 @@ impl Machine {
         (cluster, partition): (u32, PartitionId),
         dir: PathBuf,
     ) -> Machine {
-        let mut slot = Slot::new(machine, lane);
+        let mut slot = MachineSlot::new(machine, lane);
         Machine {
-            call: Some(Call::Open(slot.call("open", Guarded::open))),
+            call: Some(MachineCall::Open(slot.call("open", GuardedMachine::open))),
             slot,
             partition,
             cluster,
@@ -135,12 +135,12 @@ impl Machine {
             is_ahead: false,
             useless: Default::default(),
             unmarked: None,
-            health: Health::Sound,
+            health: MachineHealth::Sound,
             flush: None,
             planned: Vec::new(),
             retry_at: None,
             bytes: 0,
-            pace: Pace::default(),
+            pace: ApplyPace::default(),
             stall: None,
             unfit: None,
             put_off: None,
@@ -160,7 +160,7 @@ impl Machine {
     }
 
     /// The last entry that was applied or, during a stall, scanned.
-    pub(super) fn seen_to(&self) -> Index {
+    pub(super) fn processed_to(&self) -> Index {
         self.stall.as_ref().map_or(self.applied, |stall| stall.scanned())
     }
 
@@ -177,16 +177,16 @@ impl Machine {
         self.retry_at
     }
 
-    pub(super) fn stall(&self) -> Option<&Stall> {
+    pub(super) fn stall(&self) -> Option<&CoreStall> {
         self.stall.as_deref()
     }
 
     /// The state machine, if it may be called on the shard now.
-    pub(super) fn here(&self) -> Option<&dyn StateMachine> {
-        self.slot.here()
+    pub(super) fn on_shard(&self) -> Option<&dyn StateMachine> {
+        self.slot.on_shard()
     }
 
-    pub(super) fn slot(&mut self) -> &mut Slot {
+    pub(super) fn slot(&mut self) -> &mut MachineSlot {
         &mut self.slot
     }
 
@@ -202,28 +202,28 @@ impl Machine {
 
     /// Whether the node ends because of this state machine.
     pub(super) fn has_failed(&self) -> bool {
-        matches!(self.health, Health::Failed(_))
+        matches!(self.health, MachineHealth::Failed(_))
     }
 
     /// Takes the error with which the node must end.
     pub(super) fn take_failure(&mut self) -> Option<Error> {
-        if let Health::Failed(error) = &mut self.health { error.take() } else { None }
+        if let MachineHealth::Failed(error) = &mut self.health { error.take() } else { None }
     }
 
     /// Whether the state machine gets no further call, although the node goes on.
     pub(super) fn is_stopped(&self) -> bool {
-        matches!(self.health, Health::Stopped(_))
+        matches!(self.health, MachineHealth::Stopped(_))
     }
 
     fn is_halted(&self) -> bool {
-        matches!(self.health, Health::Stopped(_) | Health::Failed(_))
+        matches!(self.health, MachineHealth::Stopped(_) | MachineHealth::Failed(_))
     }
 
     fn needs_snapshot(&self, floor: Index) -> bool {
         match self.health {
-            Health::Sound => self.is_on_disk.is_some() && self.applied < floor,
-            Health::Broken(_) => true,
-            Health::Stopped(_) | Health::Failed(_) => false,
+            MachineHealth::Sound => self.is_on_disk.is_some() && self.applied < floor,
+            MachineHealth::Broken(_) => true,
+            MachineHealth::Stopped(_) | MachineHealth::Failed(_) => false,
         }
     }
 
@@ -244,12 +244,12 @@ impl Machine {
     /// Whether the state is being opened or installed, or waits for a snapshot.
     pub(super) fn is_restoring(&self, floor: Index) -> bool {
         self.is_opening()
-            || matches!(self.call, Some(Call::Install(..) | Call::Import(_)))
+            || matches!(self.call, Some(MachineCall::Install(..) | MachineCall::Import(_)))
             || self.needs_snapshot(floor)
     }
 
     /// Whether the state may not be read, and takes no entries.
-    pub(super) fn is_away(&self, floor: Index) -> bool {
+    pub(super) fn is_unavailable(&self, floor: Index) -> bool {
         self.is_restoring(floor) || self.is_halted() || self.is_ahead
     }
 
@@ -257,14 +257,14 @@ impl Machine {
     pub(super) fn lacks(&self, mark: Index, floor: Index) -> bool {
         self.needs_snapshot(floor)
             && !self.can_use(mark, floor)
-            && !matches!(self.call, Some(Call::Install(..)))
+            && !matches!(self.call, Some(MachineCall::Install(..)))
     }
 
     /// Describes why the state machine applies nothing until a peer or an operator helps.
     pub(super) fn trouble(&self, mark: Index, floor: Index) -> Option<String> {
         match &self.health {
-            Health::Stopped(why) => Some(format!("has stopped until the node restarts: {why}")),
-            Health::Broken(why) => Some(format!("is rebuilt from the snapshot of a peer: {why}")),
+            MachineHealth::Stopped(why) => Some(format!("has stopped until the node restarts: {why}")),
+            MachineHealth::Broken(why) => Some(format!("is rebuilt from the snapshot of a peer: {why}")),
             _ if self.lacks(mark, floor) => Some(format!(
                 "has the entries up to {}, and the log begins at {}. It is rebuilt from the snapshot of a peer",
                 self.applied,
@@ -276,7 +276,7 @@ impl Machine {
 
     /// The time for which the state machine has not taken its next entries, if that counts as a stall.
     pub(super) fn stalled_for(&self, now: Monotonic) -> Option<Duration> {
-        let began = if let Some(Call::Apply { since, .. }) = self.call { Some(since) } else { None };
+        let began = if let Some(MachineCall::Apply { since, .. }) = self.call { Some(since) } else { None };
         self.put_off.or(began).map(|since| now.since(since)).filter(|time| *time >= STALLS_AFTER)
     }
 
@@ -303,11 +303,11 @@ impl Machine {
     /// Takes the result of the call in flight, and begins a call that must precede further entries. Returns the results of
     /// a batch that has ended.
     pub(super) fn advance(&mut self, replica: &Replica, floor: Index, now: Monotonic) -> Option<Results> {
-        if let Some(flushed) = self.flush.as_ref().and_then(Task::take) {
+        if let Some(flushed) = self.flush.as_ref().and_then(CallHandle::take) {
             self.flush = None;
             // The snapshots repeat a flush by themselves.
             if let Some(error) = flushed.err().filter(|error| !matches!(error, MachineError::RetryAfter(_))) {
-                self.heed("flush", error, replica, now);
+                self.handle_machine_error("flush", error, replica, now);
             }
         }
         let results = self.collect(replica, now);
@@ -323,17 +323,17 @@ impl Machine {
 
     fn collect(&mut self, replica: &Replica, now: Monotonic) -> Option<Results> {
         let (name, error) = match self.call.as_ref()? {
-            Call::Open(task) => ("open", task.take()?.map(|stored| self.opened(stored)).err()),
-            &Call::Install(mark, ref task) => {
+            MachineCall::Open(task) => ("open", task.take()?.map(|stored| self.opened(stored)).err()),
+            &MachineCall::Install(mark, ref task) => {
                 ("install", task.take().map(|it| self.installed(mark, it))?.err())
             }
-            Call::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked = None).err()),
-            Call::Import(task) => {
+            MachineCall::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked = None).err()),
+            MachineCall::Import(task) => {
                 let taken = task.take()?;
-                self.slot.come_back();
+                self.slot.return_to_shard();
                 ("install", taken.map(|reached| self.imported(reached)).err())
             }
-            &Call::Apply { last, bytes, ref task, .. } => match task.take()? {
+            &MachineCall::Apply { last, bytes, ref task, .. } => match task.take()? {
                 Ok((end, results)) => {
                     (self.call, self.put_off, self.applied, self.end) = (None, None, last, end);
                     self.bytes += bytes as u64;
@@ -344,13 +344,13 @@ impl Machine {
         };
         self.call = None;
         self.put_off.take_if(|_| error.is_none());
-        error.into_iter().for_each(|error| self.heed(name, error, replica, now));
+        error.into_iter().for_each(|error| self.handle_machine_error(name, error, replica, now));
         None
     }
 
     /// Does what the state machine asks for with an error of a call.
     #[cold]
-    fn heed(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
+    fn handle_machine_error(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
         let (partition, index) = (self.partition, self.applied.next());
         match error {
             _ if self.is_halted() => {}
@@ -363,15 +363,15 @@ impl Machine {
                 self.useless = (replica.log().snapshot().index, format!("`{call}` reports damage: {why}"));
                 self.unmarked = None;
                 self.is_on_disk.get_or_insert(true);
-                (self.health, self.unchecked, self.is_ahead) = (Health::Broken(why), None, false);
+                (self.health, self.unchecked, self.is_ahead) = (MachineHealth::Broken(why), None, false);
             }
             MachineError::StopPartition(why) => {
                 tracing::error!(%partition, call, %why, "the state machine has stopped. It gets no call until the node restarts");
-                self.health = Health::Stopped(why);
+                self.health = MachineHealth::Stopped(why);
             }
             MachineError::StopNode(why) => {
                 let why = format!("`{call}` has failed: {why}");
-                self.health = Health::Failed(Some(Error::StateMachine { partition, index, why }));
+                self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, why }));
             }
         }
     }
@@ -380,7 +380,7 @@ impl Machine {
     #[cold]
     fn refuse(&mut self, reason: RecoveryReason, why: String) {
         let why = format!("partition {}: {why}", self.partition);
-        self.health = Health::Failed(Some(Error::recovery(reason, why)));
+        self.health = MachineHealth::Failed(Some(Error::recovery(reason, why)));
     }
 
     fn opened(&mut self, stored: Stored) {
@@ -427,8 +427,9 @@ impl Machine {
             );
             self.refuse(RecoveryReason::StateMachine, why);
         } else if lineage == Lineage::Later {
-            self.health =
-                Health::Broken("the log no longer tells whether it had the entries of the state".into());
+            self.health = MachineHealth::Broken(
+                "the log no longer tells whether it had the entries of the state".into(),
+            );
         }
         (self.unchecked, self.is_ahead) = (None, false);
     }
@@ -436,18 +437,20 @@ impl Machine {
     /// Opens, checks or restores the state, whichever is due.
     fn prepare(&mut self, replica: &Replica, floor: Index) {
         if self.is_on_disk.is_none() {
-            self.call = Some(Call::Open(self.slot.call("open", Guarded::open)));
+            self.call = Some(MachineCall::Open(self.slot.call("open", GuardedMachine::open)));
             return;
         }
         if let Some(state) = self.unchecked {
             self.check(state, replica);
         }
-        let (mark, is_sound) = (replica.log().snapshot(), matches!(self.health, Health::Sound));
+        let (mark, is_sound) = (replica.log().snapshot(), matches!(self.health, MachineHealth::Sound));
         // A base may have overtaken the snapshot.
         self.unmarked.take_if(|covered| covered.index < floor);
         match self.unmarked.filter(|_| !self.is_halted()) {
             Some(covered) if self.needs_snapshot(floor) => return self.begin_install(covered, None, false),
-            Some(_) => return self.call = Some(Call::Flush(self.slot.call("flush", Guarded::flush))),
+            Some(_) => {
+                return self.call = Some(MachineCall::Flush(self.slot.call("flush", GuardedMachine::flush)));
+            }
             None => {}
         }
         let lags = self.applied < floor.max(mark.index) || !is_sound;
@@ -465,13 +468,13 @@ impl Machine {
         }
     }
 
-    /// See [`Order`].
+    /// See [`InstallRequest`].
     fn begin_install(&mut self, covered: Position, holds: Option<Offset>, spares_state: bool) {
-        let header = Header { partition: self.partition, covered, cluster: self.cluster };
-        let order = Order { dir: self.dir.clone(), header, holds, spares_state };
+        let header = SnapshotHeader { partition: self.partition, covered, cluster: self.cluster };
+        let order = InstallRequest { dir: self.dir.clone(), header, holds, spares_state };
         let task =
             self.slot.call_on_thread("install", move |guarded, caller| install(&order, guarded, caller));
-        self.call = Some(Call::Install(covered.index, task));
+        self.call = Some(MachineCall::Install(covered.index, task));
     }
 
     /// Ends the node, because neither the log nor a snapshot can restore the state, and there is no peer.
@@ -483,7 +486,9 @@ impl Machine {
             floor.next()
         );
         let (reason, why) = match &self.health {
-            Health::Broken(why) => (RecoveryReason::StateMachine, format!("the state is damaged: {why}")),
+            MachineHealth::Broken(why) => {
+                (RecoveryReason::StateMachine, format!("the state is damaged: {why}"))
+            }
             _ if mark < floor => {
                 (RecoveryReason::StateMachine, format!("{has}, and no snapshot covers those between"))
             }
@@ -500,25 +505,25 @@ impl Machine {
         self.refuse(reason, format!("{why}. No other replica can help. {advice}"));
     }
 
-    fn installed(&mut self, mark: Index, installed: Installed) -> Result<()> {
-        self.slot.come_back();
+    fn installed(&mut self, mark: Index, installed: InstallOutcome) -> Result<()> {
+        self.slot.return_to_shard();
         match installed {
             _ if self.is_halted() => {}
-            Installed::Unneeded => self.applied = mark,
-            Installed::Done(end) => {
-                (self.applied, self.end, self.health, self.stall) = (mark, end, Health::Sound, None);
+            InstallOutcome::Unneeded => self.applied = mark,
+            InstallOutcome::Done(end) => {
+                (self.applied, self.end, self.health, self.stall) = (mark, end, MachineHealth::Sound, None);
                 // A flush replaces the copy of a state on disk.
                 self.bytes = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
             }
-            Installed::Unusable { why, has_begun } => {
+            InstallOutcome::Unusable { why, has_begun } => {
                 tracing::warn!(partition = %self.partition, %why, "the state machine needs the log or the snapshot of a peer");
                 if has_begun {
-                    self.health = Health::Broken(why.clone());
+                    self.health = MachineHealth::Broken(why.clone());
                 }
                 self.useless = (mark.max(self.useless.0), why);
                 (self.unmarked, self.bytes) = (None, SNAPSHOT_DUE);
             }
-            Installed::Refused(error) => return Err(error),
+            InstallOutcome::Refused(error) => return Err(error),
         }
         Ok(())
     }
@@ -533,7 +538,7 @@ impl Machine {
     }
 
     /// Records that the entries up to `floor` will not be applied. A stall at one of them ends.
-    pub(super) fn pass_over(&mut self, floor: Index) {
+    pub(super) fn skip_to(&mut self, floor: Index) {
         self.stall.take_if(|_| self.applied < floor);
     }
 
@@ -544,9 +549,9 @@ impl Machine {
 
     /// Gives the entries of a run to an apply thread, which collects the `awaited` state from them.
     #[cold]
-    pub(super) fn begin_import(&mut self, run: Run, awaited: ImportedState) {
+    pub(super) fn begin_import(&mut self, run: RecordRun, awaited: ImportedState) {
         let dir = self.dir.clone();
-        self.call = Some(Call::Import(self.slot.call_on_thread("install", move |guarded, caller| {
+        self.call = Some(MachineCall::Import(self.slot.call_on_thread("install", move |guarded, caller| {
             let ending = caller.ending();
             let taken = caller.with_io(|fg| imported_state::take(fg, (&dir, awaited), &run, guarded, ending));
             taken.map_err(MachineError::StopNode)?
@@ -565,10 +570,10 @@ impl Machine {
     /// The first and the last index and the maximum bytes of the next run, if the state machine can take entries up to
     /// `limit` now.
     pub(super) fn next_run(&self, floor: Index, limit: Index) -> Option<(Index, Index, usize)> {
-        let first = self.seen_to().next();
+        let first = self.processed_to().next();
         let limit = self.planned.iter().fold(limit, |limit, (covered, ..)| limit.min(*covered));
         let is_free = self.call.is_none() && self.retry_at.is_none() && self.unchecked.is_none();
-        (first <= limit && is_free && !self.is_away(floor)).then(|| match self.slot.runs_on_shard() {
+        (first <= limit && is_free && !self.is_unavailable(floor)).then(|| match self.slot.runs_on_shard() {
             true => (first, limit, self.pace.bytes()),
             false => (first, limit.min(Index(first.0 + BATCH_ENTRIES_MAX - 1)), BATCH_BYTES_MAX),
         })
@@ -580,7 +585,7 @@ impl Machine {
     }
 
     /// Gives the entries of a run to the apply threads.
-    pub(super) fn begin_batch(&mut self, run: Run, now: Monotonic) {
+    pub(super) fn begin_batch(&mut self, run: RecordRun, now: Monotonic) {
         assert!(run.first == self.applied.next(), "applied without a gap (invariant 5)");
         let (last, bytes) = (run.last, run.bytes);
         let task = self.slot.call("apply", move |guarded| {
@@ -593,12 +598,12 @@ impl Machine {
             results.begin(run.first, run.last);
             guarded.apply(&batch, &mut results).map(|()| (end, results))
         });
-        self.call = Some(Call::Apply { last, bytes, since: now, task });
+        self.call = Some(MachineCall::Apply { last, bytes, since: now, task });
     }
 
     /// Applies the next entry on the shard. Returns whether further entries may follow. `results` has that of the entry if
     /// it was applied, and is otherwise empty.
-    pub(super) fn apply_here(
+    pub(super) fn apply_on_shard(
         &mut self,
         (header, payload): (&RecordHeader, &[u8]),
         results: &mut Results,
@@ -611,14 +616,16 @@ impl Machine {
         }
         assert!(index == self.applied.next(), "applied without a gap (invariant 5)");
         results.begin(index, index);
-        let machine = self.slot.here_mut().expect("the state machine is on the shard");
+        let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
         if header.kind == RecordKind::Data
             && let Err(error) = machine.apply(&[Entry::new(header, payload)], results)
         {
             results.begin(index, index.prev());
             match self.partition {
-                PartitionId::CORE => self.stall = Some(Box::new(Stall::begin(index, error.to_string(), now))),
-                _ => self.heed("apply", error, replica, now),
+                PartitionId::CORE => {
+                    self.stall = Some(Box::new(CoreStall::begin(index, error.to_string(), now)))
+                }
+                _ => self.handle_machine_error("apply", error, replica, now),
             }
             return self.stall.is_some();
         }
@@ -632,8 +639,10 @@ impl Machine {
     fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
         let Some(stall) = self.stall.take_if(|stall| stall.ends_with(header, payload)) else { return false };
         tracing::warn!(first = %stall.index(), last = %header.index.prev(), "the consistent core skips these entries");
-        let core =
-            self.slot.here_mut().and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
+        let core = self
+            .slot
+            .on_shard_mut()
+            .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
         core.expect("only the consistent core stalls").skip(stall.index());
         // After an update, a start could apply the skipped entries.
         (self.applied, self.bytes) = (header.index.prev(), SNAPSHOT_DUE);
@@ -643,17 +652,25 @@ impl Machine {
     // --- snapshots ------------------------------------------------------------------------------------------
 
     /// The last entry that a snapshot covers if it is queued now. A flush also follows a batch that has said "later".
-    pub(super) fn covers(&self, purpose: Purpose) -> Index {
+    pub(super) fn covers(&self, purpose: SnapshotPurpose) -> Index {
         match self.call {
-            Some(Call::Apply { last, .. }) if purpose == Purpose::Peer || !self.is_on_disk() => last,
+            Some(MachineCall::Apply { last, .. })
+                if purpose == SnapshotPurpose::Peer || !self.is_on_disk() =>
+            {
+                last
+            }
             _ => self.applied,
         }
     }
 
     /// Orders a snapshot up to `covered`, which is [`Self::covers`] or a later entry. Returns `None` if it cannot wait for
     /// that entry.
-    pub(super) fn order(&mut self, covered: Index, purpose: Purpose) -> Option<Task<Captured>> {
-        let captured = Task::default();
+    pub(super) fn order(
+        &mut self,
+        covered: Index,
+        purpose: SnapshotPurpose,
+    ) -> Option<CallHandle<CapturedState>> {
+        let captured = CallHandle::default();
         if covered == self.covers(purpose) {
             self.make(purpose, captured.clone());
         } else if self.planned.len() < PLANNED_MAX && self.stall.is_none() {
@@ -661,7 +678,7 @@ impl Machine {
         } else {
             return None;
         }
-        if purpose == Purpose::Restart {
+        if purpose == SnapshotPurpose::Restart {
             self.bytes = 0;
         }
         Some(captured)
@@ -669,7 +686,7 @@ impl Machine {
 
     #[cold]
     fn make_planned(&mut self) {
-        let goes_on = matches!(self.health, Health::Sound) && self.stall.is_none();
+        let goes_on = matches!(self.health, MachineHealth::Sound) && self.stall.is_none();
         for (covered, purpose, captured) in std::mem::take(&mut self.planned) {
             if goes_on && (self.applied < covered || self.call.is_some()) {
                 self.planned.push((covered, purpose, captured));
@@ -684,8 +701,8 @@ impl Machine {
         }
     }
 
-    fn make(&mut self, purpose: Purpose, captured: Task<Captured>) {
-        if purpose == Purpose::Peer || !self.is_on_disk() {
+    fn make(&mut self, purpose: SnapshotPurpose, captured: CallHandle<CapturedState>) {
+        if purpose == SnapshotPurpose::Peer || !self.is_on_disk() {
             self.slot.call("snapshot", move |guarded| captured.put(guarded.snapshot().map(Some)));
             return;
         }
@@ -698,14 +715,18 @@ impl Machine {
     }
 }
 
-fn install(order: &Order, guarded: &mut Guarded, caller: &mut crate::services::Caller<'_, '_>) -> Installed {
+fn install(
+    order: &InstallRequest,
+    guarded: &mut GuardedMachine,
+    caller: &mut crate::services::CallingThread<'_, '_>,
+) -> InstallOutcome {
     if let Err(stop @ (MachineError::StopPartition(_) | MachineError::StopNode(_))) = guarded.check() {
-        return Installed::Refused(stop);
+        return InstallOutcome::Refused(stop);
     }
     let ending = caller.ending();
     let installed = caller.with_io(|fg| snapshot_files::install(fg, order, &mut *guarded.machine, ending));
-    if matches!(installed, Ok(Installed::Done(_))) {
+    if matches!(installed, Ok(InstallOutcome::Done(_))) {
         guarded.failure = None;
     }
-    installed.unwrap_or_else(|why| Installed::Refused(MachineError::StopNode(why)))
+    installed.unwrap_or_else(|why| InstallOutcome::Refused(MachineError::StopNode(why)))
 }

@@ -13,7 +13,7 @@
 //! | [`Repairer`] | requests for damaged entries, and the peers' denials |
 //! | [`HeartbeatState`] | the role on which peers rely through shard heartbeats |
 //! | [`Transfers`] | the requests that wait for a leadership transfer |
-//! | [`Copies`] | the other members' answers about their copies of the state |
+//! | [`StateCopies`] | the other members' answers about their copies of the state |
 //! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
 //!
 //! [`PartitionReplica`] connects them with the protocol, the WAL and the network. This file takes time and the reports
@@ -23,7 +23,7 @@
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
 //! | `queued`, `writes` | the room that a write needs; runs of appends, and operations |
-//! | `reads`, `extent` | the [`Reader`], which serves reads and queries; the place of a read in the committed records |
+//! | `reads`, `extent` | the [`ReadHandler`], which serves reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
 //! | `waiters` | requests that wait for an entry |
@@ -72,13 +72,13 @@ mod waiters;
 pub(crate) mod waits;
 mod writes;
 
-pub(crate) use apply_share::Applying;
+pub(crate) use apply_share::ApplyBudget;
 pub(crate) use context::{Context, Scratch};
-pub(crate) use machine::{Captured, Machine};
-pub(crate) use outbox::{Measures, Outbox};
+pub(crate) use machine::{CapturedState, Machine};
+pub(crate) use outbox::{Outbox, ReplicaMetrics};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
-pub(crate) use repairer::give_run;
-pub(crate) use snapshots::{Offer, ReceivedSnapshotMessage, SnapshotInput, SnapshotStart};
+pub(crate) use repairer::serve_run;
+pub(crate) use snapshots::{ReceivedSnapshotMessage, SnapshotInput, SnapshotOffer, SnapshotStart};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
@@ -88,31 +88,31 @@ use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::{PendingRead, ReadFor};
 use applier::Applier;
-use copies::Copies;
+use copies::StateCopies;
 use core_machine::CoreMachine;
 use heartbeats::HeartbeatState;
-use log_writer::{LogWriter, Source};
-use read_queue::{ReadQueue, Round};
-use reads::Reader;
-use repairer::{Repairer, Step};
+use log_writer::{AppendSource, LogWriter};
+use read_queue::{ReadQueue, RoundWaiter};
+use reads::ReadHandler;
+use repairer::{RepairContext, Repairer};
 use replicator::Replicator;
-use retainer::{Retainer, View};
+use retainer::{Retainer, RetentionView};
 use snapshots::{Installation, Snapshotter};
-use stall::Stall;
+use stall::CoreStall;
 use std::any::Any;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{
-    Common, DamagedRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SnapshotMeta,
+    DamagedRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SharedValues, SnapshotMeta,
 };
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
-use tidelog_types::memory::{Prefetch, Rare, Visit};
+use tidelog_types::memory::{LazyBox, Prefetch, VisitPurpose};
 use tidelog_types::{
     Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
-use tidelog_wal::{ReadError, Run, Wal};
+use tidelog_wal::{ReadError, RecordRun, Wal};
 use transfer::Transfers;
 
 /// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
@@ -144,9 +144,9 @@ pub(crate) struct PartitionReplica {
     replicator: Replicator,
     applier: Applier,
     reads: ReadQueue,
-    repairer: Rare<Repairer>,
+    repairer: LazyBox<Repairer>,
     retainer: Retainer,
-    copies: Rare<Copies>,
+    copies: LazyBox<StateCopies>,
     /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
     read_again_at: Option<Monotonic>,
     marks: Arc<SharedMarks>,
@@ -176,9 +176,9 @@ impl PartitionReplica {
             replicator: Replicator::default(),
             applier: Applier::new(machine, applied),
             reads: ReadQueue::default(),
-            repairer: Rare::default(),
+            repairer: LazyBox::default(),
             retainer: Retainer::new(keep.of(id), clock.now),
-            copies: Rare::default(),
+            copies: LazyBox::default(),
             read_again_at: None,
             marks,
             shown: None,
@@ -297,7 +297,7 @@ impl PartitionReplica {
 
     // --- time and effects -----------------------------------------------------------------------------------
 
-    pub(crate) fn note_disk(&mut self, disk: tidelog_consensus::Disk) {
+    pub(crate) fn note_disk(&mut self, disk: tidelog_consensus::DiskState) {
         self.replica.environment_mut().disk = disk;
     }
 
@@ -305,7 +305,7 @@ impl PartitionReplica {
         self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         self.note_machine();
         let before = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
@@ -314,7 +314,7 @@ impl PartitionReplica {
         {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
         self.transfers.poll(cx, &self.replica);
         self.transfer_if_stalled(cx);
         if self.replica.status().environment.is_plain {
@@ -359,11 +359,11 @@ impl PartitionReplica {
     #[inline(always)] // callers name the variant
     pub(crate) fn handle(&mut self, cx: &mut Context<'_>, input: Input<'_>) {
         self.replica.handle(cx.clock, input, &mut cx.scratch.effects);
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
-    fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
+    fn settle(&mut self, cx: &mut Context<'_>, source: AppendSource<'_>) {
         self.heartbeats().follow_role(cx.liveness);
         // Most steps have one or two kinds of effects, so a list leaves the context only if it has any.
         if !cx.scratch.effects.append.is_empty() {
@@ -486,25 +486,25 @@ impl PartitionReplica {
             );
         }
         if !keeps && !snapshot {
-            self.applier.pass_over(first.prev());
+            self.applier.skip_to(first.prev());
             self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
         }
     }
 
     // --- reads ----------------------------------------------------------------------------------------------
 
-    /// Makes one call of the [`Reader`], and carries out the effects if it has begun a round.
+    /// Makes one call of the [`ReadHandler`], and carries out the effects if it has begun a round.
     #[inline]
     pub(crate) fn with_reader<T>(
         &mut self,
         cx: &mut Context<'_>,
-        call: impl FnOnce(&mut Reader<'_>, &mut Context<'_>) -> T,
+        call: impl FnOnce(&mut ReadHandler<'_>, &mut Context<'_>) -> T,
     ) -> T {
         let PartitionReplica { reads, replica, applier, repairer, heartbeats, .. } = self;
-        let mut reader = Reader::new(reads, replica, applier, repairer, heartbeats);
+        let mut reader = ReadHandler::new(reads, replica, applier, repairer, heartbeats);
         let result = call(&mut reader, cx);
         if reader.began_round() {
-            self.settle(cx, Source::None);
+            self.settle(cx, AppendSource::None);
         }
         result
     }
@@ -512,11 +512,11 @@ impl PartitionReplica {
     /// Continues the request that waited for a round. Returns a read that must start a new round.
     fn end_round(&mut self, cx: &mut Context<'_>, round: u64, outcome: ReadOutcome) -> Option<PendingRead> {
         match (self.reads.end_round(round)?, outcome) {
-            (Round::Read(wanted), _) => {
+            (RoundWaiter::Read(wanted), _) => {
                 return self.with_reader(cx, |reader, cx| reader.end_round(cx, wanted, outcome));
             }
-            (Round::Refusal(origin, error), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
-            (Round::Operation(origin, awaited), ReadOutcome::At(_)) => {
+            (RoundWaiter::Refusal(origin, error), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
+            (RoundWaiter::Operation(origin, awaited), ReadOutcome::At(_)) => {
                 let response = self.outcome_of(cx.clock, awaited);
                 cx.respond(origin, response);
             }
@@ -543,10 +543,10 @@ impl PartitionReplica {
         self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
         // A base that repairs the log may remove entries that the state machine has not applied.
         if self.replica.log().base().index > removed {
-            self.applier.pass_over(self.replica.log().base().index);
+            self.applier.skip_to(self.replica.log().base().index);
             self.note_machine();
         }
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
         while let Some(out) = self.writer.release() {
             if self.replica.release(&out.message) {
                 cx.send_asserting(&self.replica, out);
@@ -577,11 +577,11 @@ impl PartitionReplica {
     /// Marks a range of entries as damaged. `place` describes where the damage was found.
     pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange, place: &str) {
         self.repairer.note_damage(place);
-        self.repairer.found(Step::of(&mut self.replica, cx), range);
+        self.repairer.found(RepairContext::of(&mut self.replica, cx), range);
         if self.is_damaged() {
             cx.outbox.damaged(self.id);
         }
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 
     /// See [`Repairer::start`].
@@ -605,10 +605,10 @@ impl PartitionReplica {
     /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
         self.advance_machine(cx);
-        let applied = self.applier.seen_to();
+        let applied = self.applier.processed_to();
         let limit = self.replica.applicable_after(applied);
         while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
-            && cx.applying.may(self.id, cx.io.moment())
+            && cx.applying.may_apply(self.id, cx.io.moment())
         {
             match cx.wal.cached(self.id, first, last, bytes_max) {
                 Some(run) => self.apply_run(cx, run),
@@ -628,7 +628,7 @@ impl PartitionReplica {
     }
 
     /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.
-    pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<Run>) {
+    pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<RecordRun>) {
         self.applier.set_reading(false);
         if let Some(run) = run {
             if self.applier.is_next(&run) {
@@ -638,12 +638,12 @@ impl PartitionReplica {
         }
     }
 
-    fn apply_run(&mut self, cx: &mut Context<'_>, run: Run) {
+    fn apply_run(&mut self, cx: &mut Context<'_>, run: RecordRun) {
         let times = (cx.clock.now, cx.applying.end_of_run(cx.io.moment()));
         let mut results = take(&mut cx.scratch.results);
         let bytes = self.applier.apply_run((&self.replica, run), times, &mut results, cx);
         cx.scratch.results = results;
-        cx.applying.took(bytes);
+        cx.applying.consume(bytes);
         self.advance_machine(cx);
     }
 
@@ -660,11 +660,12 @@ impl PartitionReplica {
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
-        let machine: &dyn Any = self.applier.machine().filter(|_| !self.applier.is_away())?.here()?;
+        let machine: &dyn Any =
+            self.applier.machine().filter(|_| !self.applier.is_unavailable())?.on_shard()?;
         machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
     }
 
-    pub(crate) fn stall(&self) -> Option<&Stall> {
+    pub(crate) fn stall(&self) -> Option<&CoreStall> {
         self.applier.stall()
     }
 
@@ -701,9 +702,9 @@ impl PartitionReplica {
 
     // --- snapshots and retention ----------------------------------------------------------------------------
 
-    pub(crate) fn view(&self) -> View<'_> {
+    pub(crate) fn view(&self) -> RetentionView<'_> {
         let PartitionReplica { replica, applier, repairer, copies, .. } = self;
-        View { replica, applier, repairer, copies }
+        RetentionView { replica, applier, repairer, copies }
     }
 
     pub(crate) fn snapshots(&mut self) -> Snapshotter<'_> {
@@ -722,7 +723,7 @@ impl PartitionReplica {
         match self.snapshots().install(cx.clock, meta, from, &mut cx.scratch.effects) {
             Installation::Obsolete => return false,
             Installation::StateOnly => self.apply(cx),
-            Installation::Marked => self.settle(cx, Source::None),
+            Installation::Marked => self.settle(cx, AppendSource::None),
         }
         true
     }
@@ -733,7 +734,7 @@ impl PartitionReplica {
         // A full disk is no reason to wait: a later log start makes room.
         let may_write = !self.writer.is_blocked() && (cx.wal.is_full() || cx.wal.room() > 0);
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
-        let view = View { replica, applier, repairer, copies };
+        let view = RetentionView { replica, applier, repairer, copies };
         retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
         retainer.forget_fetchers(view, now);
         if may_write
@@ -743,10 +744,10 @@ impl PartitionReplica {
         {
             let start = self.replica.log().newest_state().start();
             tracing::info!(partition = %id, %start, "a later log start is proposed");
-            self.settle(cx, Source::None);
+            self.settle(cx, AppendSource::None);
         }
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
-        let view = View { replica, applier, repairer, copies };
+        let view = RetentionView { replica, applier, repairer, copies };
         let reader = || cx.reads.first_for_clients(id);
         if let Some(first) = retainer.next_low_water(view, now, reader) {
             self.handle(cx, Input::RaiseLowWater(first));
@@ -763,12 +764,12 @@ impl PartitionReplica {
     /// Prefetches the memory that a visit touches: at depth 0 the replica itself, then as
     /// [`tidelog_consensus::Replica::prefetch`].
     #[inline(always)]
-    pub(crate) fn prefetch<const DEPTH: usize>(&self, visit: Visit, wal: Option<&Wal>) {
+    pub(crate) fn prefetch<const DEPTH: usize>(&self, visit: VisitPurpose, wal: Option<&Wal>) {
         if DEPTH == 0 {
             return Processor::part(self);
         }
         self.replica.prefetch::<Processor, DEPTH>(visit);
-        let (appends, leads) = (visit == Visit::Append, self.replica.is_leader());
+        let (appends, leads) = (visit == VisitPurpose::Append, self.replica.is_leader());
         // A leader also looks up the entries for its peers.
         if let Some(wal) = wal.filter(|_| appends || leads) {
             wal.prefetch(self.id, DEPTH - 1);
@@ -794,7 +795,7 @@ impl PartitionReplica {
     }
 
     /// See [`tidelog_consensus::Replica::share`].
-    pub(crate) fn share(&mut self, common: &mut Common, keep: &mut Option<Arc<RetentionOptions>>) {
+    pub(crate) fn share(&mut self, common: &mut SharedValues, keep: &mut Option<Arc<RetentionOptions>>) {
         self.replica.share(common);
         self.retainer.share(keep);
     }

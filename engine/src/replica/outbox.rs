@@ -5,11 +5,11 @@
 
 use super::ReceivedSnapshotMessage;
 use crate::model::error::Error;
-use crate::model::identity::Excluded;
+use crate::model::identity::ExclusionReason;
 use crate::request::Histogram;
 use std::collections::BTreeSet;
 use std::mem::take;
-use tidelog_consensus::Trouble;
+use tidelog_consensus::TroubleEvent;
 use tidelog_types::{NodeId, PartitionId, Position};
 
 /// The notices of all replicas on one open WAL.
@@ -19,17 +19,17 @@ pub(crate) struct Outbox {
     damaged: BTreeSet<PartitionId>,
     parked: BTreeSet<PartitionId>,
     accusations: Vec<(NodeId, PartitionId, &'static str)>,
-    exclusion: Option<Excluded>,
+    exclusion: Option<ExclusionReason>,
     removed: Vec<PartitionId>,
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<ReceivedSnapshotMessage>,
     failure: Option<Error>,
-    pub(crate) measures: Measures,
+    pub(crate) measures: ReplicaMetrics,
 }
 
 /// The replicas' part of the shard's report.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Measures {
+pub(crate) struct ReplicaMetrics {
     pub(crate) commit_us: Histogram,
     pub(crate) apply_us: Histogram,
     pub(crate) damage_found: u64,
@@ -100,44 +100,44 @@ impl Outbox {
     }
 
     /// Logs a problem that the protocol reports, and records what the shard must do about it.
-    pub(super) fn report(&mut self, partition: PartitionId, trouble: &Trouble) {
+    pub(super) fn report(&mut self, partition: PartitionId, trouble: &TroubleEvent) {
         match *trouble {
-            Trouble::Contradicted { leader, generation, index, high_water } => tracing::error!(
+            TroubleEvent::Contradicted { leader, generation, index, high_water } => tracing::error!(
                 %partition, %leader, %generation, %index, %high_water,
                 "the leader sent another entry for an index at which this node has a committed one. This node does not follow that leader, and keeps its records. A node that voted for the leader has lost records that it had confirmed"
             ),
-            Trouble::PeerLost { node, confirmed, end } => tracing::error!(
+            TroubleEvent::PeerLost { node, confirmed, end } => tracing::error!(
                 %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
                 "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
             ),
-            Trouble::Excluded { confirmed } => {
-                self.exclude(Excluded::Lacks { partition, confirmed });
+            TroubleEvent::Excluded { confirmed } => {
+                self.exclude(ExclusionReason::Lacks { partition, confirmed });
             }
-            Trouble::Removed { by } => {
+            TroubleEvent::Removed { by } => {
                 tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
                 self.removed(partition);
             }
-            Trouble::Jump { from, generation } => tracing::debug!(
+            TroubleEvent::Jump { from, generation } => tracing::debug!(
                 %partition, %from, %generation, "a generation that no election explains; refused"
             ),
         }
     }
 
     /// Reports that a peer has violated the protocol.
-    pub(super) fn accuse(&mut self, peer: NodeId, id: PartitionId, why: &'static str) {
+    pub(super) fn report_violation(&mut self, peer: NodeId, id: PartitionId, why: &'static str) {
         self.accusations.push((peer, id, why));
     }
 
-    pub(crate) fn take_accusations(&mut self) -> Vec<(NodeId, PartitionId, &'static str)> {
+    pub(crate) fn take_violations(&mut self) -> Vec<(NodeId, PartitionId, &'static str)> {
         take(&mut self.accusations)
     }
 
     /// Reports that this node must be excluded. The first reason is kept.
-    pub(crate) fn exclude(&mut self, why: Excluded) {
+    pub(crate) fn exclude(&mut self, why: ExclusionReason) {
         self.exclusion.get_or_insert(why);
     }
 
-    pub(crate) fn take_exclusion(&mut self) -> Option<Excluded> {
+    pub(crate) fn take_exclusion(&mut self) -> Option<ExclusionReason> {
         self.exclusion.take()
     }
 

@@ -8,8 +8,8 @@
 //!   replica keeps. A base is one record, so it is verified like an entry, and it counts as bulk data in flight.
 
 use super::heartbeats::Heartbeats;
-use super::log_writer::Source;
-use super::repairer::{self, Step};
+use super::log_writer::AppendSource;
+use super::repairer::{self, RepairContext};
 use super::replicator::send_base;
 use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
 use crate::mailbox::origin::Origin;
@@ -18,16 +18,16 @@ use crate::request::Request;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use tidelog_consensus::{
-    Append, Base, DamagedRange, Entries, Free, Input, Member, Message, Observation, Outgoing,
-    Reconfiguration, Repair,
+    Append, Base, DamagedRange, Entries, FreeMessage, Input, Member, Message, Observation, Outgoing,
+    Reconfiguration, RepairMessage,
 };
 use tidelog_io::Pieces;
-use tidelog_metadata::{Command, Map};
+use tidelog_metadata::{Command, PartitionMap};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, EntryMeta, Index, Lsn, NodeId, PartitionId, Position, RecordKind, record,
 };
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// The maximum number of entries with reserved space that are taken from one message.
 const RESERVED_ENTRIES_MAX: usize = 64;
@@ -62,15 +62,15 @@ impl PartitionReplica {
             return true;
         }
         if let PeerBody::Copy { asked, copy } = message.message {
-            copies::hear(self, cx, (Member { node: from, added: message.ends.from }, asked, copy));
+            copies::handle_incoming(self, cx, (Member { node: from, added: message.ends.from }, asked, copy));
             return true;
         }
         if message.message == PeerBody::Command {
-            self.hear_command(cx, from, &message.records.pop().unwrap_or_default());
+            self.on_forwarded_command(cx, from, &message.records.pop().unwrap_or_default());
             return true;
         }
         self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let mut metas = std::mem::take(&mut cx.scratch.metas);
         let mut changes = std::mem::take(&mut cx.scratch.changes);
         metas.clear();
@@ -96,7 +96,7 @@ impl PartitionReplica {
                 None
             }
             (true, PeerBody::Repair(repair)) => self.on_repair(cx, sender, repair, records, came),
-            (true, _) => self.step_by_room(cx, sender, body, records, came),
+            (true, _) => self.step_within_batch(cx, sender, body, records, came),
             (false, _) => None,
         };
         cx.scratch.metas = metas;
@@ -104,7 +104,7 @@ impl PartitionReplica {
         if self.replica.status().malformed_messages > malformed {
             let why = self.replica.status().malformed_reason;
             tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
-            cx.outbox.accuse(from, self.id, why);
+            cx.outbox.report_violation(from, self.id, why);
         }
         let Some(left) = left else { return true };
         message.records = [left].into();
@@ -113,7 +113,7 @@ impl PartitionReplica {
 
     /// Steps the replica with as many entries as fit into the growing batch. Returns the records of the rest, and
     /// turns `body` into their append.
-    fn step_by_room(
+    fn step_within_batch(
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
@@ -126,10 +126,10 @@ impl PartitionReplica {
         if fits == metas.len() {
             let PeerBody::Raft(message) = body else { return None };
             self.replica.step(cx.clock, from, message.clone(), came, &mut cx.scratch.effects);
-            self.settle(cx, Source::Message { records: &records, metas });
+            self.settle(cx, AppendSource::Message { records: &records, metas });
             return None;
         }
-        let PeerBody::Raft(Message::Free(Free::Append(append))) = body else { return None };
+        let PeerBody::Raft(Message::Free(FreeMessage::Append(append))) = body else { return None };
         if let Some((last, first_part)) = metas.get(..fits).and_then(|part| Some((part.last()?, part))) {
             let part = Append { count: fits as u64, ..append.clone() };
             append.prev = last.position;
@@ -138,11 +138,11 @@ impl PartitionReplica {
             self.replica.step(
                 cx.clock,
                 from,
-                Message::Free(Free::Append(part)),
+                Message::Free(FreeMessage::Append(part)),
                 Entries { metas: first_part, ..came },
                 &mut cx.scratch.effects,
             );
-            self.settle(cx, Source::Message { records: &now, metas: first_part });
+            self.settle(cx, AppendSource::Message { records: &now, metas: first_part });
         }
         Some(records)
     }
@@ -160,7 +160,7 @@ impl PartitionReplica {
         let metas = came.metas;
         let reserved =
             metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
-        let PeerBody::Raft(Message::Free(Free::Append(mut append))) = body.clone() else { return };
+        let PeerBody::Raft(Message::Free(FreeMessage::Append(mut append))) = body.clone() else { return };
         let room = cx.wal.room_to_log_start();
         let leading = self.retainer.up_to_log_start(self.view(), metas, append.frees, room);
         let count = reserved.count().max(leading);
@@ -171,13 +171,13 @@ impl PartitionReplica {
         }
         append.count = count as u64;
         let (metas, records) = (metas.get(..count).unwrap_or_default(), records.split_to(bytes));
-        let message = Message::Free(Free::Append(append));
+        let message = Message::Free(FreeMessage::Append(append));
         self.replica.step(cx.clock, from, message, Entries { metas, ..came }, &mut cx.scratch.effects);
-        self.settle(cx, Source::Message { records: &records, metas });
+        self.settle(cx, AppendSource::Message { records: &records, metas });
     }
 
     /// Handles a command that another node has forwarded to the leader.
-    fn hear_command(&mut self, cx: &mut Context<'_>, from: NodeId, command: &[u8]) {
+    fn on_forwarded_command(&mut self, cx: &mut Context<'_>, from: NodeId, command: &[u8]) {
         let report =
             Command::decode(command).and_then(|command| command.reported_by(from, self.core()?.map()));
         if let Some(report) = report.filter(|it| self.refusal_of(it).is_none() && self.replica.is_leader()) {
@@ -197,7 +197,7 @@ impl PartitionReplica {
             cx.send(&self.replica, to, PeerBody::Raft(Message::Free(message)), Pieces::new());
         }
         if !self.replica.is_leader() || self.replica.is_alone() {
-            self.replicator.stand_by();
+            self.replicator.note_no_followers();
             return false;
         }
         let id = self.id;
@@ -219,7 +219,7 @@ impl PartitionReplica {
                 send_base(cx, &mut self.replica, peer, offer);
             }
             while let Some(next) = self.replica.next_append(peer) {
-                let mut carried: Option<Run> = None;
+                let mut carried: Option<RecordRun> = None;
                 let replicator = &mut self.replicator;
                 let lost = self.replica.log().damaged_from(next);
                 let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
@@ -257,7 +257,12 @@ impl PartitionReplica {
                     }
                 };
                 let Some(to) = self.replica.configuration().member(peer) else { break };
-                if !cx.send(&self.replica, to, PeerBody::Raft(Message::Free(Free::Append(append))), records) {
+                if !cx.send(
+                    &self.replica,
+                    to,
+                    PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
+                    records,
+                ) {
                     // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
                     self.replica.observe(cx.clock.now, Observation::ChannelDown(peer));
                     self.replica.observe(cx.clock.now, Observation::ChannelUp(peer));
@@ -270,7 +275,7 @@ impl PartitionReplica {
     }
 
     /// Handles a completed disk read for a peer.
-    pub(crate) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
+    pub(crate) fn fetched(&mut self, peer: NodeId, run: Option<RecordRun>) {
         self.replicator.fetched(peer, run);
     }
 
@@ -278,7 +283,7 @@ impl PartitionReplica {
     /// one has said so. Otherwise it asks the voters in the partition map, if these are newer than its own. If it
     /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node
     /// that this one has never heard of.
-    pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
+    pub(crate) fn query_non_members(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let (liveness, own) = (&*cx.liveness, self.replica.member().node);
         let reaches = |node| node == own || liveness.is_connected(node, self.id);
         let dismissed = self.replica.dismissed_by().next().is_some();
@@ -302,8 +307,8 @@ impl PartitionReplica {
     #[inline]
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
         if !self.repairer.is_idle(&self.replica) {
-            if self.repairer.truncate_torn_write(Step::of(&mut self.replica, cx)) {
-                self.settle(cx, Source::None);
+            if self.repairer.truncate_torn_write(RepairContext::of(&mut self.replica, cx)) {
+                self.settle(cx, AppendSource::None);
             }
             self.repairer.fetch(cx, &self.replica);
         }
@@ -316,28 +321,33 @@ impl PartitionReplica {
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
-        repair: &Repair,
+        repair: &RepairMessage,
         records: Bytes,
         came: Entries<'_>,
     ) -> Option<Bytes> {
         let (repairer, replica) = (&mut self.repairer, &mut self.replica);
         match *repair {
-            Repair::Fetch { generation, first, last } => {
+            RepairMessage::Fetch { generation, first, last } => {
                 repairer.give(cx, replica, from, DamagedRange { first, last, generation })
             }
-            Repair::FetchBase { removed } => repairer.give_base(cx, replica, from, removed),
-            Repair::Base => {
-                repairer::take_base(Step::of(replica, cx), from, came.base?);
-                self.settle(cx, Source::None);
+            RepairMessage::FetchBase { removed } => repairer.serve_base(cx, replica, from, removed),
+            RepairMessage::Base => {
+                repairer::take_base(RepairContext::of(replica, cx), from, came.base?);
+                self.settle(cx, AppendSource::None);
             }
-            Repair::Missing { generation, first, damaged, promised } => {
+            RepairMessage::Missing { generation, first, damaged, promised } => {
                 let denial = (!damaged).then_some(promised);
-                repairer.take_missing(Step::of(replica, cx), from, Position::new(first, generation), denial);
+                repairer.take_missing(
+                    RepairContext::of(replica, cx),
+                    from,
+                    Position::new(first, generation),
+                    denial,
+                );
                 if !damaged {
-                    self.settle(cx, Source::None);
+                    self.settle(cx, AppendSource::None);
                 }
             }
-            Repair::Fetched { generation, first, count } => {
+            RepairMessage::Fetched { generation, first, count } => {
                 let first = Position::new(first, generation);
                 if !repairer.accepts(replica, first, count, came.metas) {
                     return None;
@@ -347,8 +357,8 @@ impl PartitionReplica {
                 let Some(metas) = came.metas.get(..fits).filter(|part| !part.is_empty()) else {
                     return Some(records);
                 };
-                repairer.take_entries(Step::of(replica, cx), from, first, Entries { metas, ..came });
-                self.settle(cx, Source::Message { records: &records.slice(..bytes), metas });
+                repairer.take_entries(RepairContext::of(replica, cx), from, first, Entries { metas, ..came });
+                self.settle(cx, AppendSource::Message { records: &records.slice(..bytes), metas });
             }
         }
         None
@@ -362,7 +372,7 @@ impl PartitionReplica {
 
     /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.
     pub(crate) fn read_by_shard_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         self.handle(cx, Input::HeartbeatsAnswered);
         self.replica.status().awaits_proof
     }
@@ -424,7 +434,7 @@ fn metas_of(
 /// leader may know of too few commits to give a snapshot.
 #[cold]
 fn keep_committed(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<EntryMeta>, was_lost: bool) {
-    if let PeerBody::Raft(Message::Free(Free::Append(append))) = message
+    if let PeerBody::Raft(Message::Free(FreeMessage::Append(append))) = message
         && append.count == metas.len() as u64
     {
         let opens = |meta: &EntryMeta| was_lost && meta.prev_generation < append.generation;
@@ -462,7 +472,7 @@ mod tests {
         let append = |count| {
             let (generation, prev) = (Generation(1), header(4).position());
             let append = Append { generation, prev, count, high_water: Index(6), round: 1, frees: false };
-            PeerBody::Raft(Message::Free(Free::Append(append)))
+            PeerBody::Raft(Message::Free(FreeMessage::Append(append)))
         };
         let (mut message, mut records) = (append(4), run(5, 8).pieces.remove(0));
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();

@@ -14,7 +14,7 @@ use crate::services::PendingRead;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_types::memory::{Rare, Unused};
+use tidelog_types::memory::{ConstDefault, LazyBox};
 use tidelog_types::{Index, Monotonic, Offset};
 
 /// The maximum number of a partition's linearizable reads that wait for their round.
@@ -32,7 +32,7 @@ const REST: Duration = Duration::from_micros(40);
 /// answered at once, and none has reserved room for its answer.
 const WOKEN_BYTES_MAX: usize = 64 << 10;
 
-/// The condition that a read waits for. `First` concerns a record, and the others after `Round` an entry.
+/// The condition that a read waits for. `First` concerns a record, and the others after `RoundWaiter` an entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Condition {
     /// A read round completes.
@@ -58,37 +58,37 @@ impl Condition {
 
 /// The key of a waiting read: its condition, the index or offset that the condition concerns, and the number of its
 /// round or of its arrival.
-pub(super) type Place = (Condition, u64, u64);
+pub(super) type WaitKey = (Condition, u64, u64);
 
 /// A request that waits for one of the leader's read rounds.
 #[derive(Debug)]
-pub(super) enum Round {
+pub(super) enum RoundWaiter {
     /// A read, to be served at the round's high-water mark.
     Read(PendingRead),
     /// A refusal that is based on this replica's log. It is valid, and is sent, once that part of the log is committed
     /// under this leadership.
     Refusal(Origin, RequestError),
     /// An operation that was admitted. It is answered once the log is committed up to its entry.
-    Operation(Origin, Awaited),
+    Operation(Origin, AwaitedReply),
 }
 
 /// The answer that an operation waits for.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Awaited {
+pub(super) enum AwaitedReply {
     Bounds,
     TakeOver(TakenOver),
     Description,
 }
 
-impl Round {
+impl RoundWaiter {
     /// Answers a request whose round does not complete. The entry of an operation may still be committed.
     pub(super) fn fail(self, cx: &mut Context<'_>, error: RequestError) {
         match self {
-            Round::Read(wanted) => cx.respond_reader(wanted, Err(error)),
-            Round::Refusal(origin, _) | Round::Operation(origin, Awaited::Description) => {
+            RoundWaiter::Read(wanted) => cx.respond_reader(wanted, Err(error)),
+            RoundWaiter::Refusal(origin, _) | RoundWaiter::Operation(origin, AwaitedReply::Description) => {
                 cx.respond(origin, Err(error))
             }
-            Round::Operation(origin, _) => cx.respond(origin, Err(RequestError::Unknown)),
+            RoundWaiter::Operation(origin, _) => cx.respond(origin, Err(RequestError::Unknown)),
         }
     }
 }
@@ -97,15 +97,15 @@ impl Round {
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
     last_round: u64,
-    rounds: Rare<BTreeMap<u64, Round>>,
-    parked: Rare<Parked>,
+    rounds: LazyBox<BTreeMap<u64, RoundWaiter>>,
+    parked: LazyBox<ParkedReads>,
 }
 
 /// The reads that wait for an entry, and the deadlines of all reads.
 #[derive(Debug, Default)]
-struct Parked {
-    reads: BTreeMap<Place, PendingRead>,
-    deadlines: BTreeSet<(Monotonic, Place)>,
+struct ParkedReads {
+    reads: BTreeMap<WaitKey, PendingRead>,
+    deadlines: BTreeSet<(Monotonic, WaitKey)>,
     last: u64,
     /// No query is re-evaluated before this time.
     rests_until: Monotonic,
@@ -115,8 +115,8 @@ struct Parked {
     swept: Monotonic,
 }
 
-impl Unused for Parked {
-    const UNUSED: &Parked = &Parked {
+impl ConstDefault for ParkedReads {
+    const UNUSED: &ParkedReads = &ParkedReads {
         reads: BTreeMap::new(),
         deadlines: BTreeSet::new(),
         last: 0,
@@ -151,17 +151,17 @@ impl ReadQueue {
     }
 
     /// Keeps a request until its round ends.
-    pub(super) fn await_round(&mut self, round: u64, request: Round) {
-        if let Round::Read(PendingRead { until: Some(until), .. }) = &request {
+    pub(super) fn await_round(&mut self, round: u64, request: RoundWaiter) {
+        if let RoundWaiter::Read(PendingRead { until: Some(until), .. }) = &request {
             self.parked.deadlines.insert((*until, (Condition::Round, 0, round)));
         }
         self.rounds.insert(round, request);
     }
 
     /// Returns the request that waits for a round, unless it has expired.
-    pub(super) fn end_round(&mut self, round: u64) -> Option<Round> {
+    pub(super) fn end_round(&mut self, round: u64) -> Option<RoundWaiter> {
         let request = self.rounds.remove(&round)?;
-        if let Round::Read(PendingRead { until: Some(until), .. }) = &request {
+        if let RoundWaiter::Read(PendingRead { until: Some(until), .. }) = &request {
             self.parked.deadlines.remove(&(*until, (Condition::Round, 0, round)));
         }
         Some(request)
@@ -197,13 +197,13 @@ impl ReadQueue {
     }
 
     /// Removes a read, if it still waits.
-    pub(super) fn remove(&mut self, place: Place) -> Option<PendingRead> {
+    pub(super) fn remove(&mut self, place: WaitKey) -> Option<PendingRead> {
         let read = self.parked.reads.remove(&place)?;
         read.until.into_iter().for_each(|until| _ = self.parked.deadlines.remove(&(until, place)));
         Some(read)
     }
 
-    fn first(&self, condition: Condition, reached: u64) -> Option<(&Place, &PendingRead)> {
+    fn first(&self, condition: Condition, reached: u64) -> Option<(&WaitKey, &PendingRead)> {
         self.parked.reads.range((condition, 0, 0)..=(condition, reached, u64::MAX)).next()
     }
 
@@ -240,14 +240,14 @@ impl ReadQueue {
     }
 
     /// Removes the next read whose time is up.
-    pub(super) fn pop_expired(&mut self, now: Monotonic) -> Option<(Place, PendingRead)> {
+    pub(super) fn pop_expired(&mut self, now: Monotonic) -> Option<(WaitKey, PendingRead)> {
         while let Some((at, place)) = self.parked.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             self.parked.deadlines.remove(&(at, place));
             let request = match place {
                 (Condition::Round, _, round) => self.rounds.remove(&round),
-                _ => self.parked.reads.remove(&place).map(Round::Read),
+                _ => self.parked.reads.remove(&place).map(RoundWaiter::Read),
             };
-            if let Some(Round::Read(read)) = request {
+            if let Some(RoundWaiter::Read(read)) = request {
                 return Some((place, read));
             }
         }
@@ -256,7 +256,7 @@ impl ReadQueue {
 
     /// Forgets the readers of parked reads that are gone. A read stays as long as one of its readers does.
     pub(super) fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) {
-        let Some(Parked { reads, deadlines, .. }) = self.parked.used() else { return };
+        let Some(ParkedReads { reads, deadlines, .. }) = self.parked.used() else { return };
         reads.retain(|place, read| {
             let stays = read.forget(gone);
             if let Some(until) = read.until.filter(|_| !stays) {
@@ -273,9 +273,9 @@ impl ReadQueue {
     }
 
     /// Empties the queue.
-    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Round> + use<> {
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = RoundWaiter> + use<> {
         self.parked.deadlines.clear();
-        std::mem::take(&mut *self.rounds).into_values().chain(self.take_parked().map(Round::Read))
+        std::mem::take(&mut *self.rounds).into_values().chain(self.take_parked().map(RoundWaiter::Read))
     }
 
     /// Frees unused memory.
@@ -340,8 +340,8 @@ mod tests {
     fn a_read_leaves_once_by_its_round_or_by_its_deadline() {
         let mut queue = ReadQueue::default();
         let (first, second) = (queue.next_round(), queue.next_round());
-        queue.await_round(first, Round::Read(read(1, 1, 10)));
-        queue.await_round(second, Round::Read(read(2, 1, 20)));
+        queue.await_round(first, RoundWaiter::Read(read(1, 1, 10)));
+        queue.await_round(second, RoundWaiter::Read(read(2, 1, 20)));
         assert!(queue.end_round(first).is_some() && queue.pop_expired(Monotonic(19)).is_none());
         let (place, _) = queue.pop_expired(Monotonic(20)).expect("its time is up");
         assert_eq!(place, (Condition::Round, 0, second));

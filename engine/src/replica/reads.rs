@@ -7,30 +7,30 @@
 //! The read's place is then [judged](extent::judge), and again whenever the read has waited. The WAL finds the entry
 //! that holds the first record. Entries travel whole, and the answer names the offsets that count.
 //!
-//! The [`Reader`] writes nothing, applies nothing and sends nothing to a peer. Its only step of the protocol is the
+//! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to a peer. Its only step of the protocol is the
 //! beginning of a round.
 
 use super::Context;
 use super::applier::Applier;
-use super::extent::{self, Verdict};
+use super::extent::{self, ReadLocation};
 use super::heartbeats::HeartbeatState;
-use super::read_queue::{Condition, Place, READS_WAITING_MAX, ReadQueue, Round};
+use super::read_queue::{Condition, READS_WAITING_MAX, ReadQueue, RoundWaiter, WaitKey};
 use super::repairer::Repairer;
 use super::writes::{TRANSFERRING, restoring};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{
     Bounds, InvalidReason, Level, Records, Reply, RequestError, Response, Start, UnavailableReason, Until,
 };
-use crate::services::{PendingRead, STALLS_AFTER, Search};
+use crate::services::{PendingRead, STALLS_AFTER, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Observation, ReadOutcome, Refused, Replica, RoundKind};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{At, Index, Offset, Offsets, PartitionId, Position, filled};
-use tidelog_wal::{ReadError, Run, Seek};
+use tidelog_wal::{ReadError, RecordRun, Seek};
 
 /// Takes reads from their arrival to their answer. Its state is the [`ReadQueue`].
-pub(crate) struct Reader<'a> {
+pub(crate) struct ReadHandler<'a> {
     id: PartitionId,
     queue: &'a mut ReadQueue,
     replica: &'a mut Replica,
@@ -40,7 +40,7 @@ pub(crate) struct Reader<'a> {
     began_round: bool,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ReadHandler<'a> {
     #[inline]
     pub(super) fn new(
         queue: &'a mut ReadQueue,
@@ -48,8 +48,8 @@ impl<'a> Reader<'a> {
         applier: &'a mut Applier,
         repairer: &'a Repairer,
         heartbeats: &'a mut HeartbeatState,
-    ) -> Reader<'a> {
-        Reader {
+    ) -> ReadHandler<'a> {
+        ReadHandler {
             id: replica.status().partition,
             queue,
             replica,
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
                 }
             }
             Level::Lease => {
-                self.heartbeats.of(self.id, self.replica).hear(cx.liveness, cx.clock);
+                self.heartbeats.of(self.id, self.replica).handle_incoming(cx.liveness, cx.clock);
                 let now = cx.io.moment();
                 match self.replica.lease().and_then(|lease| lease.read_index(now)) {
                     Some(index) => self.proven(cx, wanted, index),
@@ -137,14 +137,14 @@ impl<'a> Reader<'a> {
                 return self.answer_query(cx, wanted, answer, self.applier.applied(self.replica));
             }
             // A query that may not wait for entries still waits for its thread.
-            if !wanted.may_wait(cx.clock.now) && !self.applier.is_away() {
+            if !wanted.may_wait(cx.clock.now) && !self.applier.is_unavailable() {
                 (wanted.until, wanted.awaits) = (Some(cx.clock.now.after(STALLS_AFTER)), Until::Applied);
             }
             self.park(cx, Condition::Query, 0, wanted);
             return self.ask_queries(cx);
         }
         // The applied index is already that of the snapshot, but the caller's state is not.
-        if self.applier.is_away() {
+        if self.applier.is_unavailable() {
             return self.park(cx, Condition::Applied, 0, wanted);
         }
         let applied = self.applier.applied_end().unwrap_or_else(|| extent::bounds(self.replica).end);
@@ -239,7 +239,7 @@ impl<'a> Reader<'a> {
         }
         match asked {
             Ok(()) => {
-                self.queue.await_round(round, Round::Read(wanted));
+                self.queue.await_round(round, RoundWaiter::Read(wanted));
                 self.began_round = true;
             }
             Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
@@ -321,7 +321,7 @@ impl<'a> Reader<'a> {
                 return true;
             }
         }
-        while !self.applier.is_away()
+        while !self.applier.is_unavailable()
             && let Some(wanted) = self.queue.pop(Condition::Applied, marks.applied.0)
         {
             self.answer_applied(cx, wanted);
@@ -351,7 +351,7 @@ impl<'a> Reader<'a> {
     pub(super) fn expire(
         &mut self,
         cx: &mut Context<'_>,
-        (condition, number, round): Place,
+        (condition, number, round): WaitKey,
         wanted: PendingRead,
     ) {
         if condition == Condition::Round {
@@ -369,7 +369,7 @@ impl<'a> Reader<'a> {
                 "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
                 self.id, marks.high_water
             )),
-            _ if Condition::OF_MACHINE.contains(&condition) && self.applier.is_away() => {
+            _ if Condition::OF_MACHINE.contains(&condition) && self.applier.is_unavailable() => {
                 let why = self.applier.trouble(self.replica);
                 late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
             }
@@ -404,31 +404,31 @@ impl<'a> Reader<'a> {
     fn locate(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) -> Option<(PendingRead, Offset)> {
         let (bounds, state) = (extent::bounds(self.replica), self.replica.state());
         let verdict = match self.unknown_end(&wanted, bounds) {
-            _ if state.is_deleted() => Verdict::Refused(RequestError::LogDeleted),
-            Some(error) => Verdict::Refused(error),
+            _ if state.is_deleted() => ReadLocation::Refused(RequestError::LogDeleted),
+            Some(error) => ReadLocation::Refused(error),
             None => extent::judge(bounds, |at| state.judge(at), (wanted.from, wanted.least), wanted.to),
         };
         let waits = wanted.awaits == Until::FirstRecord;
         match verdict {
-            Verdict::Records(first) => return Some((wanted, first)),
-            Verdict::NotYet(first) if waits && wanted.may_wait(cx.clock.now) => {
+            ReadLocation::Records(first) => return Some((wanted, first)),
+            ReadLocation::NotYet(first) if waits && wanted.may_wait(cx.clock.now) => {
                 if wanted.from == Start::End {
                     wanted.from = At::new(first, bounds.era).into();
                 }
                 self.park(cx, Condition::First, first.0, wanted);
             }
-            Verdict::NotYet(asked) if asked > bounds.end && !waits => {
+            ReadLocation::NotYet(asked) if asked > bounds.end && !waits => {
                 cx.respond_reader(wanted, Err(RequestError::BeyondEnd { asked, end: bounds.end }));
             }
-            Verdict::NotYet(at) | Verdict::Nothing(at) => {
+            ReadLocation::NotYet(at) | ReadLocation::Nothing(at) => {
                 self.answer_records(cx, wanted, Offsets::new(at, 0), Vec::new());
             }
-            Verdict::LaterEra if wanted.fresh.is_none() => self.read_round(cx, wanted),
+            ReadLocation::LaterEra if wanted.fresh.is_none() => self.read_round(cx, wanted),
             // The log is up to date and has never had that era, so no record is known to be the reader's.
-            Verdict::LaterEra => {
+            ReadLocation::LaterEra => {
                 cx.respond_reader(wanted, Err(RequestError::Diverged { from: Offset::ZERO }))
             }
-            Verdict::Refused(error) => cx.respond_reader(wanted, Err(error)),
+            ReadLocation::Refused(error) => cx.respond_reader(wanted, Err(error)),
         }
         None
     }
@@ -484,7 +484,8 @@ impl<'a> Reader<'a> {
             self.answer_read(cx, wanted, run);
             return Ok(bytes);
         }
-        wanted.search = Search { floor: cx.wal.floor(self.id, seek), end: extent::bounds(self.replica).end };
+        wanted.search =
+            SearchRange { floor: cx.wal.floor(self.id, seek), end: extent::bounds(self.replica).end };
         let read = cx.reads.start_for_client(self.id, wanted)?;
         cx.wal.read_at(cx.io, read, self.id, seek, last, bytes_max);
         Ok(bytes_max)
@@ -492,7 +493,7 @@ impl<'a> Reader<'a> {
 
     /// Answers a read with the entries that the WAL has found for it. The read is queued again if they only tell where
     /// its records begin.
-    fn answer_read(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, mut run: Run) {
+    fn answer_read(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, mut run: RecordRun) {
         assert!(
             run.last <= self.replica.marks().high_water,
             "nothing above the high-water mark reaches a reader"
@@ -528,7 +529,7 @@ impl<'a> Reader<'a> {
         &mut self,
         cx: &mut Context<'_>,
         mut wanted: PendingRead,
-        result: Result<Run, ReadError>,
+        result: Result<RecordRun, ReadError>,
     ) {
         let error = match result {
             Ok(run) if run.last <= self.replica.marks().high_water => {
@@ -576,7 +577,7 @@ mod tests {
 
     impl Rig {
         /// Calls the reader of a follower that has committed the entries up to `last`.
-        fn at<T>(&mut self, last: u64, call: impl FnOnce(&mut Reader<'_>, &mut Context<'_>) -> T) -> T {
+        fn at<T>(&mut self, last: u64, call: impl FnOnce(&mut ReadHandler<'_>, &mut Context<'_>) -> T) -> T {
             let mut replica = follower(|log| {
                 (11..=last).for_each(|index| log.entry(&header(index).meta()));
                 log.high_water(Index(last));
@@ -584,7 +585,7 @@ mod tests {
             let (mut applier, (repairer, mut heartbeats)) =
                 (Applier::new(None, Index(last)), Default::default());
             let mut reader =
-                Reader::new(&mut self.queue, &mut replica, &mut applier, &repairer, &mut heartbeats);
+                ReadHandler::new(&mut self.queue, &mut replica, &mut applier, &repairer, &mut heartbeats);
             self.services.lend(|cx| call(&mut reader, cx))
         }
 
@@ -621,7 +622,7 @@ mod tests {
         for policy in [WaitPolicy::NONE, WAITS, WAITS] {
             rig.read(Level::Linearizable, Start::First, policy);
         }
-        let Some(Round::Read(wanted)) = rig.queue.end_round(2) else { panic!("the second read waits") };
+        let Some(RoundWaiter::Read(wanted)) = rig.queue.end_round(2) else { panic!("the second read waits") };
         let wanted = rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::NotLeader)).unwrap();
         assert_eq!(rig.services.reads.waiting(), 0);
         rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::At(Index(10))));

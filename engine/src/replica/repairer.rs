@@ -21,12 +21,12 @@ use crate::request::{DamageStatus, RequestError, UnavailableReason};
 use crate::services::{ReadFor, ReadScheduler};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_consensus::{Base, DamagedRange, Effects, Entries, Input, Member, Repair, Replica};
+use tidelog_consensus::{Base, DamagedRange, Effects, Entries, Input, Member, RepairMessage, Replica};
 use tidelog_io::Pieces;
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, filled};
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// The timeout of a fetch request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -40,7 +40,7 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 const GIVE_EVERY: Duration = Duration::from_millis(100);
 
 /// The means of a repair that changes the log. The caller carries out the effects afterwards.
-pub(super) struct Step<'a> {
+pub(super) struct RepairContext<'a> {
     id: PartitionId,
     replica: &'a mut Replica,
     clock: Clock,
@@ -48,10 +48,10 @@ pub(super) struct Step<'a> {
     reads: &'a mut ReadScheduler,
 }
 
-impl<'a> Step<'a> {
-    pub(super) fn of(replica: &'a mut Replica, cx: &'a mut Context<'_>) -> Step<'a> {
+impl<'a> RepairContext<'a> {
+    pub(super) fn of(replica: &'a mut Replica, cx: &'a mut Context<'_>) -> RepairContext<'a> {
         let id = replica.status().partition;
-        Step { id, replica, clock: cx.clock, effects: &mut cx.scratch.effects, reads: cx.reads }
+        RepairContext { id, replica, clock: cx.clock, effects: &mut cx.scratch.effects, reads: cx.reads }
     }
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Repairer {
     bases_given: BTreeMap<NodeId, Monotonic>,
 }
 
-impl Unused for Repairer {
+impl ConstDefault for Repairer {
     const UNUSED: &Repairer = &Repairer {
         asked: None,
         at: Index::ZERO,
@@ -111,7 +111,11 @@ impl Repairer {
     }
 
     /// Marks a range of entries as damaged.
-    pub(super) fn found(&mut self, Step { id, replica, clock, effects, .. }: Step<'_>, range: DamagedRange) {
+    pub(super) fn found(
+        &mut self,
+        RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
+        range: DamagedRange,
+    ) {
         let before = replica.log().damaged_entries();
         replica.handle(clock, Input::Damaged(range), effects);
         let damaged = replica.log().damaged_entries();
@@ -193,7 +197,10 @@ impl Repairer {
 
     /// Truncates the torn last write of the only voter, if no other replica has it. Returns whether it did.
     #[cold]
-    pub(super) fn truncate_torn_write(&self, Step { id, replica, clock, effects, .. }: Step<'_>) -> bool {
+    pub(super) fn truncate_torn_write(
+        &self,
+        RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
+    ) -> bool {
         if replica.log().is_damaged()
             && (replica.peers().is_empty() || self.unrepairable(replica).is_some())
             && replica.handle(clock, Input::Unrepairable, effects)
@@ -219,7 +226,7 @@ impl Repairer {
             sent |= cx.send(
                 replica,
                 helper,
-                PeerBody::Repair(Repair::Fetch { generation, first, last }),
+                PeerBody::Repair(RepairMessage::Fetch { generation, first, last }),
                 Pieces::new(),
             );
         }
@@ -271,7 +278,7 @@ impl Repairer {
             return None;
         }
         self.asked = Some((range, now.after(ANSWER_TIMEOUT)));
-        let mut helpers = replica.helpers();
+        let mut helpers = replica.repair_sources();
         let turn = self.turn % helpers.len().max(1);
         helpers.rotate_left(turn);
         if !deciding {
@@ -295,7 +302,7 @@ impl Repairer {
         }
         let from = |at| replica.repair_wanted(at).unwrap_or(first);
         let mut range = from(self.at);
-        let over = range.first == self.at && self.in_vain >= replica.helpers().len();
+        let over = range.first == self.at && self.in_vain >= replica.repair_sources().len();
         if over {
             range = from(range.last.next());
         }
@@ -309,15 +316,15 @@ impl Repairer {
     /// generation.
     pub(super) fn take_missing(
         &mut self,
-        step: Step<'_>,
+        step: RepairContext<'_>,
         from: Member,
         entry: Position,
         denial: Option<Generation>,
     ) {
-        let Step { id, replica, clock, effects, reads } = step;
+        let RepairContext { id, replica, clock, effects, reads } = step;
         let Position { index: first, generation } = entry;
         tracing::debug!(partition = %id, %from, %first, damaged = denial.is_none(), "a peer cannot give a damaged entry back");
-        self.note_lacked(replica, from.node, first);
+        self.note_peer_lacks(replica, from.node, first);
         let before = replica.log().damaged_entries();
         if let Some(promised) = denial {
             if replica.status().deciding && promised < replica.generation() {
@@ -353,11 +360,17 @@ impl Repairer {
     }
 
     /// Repairs the log with the entries of an [accepted](Self::accepts) answer.
-    pub(super) fn take_entries(&mut self, step: Step<'_>, from: Member, first: Position, came: Entries<'_>) {
-        let Step { id, replica, clock, effects, reads } = step;
+    pub(super) fn take_entries(
+        &mut self,
+        step: RepairContext<'_>,
+        from: Member,
+        first: Position,
+        came: Entries<'_>,
+    ) {
+        let RepairContext { id, replica, clock, effects, reads } = step;
         let asked = self.asked_for(first);
         if let Some(asked) = asked.filter(|asked| asked.first < first.index) {
-            self.note_lacked(replica, from.node, asked.first);
+            self.note_peer_lacks(replica, from.node, asked.first);
         }
         let taken = replica.handle(clock, Input::Repair(came), effects);
         if taken {
@@ -389,7 +402,7 @@ impl Repairer {
 
     /// Records that a peer cannot supply the entry at `first`, if that is the first damaged one. Later damage is asked
     /// for again when it becomes the first.
-    pub(super) fn note_lacked(&mut self, replica: &Replica, by: NodeId, first: Index) {
+    pub(super) fn note_peer_lacks(&mut self, replica: &Replica, by: NodeId, first: Index) {
         if replica.repair_wanted(Index(1)).is_none_or(|lost| lost.first != first) {
             return;
         }
@@ -417,7 +430,7 @@ impl Repairer {
             cx.send(
                 replica,
                 to,
-                PeerBody::Repair(Repair::Missing { generation, first, damaged, promised }),
+                PeerBody::Repair(RepairMessage::Missing { generation, first, damaged, promised }),
                 Pieces::new(),
             );
             return;
@@ -430,7 +443,7 @@ impl Repairer {
             return;
         }
         match cx.wal.cached(id, from, last, bytes_max) {
-            Some(run) => give_run(cx, replica, to, run),
+            Some(run) => serve_run(cx, replica, to, run),
             None => {
                 if let Some(read) = cx.reads.start(ReadFor::Repair { partition: id, peer: to }) {
                     cx.wal.read(cx.io, read, id, from, last, bytes_max);
@@ -462,17 +475,17 @@ impl Repairer {
     #[cold]
     pub(super) fn fetch_base(&mut self, cx: &mut Context<'_>, replica: &Replica) {
         self.base_at = cx.clock.now.after(ASK_EVERY);
-        let helpers = replica.helpers();
+        let helpers = replica.repair_sources();
         let turn = self.base_turn.checked_rem(helpers.len()).unwrap_or(0);
         self.base_turn = self.base_turn.wrapping_add(1);
         if let Some(&helper) = helpers.get(turn) {
             let removed = replica.base_wanted().unwrap_or(Index::ZERO);
-            cx.send(replica, helper, PeerBody::Repair(Repair::FetchBase { removed }), Pieces::new());
+            cx.send(replica, helper, PeerBody::Repair(RepairMessage::FetchBase { removed }), Pieces::new());
         }
     }
 
     /// Answers a peer's request for a base. A peer that gets none asks again.
-    pub(super) fn give_base(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, removed: Index) {
+    pub(super) fn serve_base(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, removed: Index) {
         let id = replica.status().partition;
 
         if cx.transport.room(to.node, id) == 0 || !self.allow_base(to.node, cx.clock.now) {
@@ -480,7 +493,7 @@ impl Repairer {
         }
         if let Some(base) = replica.base(removed) {
             let record = base_record(cx.cluster, id, &base);
-            cx.send(replica, to, PeerBody::Repair(Repair::Base), [record].into());
+            cx.send(replica, to, PeerBody::Repair(RepairMessage::Base), [record].into());
         }
     }
 
@@ -495,21 +508,25 @@ impl Repairer {
 }
 
 /// Sends a run of entries to a peer that lost them.
-pub(crate) fn give_run(cx: &mut Context<'_>, replica: &Replica, to: Member, run: Run) {
+pub(crate) fn serve_run(cx: &mut Context<'_>, replica: &Replica, to: Member, run: RecordRun) {
     if let Some(generation) = replica.log().generation_at(run.first) {
         // The receiver checks that these are the right entries by comparing each one.
         let count = run.last.0 - run.first.0 + 1;
         cx.send(
             replica,
             to,
-            PeerBody::Repair(Repair::Fetched { generation, first: run.first, count }),
+            PeerBody::Repair(RepairMessage::Fetched { generation, first: run.first, count }),
             run.pieces,
         );
     }
 }
 
 /// Handles a base from a peer.
-pub(super) fn take_base(Step { id, replica, clock, effects, .. }: Step<'_>, from: Member, base: &Base) {
+pub(super) fn take_base(
+    RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
+    from: Member,
+    base: &Base,
+) {
     let damaged = replica.log().damaged_entries();
     if replica.handle(clock, Input::Base(base), effects) {
         tracing::warn!(
@@ -539,10 +556,10 @@ mod tests {
     fn step(
         replica: &mut Replica,
         reads: &mut ReadScheduler,
-        repair: impl FnOnce(Step<'_>),
+        repair: impl FnOnce(RepairContext<'_>),
     ) -> Vec<LogOpKind> {
         let mut effects = Effects::default();
-        repair(Step { id: ID, replica, clock: CLOCK, effects: &mut effects, reads });
+        repair(RepairContext { id: ID, replica, clock: CLOCK, effects: &mut effects, reads });
         effects.append.into_iter().map(|op| op.kind).collect()
     }
 
@@ -581,10 +598,10 @@ mod tests {
     #[test]
     fn an_entry_is_hopeless_only_when_every_peer_lacks_it() {
         let (mut replica, mut repairer) = (damaged(&[3, 7]), Repairer::default());
-        repairer.note_lacked(&replica, NodeId(2), Index(3));
-        repairer.note_lacked(&replica, NodeId(3), Index(7));
+        repairer.note_peer_lacks(&replica, NodeId(2), Index(3));
+        repairer.note_peer_lacks(&replica, NodeId(3), Index(7));
         assert!(repairer.unrepairable(&replica).is_none());
-        repairer.note_lacked(&replica, NodeId(3), Index(3));
+        repairer.note_peer_lacks(&replica, NodeId(3), Index(3));
         assert_eq!(repairer.unrepairable(&replica).map(|lost| lost.first), Some(Index(3)));
         let further = DamagedRange { first: Index(9), last: Index(9), generation: Generation(1) };
         step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.found(step, further));

@@ -8,10 +8,10 @@ use crate::model::transport::PeerBody;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::{Base, Free, Message, Observation, Replica};
-use tidelog_types::memory::Rare;
+use tidelog_consensus::{Base, FreeMessage, Message, Observation, Replica};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId, RecordHeader, RecordKind};
-use tidelog_wal::Run;
+use tidelog_wal::RecordRun;
 
 /// A partition that has a majority commits its entries within this time.
 const COMMITS_WITHIN: Duration = Duration::from_millis(100);
@@ -20,13 +20,13 @@ const COMMITS_WITHIN: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 enum Fetch {
     Reading,
-    Ready(Run),
+    Ready(RecordRun),
 }
 
 /// The sending side of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Replicator {
-    fetches: Rare<BTreeMap<NodeId, Fetch>>,
+    fetches: LazyBox<BTreeMap<NodeId, Fetch>>,
     /// The leader's high-water mark while it has entries above it, and the time since which it has not moved.
     uncommitted: Option<(Index, Monotonic)>,
 }
@@ -39,7 +39,7 @@ impl Replicator {
         peer: NodeId,
         (first, last): (Index, Index),
         begin_read: impl FnOnce() -> bool,
-    ) -> Option<Run> {
+    ) -> Option<RecordRun> {
         let is_reading = match self.fetches.remove(&peer) {
             Some(Fetch::Ready(run)) if run.first == first && run.last <= last => return Some(run),
             Some(Fetch::Reading) => true,
@@ -52,7 +52,7 @@ impl Replicator {
     }
 
     /// Handles a completed disk read for a peer.
-    pub(super) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
+    pub(super) fn fetched(&mut self, peer: NodeId, run: Option<RecordRun>) {
         if let Some(fetch) = self.fetches.get_mut(&peer)
             && matches!(fetch, Fetch::Reading)
         {
@@ -82,7 +82,7 @@ impl Replicator {
 
     /// Forgets all reads, because the log or the leadership has changed.
     pub(super) fn forget_all(&mut self) {
-        self.fetches = Rare::NONE;
+        self.fetches = LazyBox::NONE;
     }
 
     /// Notes since when the high-water mark has not moved although the log goes on to `last`.
@@ -92,7 +92,7 @@ impl Replicator {
     }
 
     /// Notes that this replica leads no peers, so that no entry waits for one.
-    pub(super) fn stand_by(&mut self) {
+    pub(super) fn note_no_followers(&mut self) {
         self.uncommitted = None;
     }
 
@@ -119,7 +119,7 @@ pub(super) fn send_base(
     cx: &mut Context<'_>,
     replica: &mut Replica,
     peer: NodeId,
-    (message, base): (Free, Option<Base>),
+    (message, base): (FreeMessage, Option<Base>),
 ) {
     let id = replica.status().partition;
     let Some(to) = replica.configuration().member(peer) else { return };

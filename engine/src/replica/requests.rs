@@ -1,9 +1,9 @@
 //! A replica's side of clients' requests. This file passes them on, and handles changes of the members and leadership
 //! transfers. Appends and operations are in `writes`, and reads are in `reads`.
 
-use super::log_writer::Source;
+use super::log_writer::AppendSource;
 use super::queued::{Blocked, QueuedRequest};
-use super::stall::Stall;
+use super::stall::CoreStall;
 use super::transfer::{WAITING_MAX, reason};
 use super::writes::oversized;
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
@@ -48,7 +48,7 @@ impl PartitionReplica {
         if self.writes(&first.request) {
             first.check_room(&self.writer, cx.wal)?;
         }
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
         if leads && matches!(first.request, Request::Write(Write::Append { .. })) {
             return Ok(self.append(cx, line));
@@ -58,7 +58,7 @@ impl PartitionReplica {
             Request::Write(Write::Append { ref batch, .. }) if let Some(error) = oversized(batch) => {
                 cx.respond(origin, Err(error));
             }
-            Request::Write(_) if !leads => self.turn_to_leader(cx, origin),
+            Request::Write(_) if !leads => self.redirect_to_leader(cx, origin),
             Request::Write(Write::OpenSession { key, terms, .. }) => {
                 self.open_session(cx, origin, key, terms)
             }
@@ -116,7 +116,7 @@ impl PartitionReplica {
                     "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
                 ),
             )),
-            (stall, _) => stall.map(Stall::refusal),
+            (stall, _) => stall.map(CoreStall::refusal),
         }
     }
 
@@ -150,7 +150,7 @@ impl PartitionReplica {
         change: &Change,
     ) -> Result<(), ChangeRefused> {
         // The peers of a quiesced partition are heard only through shard heartbeats.
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let (members, connected) =
             ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
         let copies = copies::check(self, cx.clock.now, members, cx.catalog, &connected);
@@ -168,14 +168,14 @@ impl PartitionReplica {
                     position,
                     Waiter { origin, asked: AwaitedEntry::Members, since: cx.clock.now },
                 );
-                self.settle(cx, Source::None);
+                self.settle(cx, AppendSource::None);
             }
             Err(ChangeRefused::NotLeader { hint }) => {
                 let error = cx.not_leader(self.id, hint);
                 cx.respond(origin, Err(error));
             }
             Err(ref refused) => {
-                let (current, again) = (self.replica.log().configured_at().index, refused.may_pass());
+                let (current, again) = (self.replica.log().configured_at().index, refused.is_retryable());
                 cx.respond(
                     origin,
                     Err(RequestError::MembersUnchanged { current, again, why: refused.to_string() }),
@@ -196,7 +196,7 @@ impl PartitionReplica {
         }
         if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
             cx.respond(origin, Ok(Reply::Admin(AdminReply::Forgotten)));
-            return self.settle(cx, Source::None);
+            return self.settle(cx, AppendSource::None);
         }
         let why = format!(
             "node {} keeps its replica of partition {}: no other node says that it was removed, or a leader counts it as a member. \
@@ -234,7 +234,7 @@ impl PartitionReplica {
             }
         };
         cx.respond(origin, answer);
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 
     /// Handles an operator's request to continue with this replica as the only voter, after the quorum was lost.
@@ -251,7 +251,7 @@ impl PartitionReplica {
             Ok(position) => {
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
-                self.settle(cx, Source::None);
+                self.settle(cx, AppendSource::None);
             }
             Err(why) => {
                 let why = format!("node {node} does not go on alone with partition {}: {why}", self.id);
@@ -273,7 +273,7 @@ impl PartitionReplica {
         }
         match self.begin_transfer(cx, to) {
             Ok(()) => self.transfers.wait(origin),
-            Err(NoTransfer::NotLeader { .. }) => self.turn_to_leader(cx, origin),
+            Err(NoTransfer::NotLeader { .. }) => self.redirect_to_leader(cx, origin),
             Err(why) => cx.respond(
                 origin,
                 Err(RequestError::NotTransferred { reason: reason(&why), why: why.to_string() }),
@@ -289,12 +289,12 @@ impl PartitionReplica {
     ) -> Result<(), NoTransfer> {
         let before = self.replica.status().transferring_to;
         self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {
             self.transfers.begin(cx, &self.replica, to);
         }
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
         Ok(())
     }
 
@@ -303,7 +303,7 @@ impl PartitionReplica {
     pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
         if self.replica.is_leader() && self.applier.wants_transfer(&self.replica, cx.clock.now) {
             let own = self.replica.member().node;
-            let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);
+            let steady = |voter| self.replica.steady_transfer_target(cx.clock, &|node| node == voter);
             let voters = self.replica.configuration().voters().iter().copied().filter_map(steady);
             if let Some(to) = voters.min_by_key(|node| (*node < own, *node)) {
                 // A refused transfer is tried again.

@@ -17,7 +17,7 @@
 //! until the peer has nearly caught up. This takes long for a large state, so the limit is a higher one.
 
 use super::applier::Applier;
-use super::copies::Copies;
+use super::copies::StateCopies;
 use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
 use super::machine::Machine;
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, GAIN, Replica};
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position, Suspended};
 
 /// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
@@ -61,18 +61,18 @@ pub(super) struct Retainer {
     retained: Index,
     /// The time of the last rise of the low-water mark.
     raise_at: Monotonic,
-    shortage: Shortage,
+    shortage: SpaceShortage,
     /// The peers that have asked for a snapshot, and have not caught up since.
-    fetchers: Rare<BTreeMap<NodeId, Fetcher>>,
+    fetchers: LazyBox<BTreeMap<NodeId, FetchingPeer>>,
 }
 
 /// The other parts of a replica, as retention and snapshots read them.
 #[derive(Clone, Copy)]
-pub(crate) struct View<'a> {
+pub(crate) struct RetentionView<'a> {
     pub(super) replica: &'a Replica,
     pub(super) applier: &'a Applier,
     pub(super) repairer: &'a Repairer,
-    pub(super) copies: &'a Rare<Copies>,
+    pub(super) copies: &'a LazyBox<StateCopies>,
 }
 
 impl Retainer {
@@ -84,8 +84,8 @@ impl Retainer {
             retain_at: Monotonic(0),
             retained: Index::ZERO,
             raise_at: Monotonic(0),
-            shortage: Shortage::default(),
-            fetchers: Rare::default(),
+            shortage: SpaceShortage::default(),
+            fetchers: LazyBox::default(),
         }
     }
 
@@ -96,10 +96,10 @@ impl Retainer {
 
     /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
     /// need none.
-    pub(super) fn deadline(&self, view: View<'_>) -> Option<Monotonic> {
+    pub(super) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
         let soon = self.upkeep_at.after(UPKEEP_EVERY);
         let low_water = view.replica.marks().low_water;
-        if view.may_go() > low_water {
+        if view.removable_below() > low_water {
             return Some(soon);
         }
         let Some(machine) = view.machine() else {
@@ -109,7 +109,7 @@ impl Retainer {
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
         let reached = view.applier.reached();
-        if reached < view.replica.applicable_after(reached) || view.applier.is_away() {
+        if reached < view.replica.applicable_after(reached) || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }
         // A state on disk is flushed for a log start, and a periodic snapshot is due at its time.
@@ -124,10 +124,10 @@ impl Retainer {
     }
 
     /// Whether a snapshot is due, by bytes or by time.
-    pub(super) fn wants_snapshot(&self, view: View<'_>, now: Monotonic) -> bool {
+    pub(super) fn wants_snapshot(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let Some(machine) = view.machine() else { return false };
         let mark = view.replica.log().snapshot().index;
-        let news = machine.applied() > mark && !view.applier.is_away();
+        let news = machine.applied() > mark && !view.applier.is_unavailable();
         // A snapshot replaces damaged entries that are applied and that no replica has.
         if view.is_damaged() && view.unrepairable().is_some_and(|lost| lost.last <= machine.applied()) {
             return news;
@@ -155,7 +155,7 @@ impl Retainer {
     }
 
     /// Returns whether a leader is to check the age and size of its log now. If so, schedules the next check.
-    pub(super) fn begin_check(&mut self, view: View<'_>, now: Monotonic) -> bool {
+    pub(super) fn begin_check(&mut self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let is_due = view.may_expire() && now.since(self.retain_at) >= self.retain_every(view);
         if is_due {
             (self.retain_at, self.retained) = (now, view.replica.marks().last);
@@ -163,7 +163,7 @@ impl Retainer {
         is_due
     }
 
-    fn retain_every(&self, view: View<'_>) -> Duration {
+    fn retain_every(&self, view: RetentionView<'_>) -> Duration {
         let come = view.replica.log().bytes_from(self.retained.next());
         if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
     }
@@ -172,7 +172,7 @@ impl Retainer {
     /// returns the first index of a read in progress.
     pub(super) fn next_low_water(
         &mut self,
-        view: View<'_>,
+        view: RetentionView<'_>,
         now: Monotonic,
         reader: impl FnOnce() -> Option<Index>,
     ) -> Option<Index> {
@@ -180,7 +180,7 @@ impl Retainer {
             return None;
         }
         let low = view.replica.marks().low_water;
-        let may = view.may_go();
+        let may = view.removable_below();
         if may <= low {
             return None;
         }
@@ -196,8 +196,13 @@ impl Retainer {
     }
 
     /// Returns the first index that is needed here, and why. `reader` is the first index of a read in progress.
-    pub(super) fn needed(&self, view: View<'_>, now: Monotonic, reader: Option<Index>) -> (Index, HeldBy) {
-        let may = view.may_go();
+    pub(super) fn needed(
+        &self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+        reader: Option<Index>,
+    ) -> (Index, HeldBy) {
+        let may = view.removable_below();
         let mut first = match view.covered().next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
             covered if covered == may => (may, HeldBy::Snapshot),
@@ -233,10 +238,10 @@ impl Retainer {
     }
 
     /// Calls `hold` with the entries that peers need or may need, as far as the settings and the disk allow.
-    fn hold_for_peers(&self, view: View<'_>, now: Monotonic, hold: &mut impl FnMut(Index, HeldBy)) {
+    fn hold_for_peers(&self, view: RetentionView<'_>, now: Monotonic, hold: &mut impl FnMut(Index, HeldBy)) {
         let (keep, shortage) = (&self.keep, self.shortage);
         // A peer that asks again and again is not waited for longer than others are.
-        if !shortage.outlasts(now, now) {
+        if !shortage.has_waited_out(now, now) {
             self.kept_for_fetchers(view, now).for_each(|(peer, next)| hold(next, HeldBy::Follower(peer)));
             for (peer, at) in view.repairer.lacking(now) {
                 if view.replica.log().bytes_from(at) <= keep.follower_bytes {
@@ -266,7 +271,7 @@ impl Retainer {
                 }
             } else if now.since(peer.moved) <= keep.follower_age
                 && view.replica.log().bytes_from(next) <= keep.follower_bytes
-                && !shortage.outlasts(peer.moved, now)
+                && !shortage.has_waited_out(peer.moved, now)
             {
                 hold(next, HeldBy::Follower(peer.node));
             }
@@ -277,7 +282,7 @@ impl Retainer {
     /// snapshot is usable only if the log continues right after it.
     pub(super) fn snapshot_for(
         &mut self,
-        view: View<'_>,
+        view: RetentionView<'_>,
         now: Monotonic,
         to: NodeId,
         above: Index,
@@ -291,7 +296,7 @@ impl Retainer {
                 .filter(|at| *at > covered.index)
                 .or(view.machine().map(|_| view.applier.applied(view.replica)));
             let next = next.filter(|at| *at > covered.index);
-            self.fetchers.extend(next.map(|covered| (to, Fetcher { covered, asked: now })));
+            self.fetchers.extend(next.map(|covered| (to, FetchingPeer { covered, asked: now })));
             return None;
         }
         self.note_fetcher(now, to, covered.index);
@@ -300,18 +305,18 @@ impl Retainer {
 
     /// Retains the entries after `covered` for a peer that has asked for a piece of that snapshot.
     pub(super) fn note_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
-        self.fetchers.insert(to, Fetcher { covered, asked: now });
+        self.fetchers.insert(to, FetchingPeer { covered, asked: now });
     }
 
     /// Whether a peer fetches the current snapshot, or is about to. A newer snapshot would restart its transfer.
-    pub(super) fn is_fetched(&self, view: View<'_>, now: Monotonic) -> bool {
+    pub(super) fn is_fetched(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let own = view.replica.log().snapshot().index;
-        let fetches = |fetcher: &Fetcher| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
+        let fetches = |fetcher: &FetchingPeer| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
         self.fetchers.values().any(fetches) && self.may_keep_for_fetchers(view, own.next())
     }
 
     /// Forgets the peers that have stopped asking and for which nothing is retained.
-    pub(super) fn forget_fetchers(&mut self, view: View<'_>, now: Monotonic) {
+    pub(super) fn forget_fetchers(&mut self, view: RetentionView<'_>, now: Monotonic) {
         if !self.fetchers.is_empty() {
             let kept: Vec<NodeId> = self.kept_for_fetchers(view, now).map(|(node, _)| node).collect();
             self.fetchers.retain(|node, of| kept.contains(node) || now.since(of.asked) <= KEPT_FOR);
@@ -319,7 +324,11 @@ impl Retainer {
     }
 
     /// The peers that have asked for a snapshot, and the first entry that is kept for each.
-    fn kept_for_fetchers(&self, view: View<'_>, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
+    fn kept_for_fetchers(
+        &self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+    ) -> impl Iterator<Item = (NodeId, Index)> {
         self.fetchers
             .iter()
             .filter_map(move |(node, of)| Some((*node, self.kept_for(view, *node, *of, now)?)))
@@ -327,7 +336,13 @@ impl Retainer {
 
     /// Returns the first entry that is retained for a peer. Returns `None` if the peer is silent, too far behind, or so
     /// close that `retention.follower_bytes` is enough. Only a leader sees its progress after its last request.
-    fn kept_for(&self, view: View<'_>, node: NodeId, fetcher: Fetcher, now: Monotonic) -> Option<Index> {
+    fn kept_for(
+        &self,
+        view: RetentionView<'_>,
+        node: NodeId,
+        fetcher: FetchingPeer,
+        now: Monotonic,
+    ) -> Option<Index> {
         let (keep, peer) = (&self.keep, view.replica.followers().find(|peer| peer.node == node));
         let patience = if peer.is_some() { KEPT_FOR.max(keep.follower_age) } else { KEPT_FOR };
         let follows = peer.filter(|peer| peer.matched >= fetcher.covered);
@@ -338,7 +353,7 @@ impl Retainer {
     }
 
     /// Whether the log from `first` on still exists and is within the limits.
-    fn may_keep_for_fetchers(&self, view: View<'_>, first: Index) -> bool {
+    fn may_keep_for_fetchers(&self, view: RetentionView<'_>, first: Index) -> bool {
         let bytes_max = if self.shortage.short { 0 } else { self.keep.fetcher_bytes };
         first >= view.replica.marks().low_water
             && view.replica.log().bytes_from(first) <= bytes_max.max(self.keep.follower_bytes)
@@ -350,7 +365,7 @@ impl Retainer {
     /// behind would never receive the log start. `room` is the number of record bytes that the WAL accepts for them.
     pub(super) fn up_to_log_start(
         &self,
-        view: View<'_>,
+        view: RetentionView<'_>,
         metas: &[EntryMeta],
         announced: bool,
         room: usize,
@@ -373,7 +388,7 @@ impl Retainer {
             _ => 0,
         };
         let released_by = |start: Index| {
-            let first = view.may_go_with(start).min(marks.last.next());
+            let first = view.removable_below_with(start).min(marks.last.next());
             kept.saturating_sub(view.replica.log().bytes_from(first))
         };
         // The leader has weighed an announced log start, but only this replica knows what its state machine holds back.
@@ -407,7 +422,7 @@ impl Retainer {
     }
 }
 
-impl View<'_> {
+impl RetentionView<'_> {
     fn machine(&self) -> Option<&Machine> {
         self.applier.machine()
     }
@@ -427,12 +442,12 @@ impl View<'_> {
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
-    fn may_go(&self) -> Index {
-        self.may_go_with(self.replica.status().log_start)
+    fn removable_below(&self) -> Index {
+        self.removable_below_with(self.replica.status().log_start)
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
-    fn may_go_with(&self, log_start: Index) -> Index {
+    fn removable_below_with(&self, log_start: Index) -> Index {
         let snapshot = self.covered().next();
         // After a restart, the state machine needs the entries after the snapshot.
         let start = self.machine().map_or(log_start, |_| log_start.min(snapshot));
@@ -450,7 +465,8 @@ impl View<'_> {
     }
 
     fn keeps_entries(&self) -> bool {
-        self.replica.environment().expects_settings || self.replica.log().newest_state().keeps_entries()
+        self.replica.status().environment.expects_settings
+            || self.replica.log().newest_state().keeps_entries()
     }
 
     /// Returns the first entry that a cursor may need. Cursors count from their proposal to the commit of their end.
@@ -489,7 +505,7 @@ impl View<'_> {
 
 /// A peer that has asked for a snapshot.
 #[derive(Clone, Copy, Debug)]
-struct Fetcher {
+struct FetchingPeer {
     /// The last entry that the peer's snapshot covers, or a lower bound if the snapshot is still to be taken.
     covered: Index,
     /// The time of its last request.
@@ -498,7 +514,7 @@ struct Fetcher {
 
 /// The lack of disk space as of the last check.
 #[derive(Clone, Copy, Debug, Default)]
-struct Shortage {
+struct SpaceShortage {
     /// There is less space than the next segments take.
     short: bool,
     /// The time since which the WAL has been full and no follower has confirmed anything new.
@@ -507,18 +523,18 @@ struct Shortage {
     confirmed: u64,
 }
 
-impl Shortage {
+impl SpaceShortage {
     /// Whether a full disk no longer waits for a peer that last moved at `moved`. A peer that is
     /// up but refuses entries seems to move each time they are sent again, so the time without
     /// any progress counts as well.
-    fn outlasts(&self, moved: Monotonic, now: Monotonic) -> bool {
+    fn has_waited_out(&self, moved: Monotonic, now: Monotonic) -> bool {
         self.full.is_some_and(|since| now.since(moved.min(since)) >= PATIENCE)
     }
 }
 
 /// Whether the log of the consistent core has become large beside its state. Every restart applies that log.
 fn outgrows_core(machine: &Machine) -> bool {
-    let core = || (machine.here()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
+    let core = || (machine.on_shard()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
     machine.bytes() >= CORE_LOG_BYTES
         && core().is_some_and(|core| machine.bytes() >= 2 * core.approximate_bytes())
 }
@@ -533,13 +549,13 @@ mod tests {
     const NOW: Monotonic = CLOCK.now;
 
     /// Calls `test` for a follower that has applied ten entries, of which a snapshot covers eight.
-    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, View<'_>)) {
+    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, RetentionView<'_>)) {
         let replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
-        let view = View {
+        let view = RetentionView {
             replica: &replica,
             applier: &Applier::new(None, Index(10)),
             repairer: &Repairer::default(),
-            copies: &Rare::NONE,
+            copies: &LazyBox::NONE,
         };
         test(Retainer::new(keep(follower_bytes), NOW), view);
     }
@@ -578,13 +594,13 @@ mod tests {
             }
             log.snapshot_mark(Position::new(Index(covered), Generation(1)));
         });
-        View {
+        RetentionView {
             replica: &replica,
             applier: &Applier::new(None, Index(10)),
             repairer: &Repairer::default(),
-            copies: &Rare::NONE,
+            copies: &LazyBox::NONE,
         }
-        .may_go()
+        .removable_below()
     }
 
     #[test]
@@ -600,13 +616,13 @@ mod tests {
     fn a_snapshot_removes_nothing_of_a_log_that_waits_for_its_settings() {
         let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
         replica.environment_mut().expects_settings = true;
-        let view = View {
+        let view = RetentionView {
             replica: &replica,
             applier: &Applier::new(None, Index(10)),
             repairer: &Repairer::default(),
-            copies: &Rare::NONE,
+            copies: &LazyBox::NONE,
         };
-        assert_eq!(view.may_go(), Index(1));
+        assert_eq!(view.removable_below(), Index(1));
     }
 
     /// Seed 766852096: the snapshot also released the deletion's own entry.
@@ -628,14 +644,14 @@ mod tests {
             let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
             let range = DamagedRange { first, last, generation: Generation(1) };
             replica.handle(CLOCK, Input::Damaged(range), &mut Default::default());
-            (2..=3).for_each(|peer| repairer.note_lacked(&replica, NodeId(peer), first));
-            View {
+            (2..=3).for_each(|peer| repairer.note_peer_lacks(&replica, NodeId(peer), first));
+            RetentionView {
                 replica: &replica,
                 applier: &Applier::new(None, Index(10)),
                 repairer: &repairer,
-                copies: &Rare::NONE,
+                copies: &LazyBox::NONE,
             }
-            .may_go()
+            .removable_below()
         };
         assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [5, 1, 1].map(Index));
     }

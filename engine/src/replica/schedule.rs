@@ -1,6 +1,6 @@
 //! The replicas of a shard, and the time at which each wants its tick.
 //!
-//! A shard may have thousands of replicas, of which a turn visits few. Replicas are found in [`Slots`].
+//! A shard may have thousands of replicas, of which a turn visits few. Replicas are found in [`PartitionSlots`].
 //! The queue of ticks changes only when a replica wants its tick earlier than before. The order
 //! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
 //! else is promised about it.
@@ -10,18 +10,18 @@ use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::Common;
-use tidelog_types::memory::Visit;
-use tidelog_types::{Monotonic, PartitionId, Slots};
+use tidelog_consensus::SharedValues;
+use tidelog_types::memory::VisitPurpose;
+use tidelog_types::{Monotonic, PartitionId, PartitionSlots};
 use tidelog_wal::Wal;
 
 /// Replicas by partition.
 #[derive(Default)]
 pub(crate) struct Partitions {
-    slots: Slots<Box<PartitionReplica>>,
+    slots: PartitionSlots<Box<PartitionReplica>>,
     ids: BTreeSet<PartitionId>,
     /// The values that the replicas share.
-    common: Common,
+    common: SharedValues,
     keep: Option<Arc<RetentionOptions>>,
 }
 
@@ -56,7 +56,7 @@ impl Partitions {
     /// touches. The misses in the processor's caches, which visits would take one after the other, then overlap.
     pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
         if self.are_many() {
-            let visits = ids.take(AHEAD).map(|id| (id, Visit::Append));
+            let visits = ids.take(AHEAD).map(|id| (id, VisitPurpose::Append));
             visits.clone().for_each(|visit| self.prefetch_depth::<0>(visit, wal));
             visits.clone().for_each(|visit| self.prefetch_depth::<1>(visit, wal));
             visits.for_each(|visit| self.prefetch_depth::<2>(visit, wal));
@@ -64,7 +64,11 @@ impl Partitions {
     }
 
     #[inline(always)]
-    fn prefetch_depth<const DEPTH: usize>(&self, (id, visit): (PartitionId, Visit), wal: Option<&Wal>) {
+    fn prefetch_depth<const DEPTH: usize>(
+        &self,
+        (id, visit): (PartitionId, VisitPurpose),
+        wal: Option<&Wal>,
+    ) {
         if let Some(replica) = self.get(id) {
             replica.prefetch::<DEPTH>(visit, wal);
         }
@@ -104,7 +108,7 @@ const MANY: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Visits {
     /// Empty if there are few replicas.
-    visits: Vec<(PartitionId, Visit)>,
+    visits: Vec<(PartitionId, VisitPurpose)>,
     visited: usize,
 }
 
@@ -114,7 +118,7 @@ impl Visits {
     pub(crate) fn begin(
         &mut self,
         partitions: &Partitions,
-        visits: impl Iterator<Item = (PartitionId, Visit)>,
+        visits: impl Iterator<Item = (PartitionId, VisitPurpose)>,
     ) {
         self.visited = 0;
         self.visits.clear();
@@ -149,13 +153,13 @@ impl Visits {
 
 /// Partitions to be visited, each once, in the order in which they were put in.
 #[derive(Debug, Default)]
-pub(crate) struct Touched {
+pub(crate) struct TouchedPartitions {
     list: Vec<PartitionId>,
     /// The partitions that are in the list.
-    marked: Slots<()>,
+    marked: PartitionSlots<()>,
 }
 
-impl Touched {
+impl TouchedPartitions {
     pub(crate) fn insert(&mut self, id: PartitionId) {
         if self.marked.insert(id, ()).is_none() {
             self.list.push(id);
@@ -176,14 +180,14 @@ impl Touched {
 
 /// Finds replicas that were in use and have become idle, so that they give memory back.
 #[derive(Debug, Default)]
-pub(crate) struct Idle {
+pub(crate) struct IdleTracker {
     /// Replicas that were visited in this period, and in the one before.
-    used: Touched,
+    used: TouchedPartitions,
     before: Vec<PartitionId>,
     ends: Monotonic,
 }
 
-impl Idle {
+impl IdleTracker {
     /// A replica is idle when it was not visited for a whole period.
     const PERIOD: Duration = Duration::from_secs(1);
     /// The maximum number of replicas that one turn checks.
@@ -201,12 +205,12 @@ impl Idle {
         if now < self.ends {
             return false;
         }
-        let looked_at = self.before.drain(self.before.len().saturating_sub(Idle::LOOKS_MAX)..);
+        let looked_at = self.before.drain(self.before.len().saturating_sub(IdleTracker::LOOKS_MAX)..);
         looked_at.filter(|id| self.used.marked.get(*id).is_none()).for_each(idle);
         let ended = self.before.is_empty();
         if ended {
             self.before = self.used.take(core::mem::take(&mut self.before));
-            self.ends = now.after(Idle::PERIOD);
+            self.ends = now.after(IdleTracker::PERIOD);
         }
         ended
     }
@@ -214,16 +218,16 @@ impl Idle {
 
 /// The queue of the replicas' tick deadlines.
 #[derive(Debug, Default)]
-pub(crate) struct Ticks {
+pub(crate) struct TickQueue {
     queue: BTreeSet<(Monotonic, PartitionId)>,
     /// The time for which each replica is queued, at or before its real deadline.
-    at: Slots<Monotonic>,
+    at: PartitionSlots<Monotonic>,
 }
 
 /// Not queued.
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
-impl Ticks {
+impl TickQueue {
     /// Schedules a replica's tick for `at`. A deadline later than the queued one is noticed only when that one expires.
     #[inline]
     pub(crate) fn want(&mut self, id: PartitionId, at: Monotonic) {
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn each_is_visited_once_in_the_order_of_the_inputs() {
-        let mut touched = Touched::default();
+        let mut touched = TouchedPartitions::default();
         [P[1], P[0], P[1], P[2], P[0]].into_iter().for_each(|id| touched.insert(id));
         let list = touched.take(Vec::new());
         assert_eq!(list, [P[1], P[0], P[2]]);
@@ -275,17 +279,19 @@ mod tests {
 
     #[test]
     fn a_replica_is_idle_once_after_a_whole_period_without_a_visit() {
-        let (mut idle, mut found) = (Idle::default(), Vec::new());
+        let (mut idle, mut found) = (IdleTracker::default(), Vec::new());
         for tenth in 0..60 {
             let visited = if tenth <= 15 { &P[..2] } else { &P[..1] };
-            idle.turn(Monotonic(0).after(Idle::PERIOD / 10 * tenth), visited, |id| found.push((tenth, id)));
+            idle.turn(Monotonic(0).after(IdleTracker::PERIOD / 10 * tenth), visited, |id| {
+                found.push((tenth, id))
+            });
         }
         assert_eq!(found, [(30, P[1])]);
     }
 
     #[test]
     fn a_tick_comes_at_the_earliest_time_that_was_wanted() {
-        let mut ticks = Ticks::default();
+        let mut ticks = TickQueue::default();
         ticks.want(P[1], Monotonic(50));
         ticks.want(P[1], Monotonic(70)); // seen at 50
         ticks.want(P[2], Monotonic(60));

@@ -5,18 +5,18 @@
 //! must not follow it.
 
 use crate::model::state_machine::{Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
-use crate::services::{Caller, Lane, Task};
+use crate::services::{CallHandle, CallingThread, Lane};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// A state machine, and the failure of its last change.
-pub(super) struct Guarded {
+pub(super) struct GuardedMachine {
     pub(super) machine: Box<dyn StateMachine>,
     pub(super) failure: Option<MachineError>,
     /// The result of `open`.
     stored: Option<Stored>,
 }
 
-impl Guarded {
+impl GuardedMachine {
     /// Fails if the state can no longer be trusted.
     pub(super) fn check(&self) -> Result<()> {
         match &self.failure {
@@ -63,21 +63,21 @@ impl Guarded {
 }
 
 /// The owner of a state machine. Dropping it drops the state machine after its last call.
-pub(super) struct Slot {
+pub(super) struct MachineSlot {
     lane: Lane,
     /// The state machine while it is on the shard.
-    here: Option<Guarded>,
+    here: Option<GuardedMachine>,
     /// The state machine while it is with the apply threads. Only the calls of the lane lock it.
-    there: Arc<Mutex<Option<Guarded>>>,
+    there: Arc<Mutex<Option<GuardedMachine>>>,
     runs_on_shard: bool,
     is_removed: bool,
 }
 
-impl Slot {
-    pub(super) fn new(machine: Box<dyn StateMachine>, lane: Lane) -> Slot {
+impl MachineSlot {
+    pub(super) fn new(machine: Box<dyn StateMachine>, lane: Lane) -> MachineSlot {
         let runs_on_shard = machine.runs_on_shard();
-        let here = Some(Guarded { machine, failure: None, stored: None });
-        Slot { lane, here, there: Arc::default(), runs_on_shard, is_removed: false }
+        let here = Some(GuardedMachine { machine, failure: None, stored: None });
+        MachineSlot { lane, here, there: Arc::default(), runs_on_shard, is_removed: false }
     }
 
     pub(super) fn lane(&self) -> &Lane {
@@ -89,12 +89,12 @@ impl Slot {
     }
 
     /// The state machine, if it may be called on the shard now.
-    pub(super) fn here(&self) -> Option<&dyn StateMachine> {
+    pub(super) fn on_shard(&self) -> Option<&dyn StateMachine> {
         self.here.as_ref().filter(|_| self.runs_on_shard).map(|here| &*here.machine)
     }
 
-    /// Like [`Self::here`], for a change.
-    pub(super) fn here_mut(&mut self) -> Option<&mut dyn StateMachine> {
+    /// Like [`Self::on_shard`], for a change.
+    pub(super) fn on_shard_mut(&mut self) -> Option<&mut dyn StateMachine> {
         self.here.as_mut().filter(|_| self.runs_on_shard).map(|here| &mut *here.machine)
     }
 
@@ -102,20 +102,20 @@ impl Slot {
     pub(super) fn call<T: Send + 'static>(
         &mut self,
         name: &'static str,
-        work: impl FnOnce(&mut Guarded) -> T + Send + 'static,
-    ) -> Task<T> {
+        work: impl FnOnce(&mut GuardedMachine) -> T + Send + 'static,
+    ) -> CallHandle<T> {
         match &mut self.here {
-            Some(here) if self.runs_on_shard => Task::ready(work(here)),
+            Some(here) if self.runs_on_shard => CallHandle::ready(work(here)),
             _ => self.call_on_thread(name, |guarded, _| work(guarded)),
         }
     }
 
-    /// Queues a call. A state machine that runs on the shard leaves it until [`Self::come_back`].
+    /// Queues a call. A state machine that runs on the shard leaves it until [`Self::return_to_shard`].
     pub(super) fn call_on_thread<T: Send + 'static>(
         &mut self,
         name: &'static str,
-        work: impl FnOnce(&mut Guarded, &mut Caller<'_, '_>) -> T + Send + 'static,
-    ) -> Task<T> {
+        work: impl FnOnce(&mut GuardedMachine, &mut CallingThread<'_, '_>) -> T + Send + 'static,
+    ) -> CallHandle<T> {
         let (there, arrives) = (Arc::clone(&self.there), self.here.take());
         self.lane.spawn(name, move |caller| {
             // The node ends with the panic that has poisoned the lock.
@@ -126,7 +126,7 @@ impl Slot {
     }
 
     /// Takes a state machine that runs on the shard back. Its last call must have ended.
-    pub(super) fn come_back(&mut self) {
+    pub(super) fn return_to_shard(&mut self) {
         if self.runs_on_shard && self.here.is_none() {
             self.here = self.there.lock().unwrap_or_else(PoisonError::into_inner).take();
         }
@@ -138,10 +138,12 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for MachineSlot {
     fn drop(&mut self) {
         let is_removed = self.is_removed;
-        let end = move |last: Option<Guarded>| last.filter(|_| is_removed).map(|last| last.machine.removed());
+        let end = move |last: Option<GuardedMachine>| {
+            last.filter(|_| is_removed).map(|last| last.machine.removed())
+        };
         let (there, here) = (Arc::clone(&self.there), self.here.take());
         if here.is_some() && self.runs_on_shard {
             end(here);

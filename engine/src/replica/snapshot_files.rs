@@ -5,7 +5,7 @@
 //! ones, and reads the base of the marked one. Its state is read only for a state machine that needs it. A
 //! later snapshot that was being received stays, and its transfer is resumed.
 
-use crate::model::snapshot_format::{CHUNK_BYTES, FormatError, Header, Part, Walk};
+use crate::model::snapshot_format::{CHUNK_BYTES, ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
 use crate::model::state_machine::{Applied, MachineError, StateMachine};
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
@@ -71,7 +71,7 @@ pub(crate) fn position_of(name: &str) -> Option<Position> {
 pub(crate) fn open(
     fg: &mut Foreground<'_>,
     dir: &Path,
-    expected: Header,
+    expected: SnapshotHeader,
 ) -> Result<Option<SnapshotMeta>, SnapshotFault> {
     let marked = (expected.covered.index > Index::ZERO).then(|| name(expected.covered));
     let names = match fg.run(Op::List { path: dir.to_owned() }) {
@@ -92,21 +92,21 @@ pub(crate) fn open(
     if !names.contains(&marked) {
         return Err(SnapshotFault::Missing);
     }
-    Reader::open(fg, dir, expected, &AtomicBool::new(false))?.base().map(Some)
+    SnapshotReader::open(fg, dir, expected, &AtomicBool::new(false))?.base().map(Some)
 }
 
 /// The snapshot that a state machine is to install.
-pub(super) struct Order {
+pub(super) struct InstallRequest {
     pub(super) dir: PathBuf,
-    pub(super) header: Header,
+    pub(super) header: SnapshotHeader,
     /// The offset after the records that a sound state on disk has.
     pub(super) holds: Option<Offset>,
     /// Whether the present state could go on from the log. The file is then verified before the state is touched.
     pub(super) spares_state: bool,
 }
 
-/// The outcome of an [`Order`].
-pub(super) enum Installed {
+/// The outcome of an [`InstallRequest`].
+pub(super) enum InstallOutcome {
     /// The state has all records of the snapshot already.
     Unneeded,
     /// The state was replaced. Its records end at this offset.
@@ -122,16 +122,16 @@ pub(super) enum Installed {
 /// Installs a snapshot in a state machine that needs it. Aborts when `ending` is set.
 pub(super) fn install(
     fg: &mut Foreground<'_>,
-    order: &Order,
+    order: &InstallRequest,
     machine: &mut dyn StateMachine,
     ending: &AtomicBool,
-) -> Installed {
-    let (Header { partition, covered, cluster }, mut has_begun) = (order.header, false);
+) -> InstallOutcome {
+    let (SnapshotHeader { partition, covered, cluster }, mut has_begun) = (order.header, false);
     let mut attempt = || {
-        let mut reader = Reader::open(fg, &order.dir, order.header, ending)?;
+        let mut reader = SnapshotReader::open(fg, &order.dir, order.header, ending)?;
         let end = reader.base()?.end_offset();
         if order.holds == Some(end) {
-            return Ok(Installed::Unneeded);
+            return Ok(InstallOutcome::Unneeded);
         } else if reader.walk.is_stateless() {
             return Err(FormatError::Stateless.into());
         } else if order.spares_state {
@@ -142,21 +142,21 @@ pub(super) fn install(
         reader
             .failed
             .take()
-            .map_or(Ok(installed.map_or_else(Installed::Refused, |()| Installed::Done(end))), Err)
+            .map_or(Ok(installed.map_or_else(InstallOutcome::Refused, |()| InstallOutcome::Done(end))), Err)
     };
     attempt().unwrap_or_else(|fault: SnapshotFault| {
         let why = format!("the snapshot {} cannot be used: {fault}", order.dir.join(name(covered)).display());
-        Installed::Unusable { why, has_begun }
+        InstallOutcome::Unusable { why, has_begun }
     })
 }
 
 /// Reads and verifies a snapshot file. As [`Read`], it yields the state machine's bytes.
-struct Reader<'f, 'io> {
+struct SnapshotReader<'f, 'io> {
     fg: &'f mut Foreground<'io>,
     file: FileId,
     bytes: u64,
-    expected: Header,
-    walk: Walk,
+    expected: SnapshotHeader,
+    walk: SnapshotVerifier,
     base: Vec<u8>,
     /// The verified payloads of the state that were not taken yet.
     state: VecDeque<Bytes>,
@@ -165,21 +165,32 @@ struct Reader<'f, 'io> {
     ending: &'f AtomicBool,
 }
 
-impl<'f, 'io> Reader<'f, 'io> {
+impl<'f, 'io> SnapshotReader<'f, 'io> {
     fn open(
         fg: &'f mut Foreground<'io>,
         dir: &Path,
-        expected: Header,
+        expected: SnapshotHeader,
         ending: &'f AtomicBool,
     ) -> Result<Self, SnapshotFault> {
         let path = dir.join(name(expected.covered));
         let Output::Opened { file, bytes } =
-            tried(fg, |_| Op::Open { path: path.clone(), mode: OpenMode::Read })?
+            with_retries(fg, |_| Op::Open { path: path.clone(), mode: OpenMode::Read })?
         else {
             return Err(SnapshotFault::Answer("open"));
         };
         let (walk, base, state) = Default::default();
-        Ok(Reader { fg, file, bytes, expected, walk, base, state, ended: false, failed: None, ending })
+        Ok(SnapshotReader {
+            fg,
+            file,
+            bytes,
+            expected,
+            walk,
+            base,
+            state,
+            ended: false,
+            failed: None,
+            ending,
+        })
     }
 
     /// Reads and verifies up to `bytes_max` further bytes.
@@ -192,13 +203,14 @@ impl<'f, 'io> Reader<'f, 'io> {
         }
         let left = usize::try_from(self.bytes - offset).unwrap_or(usize::MAX);
         let length = left.min(bytes_max).next_multiple_of(CHUNK_BYTES);
-        let read = tried(self.fg, |fg| Op::Read { file, offset, buffer: fg.io().buffers().take(length) })?;
+        let read =
+            with_retries(self.fg, |fg| Op::Read { file, offset, buffer: fg.io().buffers().take(length) })?;
         let Output::Read { mut buffer, bytes } = read else { return Err(SnapshotFault::Answer("read")) };
         buffer.truncate(bytes);
         let read = buffer.freeze();
         self.ended = self.walk.take_all(&read, self.expected, |part, payload| match part {
-            Part::Base => self.base.extend_from_slice(payload),
-            Part::State => self.state.push_back(read.slice_ref(payload)),
+            ChunkKind::Base => self.base.extend_from_slice(payload),
+            ChunkKind::State => self.state.push_back(read.slice_ref(payload)),
         })?;
         if self.base.len() > BASE_BYTES_MAX {
             return Err(FormatError::Contradiction { at: offset, what: "base" }.into());
@@ -235,7 +247,7 @@ impl<'f, 'io> Reader<'f, 'io> {
 }
 
 /// Runs an operation, and repeats it if the disk fails. A passing fault must not cost a snapshot.
-fn tried(fg: &mut Foreground<'_>, op: impl Fn(&mut Foreground<'_>) -> Op) -> Result<Output, IoError> {
+fn with_retries(fg: &mut Foreground<'_>, op: impl Fn(&mut Foreground<'_>) -> Op) -> Result<Output, IoError> {
     let mut run = || {
         let op = op(fg);
         fg.run(op)
@@ -243,7 +255,7 @@ fn tried(fg: &mut Foreground<'_>, op: impl Fn(&mut Foreground<'_>) -> Op) -> Res
     (1..TRIES).fold(run(), |outcome, _| outcome.or_else(|_| run()))
 }
 
-impl Read for Reader<'_, '_> {
+impl Read for SnapshotReader<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         while self.failed.is_none() && self.state.is_empty() && !self.ended {
             self.failed = self.read_on(READ_BYTES).err();
@@ -261,7 +273,7 @@ impl Read for Reader<'_, '_> {
     }
 }
 
-impl Drop for Reader<'_, '_> {
+impl Drop for SnapshotReader<'_, '_> {
     fn drop(&mut self) {
         if let Err(error) = self.fg.run(Op::CloseFile { file: self.file }) {
             tracing::warn!(%error, "a snapshot could not be closed");

@@ -4,15 +4,15 @@
 //! - **Not known here.** Files and transfers, which the shard's snapshots (`crate::snapshot`) have.
 
 use super::applier::Applier;
-use super::copies::Copies;
-use super::machine::{Captured, Machine, Purpose};
+use super::copies::StateCopies;
+use super::machine::{CapturedState, Machine, SnapshotPurpose};
 use super::repairer::Repairer;
-use super::retainer::{Retainer, View};
+use super::retainer::{Retainer, RetentionView};
 use crate::model::transport::SnapshotMessage;
-use crate::services::{Lane, Task};
+use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use tidelog_consensus::{Effects, Input, Member, Replica, SnapshotMeta};
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Position};
 
 /// The parts of a replica that a snapshot concerns. The log has its mark, the state machine its content, and the retainer
@@ -22,7 +22,7 @@ pub(crate) struct Snapshotter<'a> {
     pub(super) applier: &'a mut Applier,
     pub(super) retainer: &'a mut Retainer,
     pub(super) repairer: &'a Repairer,
-    pub(super) copies: &'a Rare<Copies>,
+    pub(super) copies: &'a LazyBox<StateCopies>,
 }
 
 impl Snapshotter<'_> {
@@ -30,10 +30,10 @@ impl Snapshotter<'_> {
     pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
         let Some(machine) = self.applier.machine() else { return SnapshotStart::Never };
         let (is_on_disk, last) = (machine.is_on_disk(), self.replica.log().snapshot());
-        let covered = machine.covers(Purpose::Restart);
+        let covered = machine.covers(SnapshotPurpose::Restart);
         if let Some(why) = self.applier.trouble(self.replica) {
             return SnapshotStart::Failed(format!("the state machine {why}"));
-        } else if covered <= last.index && !self.applier.is_away() {
+        } else if covered <= last.index && !self.applier.is_unavailable() {
             return SnapshotStart::Same(last);
         }
         // The current snapshot stays while a peer fetches it.
@@ -41,25 +41,25 @@ impl Snapshotter<'_> {
         if is_fetched || self.view().lacks_snapshot().is_some() || self.replica.status().marking {
             return SnapshotStart::Later;
         }
-        let Some(begun) = self.capture(Purpose::Restart) else { return SnapshotStart::Later };
+        let Some(begun) = self.capture(SnapshotPurpose::Restart) else { return SnapshotStart::Later };
         self.retainer.snapshot_begun(now);
         SnapshotStart::From(begun)
     }
 
     /// Begins a snapshot for a peer that needs the entry `above` covered.
     pub(crate) fn begin_stream(&mut self, above: Index) -> Option<SnapshotInput> {
-        self.applier.machine().filter(|machine| machine.covers(Purpose::Peer) >= above)?;
-        self.capture(Purpose::Peer)
+        self.applier.machine().filter(|machine| machine.covers(SnapshotPurpose::Peer) >= above)?;
+        self.capture(SnapshotPurpose::Peer)
     }
 
     /// Returns the input of a snapshot, or `None` if there can be none now.
-    fn capture(&mut self, purpose: Purpose) -> Option<SnapshotInput> {
+    fn capture(&mut self, purpose: SnapshotPurpose) -> Option<SnapshotInput> {
         // A mark would release entries whose effect the state machine does not have yet.
         self.applier.machine().filter(|machine| machine.awaited(self.replica).is_none())?;
         let covered = self.applier.machine()?.covers(purpose);
         let applicable = self.replica.applicable_after(covered);
         // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.
-        if self.applier.is_away() || covered > applicable {
+        if self.applier.is_unavailable() || covered > applicable {
             return None;
         }
         // The sessions of an entry far behind are no longer known. The snapshot then waits for a later entry.
@@ -70,13 +70,13 @@ impl Snapshotter<'_> {
     }
 
     /// Returns the snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn offer(&mut self, now: Monotonic, to: NodeId, above: Index) -> Offer {
+    pub(crate) fn offer(&mut self, now: Monotonic, to: NodeId, above: Index) -> SnapshotOffer {
         if self.applier.machine().is_some_and(Machine::is_on_disk) {
-            return Offer::Stream;
+            return SnapshotOffer::Stream;
         }
         let Snapshotter { replica, applier, repairer, copies, retainer } = self;
-        let view = View { replica, applier, repairer, copies };
-        retainer.snapshot_for(view, now, to, above).map_or(Offer::Nothing, Offer::File)
+        let view = RetentionView { replica, applier, repairer, copies };
+        retainer.snapshot_for(view, now, to, above).map_or(SnapshotOffer::Nothing, SnapshotOffer::File)
     }
 
     /// See [`Retainer::note_fetcher`].
@@ -114,16 +114,21 @@ impl Snapshotter<'_> {
         }
         // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
         self.replica.environment_mut().lacks_state = false;
-        self.applier.pass_over(covered.index);
+        self.applier.skip_to(covered.index);
         Installation::Marked
     }
 
-    fn view(&self) -> View<'_> {
-        View { replica: self.replica, applier: self.applier, repairer: self.repairer, copies: self.copies }
+    fn view(&self) -> RetentionView<'_> {
+        RetentionView {
+            replica: self.replica,
+            applier: self.applier,
+            repairer: self.repairer,
+            copies: self.copies,
+        }
     }
 }
 
-impl View<'_> {
+impl RetentionView<'_> {
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
     #[inline]
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
@@ -173,7 +178,7 @@ impl View<'_> {
 
     /// Returns the replicas to ask for a snapshot, the leader first.
     pub(crate) fn snapshot_sources(&self) -> Vec<Member> {
-        let mut sources = self.replica.helpers();
+        let mut sources = self.replica.repair_sources();
         let leader = self.replica.leader();
         sources.sort_by_key(|member| Some(member.node) != leader);
         sources
@@ -221,13 +226,13 @@ pub(crate) struct SnapshotInput {
     /// The protocol's state of the log up to `covered`.
     pub(crate) base: Vec<u8>,
     /// The state machine's part.
-    pub(crate) state: Task<Captured>,
+    pub(crate) state: CallHandle<CapturedState>,
     /// The lane in which that part may be read.
     pub(crate) lane: Lane,
 }
 
 /// A partition's answer to a peer that asks for a snapshot.
-pub(crate) enum Offer {
+pub(crate) enum SnapshotOffer {
     /// The node's file that covers this position.
     File(Position),
     /// A snapshot that the state machine makes for this peer.
@@ -252,7 +257,7 @@ mod tests {
 
     /// Installs a snapshot up to `covered` at a follower of 12 entries whose mark is at 11. Returns the number of log steps too.
     fn install(lacks_state: bool, covered: u64) -> (Installation, usize) {
-        let committed_to = |last, log: &mut tidelog_consensus::Restored| {
+        let committed_to = |last, log: &mut tidelog_consensus::RestoredState| {
             (11..=last).for_each(|index| log.entry(&header(index).meta()));
             log.high_water(Index(last));
         };
@@ -266,7 +271,7 @@ mod tests {
             applier: &mut Applier::new(None, Index::ZERO),
             retainer: &mut Retainer::new(keep(0), CLOCK.now),
             repairer: &Repairer::default(),
-            copies: &Rare::NONE,
+            copies: &LazyBox::NONE,
         };
         snapshots.replica.environment_mut().lacks_state = lacks_state;
         let installation = snapshots.install(CLOCK, &meta, NodeId(2), &mut effects);

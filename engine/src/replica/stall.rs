@@ -16,7 +16,7 @@ use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};
 
 /// The state of a consistent core that has failed at an entry.
 #[derive(Debug)]
-pub(crate) struct Stall {
+pub(crate) struct CoreStall {
     /// The entry that has failed.
     index: Index,
     /// The last entry that was scanned.
@@ -25,9 +25,9 @@ pub(crate) struct Stall {
     since: Monotonic,
 }
 
-impl Stall {
-    pub(super) fn begin(index: Index, why: String, now: Monotonic) -> Stall {
-        let stall = Stall { index, scanned: index, why, since: now };
+impl CoreStall {
+    pub(super) fn begin(index: Index, why: String, now: Monotonic) -> CoreStall {
+        let stall = CoreStall { index, scanned: index, why, since: now };
         tracing::error!("{}", stall.message());
         tidelog_types::Branch::CoreStalled.mark();
         stall
@@ -49,7 +49,7 @@ impl Stall {
     }
 
     fn message(&self) -> String {
-        let Stall { index, why, .. } = self;
+        let CoreStall { index, why, .. } = self;
         format!(
             "the consistent core cannot apply entry {index} on this node: {why}. The node waits for the snapshot of a peer. If `tidelog status` shows this on all nodes, run `tidelog recover skip-entry {index}`"
         )
@@ -62,7 +62,7 @@ impl Stall {
 
     /// Returns the stall's line in the status.
     pub(crate) fn wait(&self, now: Monotonic) -> WaitStatus {
-        let Stall { index, why, since, .. } = self;
+        let CoreStall { index, why, since, .. } = self;
         filled!(WaitStatus {
             kind: "core_entry".into(),
             partition: None,

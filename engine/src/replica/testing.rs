@@ -7,18 +7,18 @@ use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::keep::RetentionOptions;
 use crate::model::openings::PeerOpenings;
-use crate::model::transport::{ClientRef, Event, PeerMessage, PeerShard, ShardHeartbeat, Transport};
+use crate::model::transport::{ClientRef, PeerMessage, PeerShard, ShardHeartbeat, Transport, TransportEvent};
 use crate::request::Response;
 use crate::services::{BatchDelay, Liveness, ReadScheduler};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog_consensus::{Config, Configuration, Replica, Restored};
+use tidelog_consensus::{Config, Configuration, Replica, RestoredState};
 use tidelog_io::{Completion, Io};
 use tidelog_types::{
     Address, Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId,
     Position, RecordHeader, RecordKind, ShardId, WallMs,
 };
-use tidelog_wal::{Lost, Options, Replay, Run, Wal};
+use tidelog_wal::{LostEntries, Options, RecordRun, Replay, Wal};
 
 pub(super) const ID: PartitionId = PartitionId(0);
 pub(super) const CLIENT: Origin = Origin::Client(ClientRef { connection: 1, request: 1 });
@@ -36,14 +36,14 @@ pub(super) fn header(index: u64) -> RecordHeader {
 }
 
 /// The entries `first ..= last`.
-pub(super) fn run(first: u64, last: u64) -> Run {
+pub(super) fn run(first: u64, last: u64) -> RecordRun {
     let encode = |header: RecordHeader| {
         let mut record = vec![0; header.record_bytes()];
         header.encode(&mut record);
         record
     };
     let records: Vec<u8> = (first..=last).map(header).flat_map(encode).collect();
-    Run {
+    RecordRun {
         first: Index(first),
         last: Index(last),
         prev_generation: header(first).prev_generation,
@@ -54,8 +54,8 @@ pub(super) fn run(first: u64, last: u64) -> Run {
 }
 
 /// Node 1 of three voters, with ten committed entries. `more` adds to its log.
-pub(super) fn follower(more: impl FnOnce(&mut Restored)) -> Replica {
-    let mut log = Restored::new();
+pub(super) fn follower(more: impl FnOnce(&mut RestoredState)) -> Replica {
+    let mut log = RestoredState::new();
     log.hard_state(Generation(1), None);
     (1..=10).for_each(|index| log.entry(&header(index).meta()));
     log.high_water(Index(10));
@@ -145,11 +145,11 @@ impl Transport for Answers {
     fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
     fn excluded(&mut self, _: &mut dyn Io) {}
-    fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
-    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
-    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<Event>) {}
+    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
+    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<TransportEvent>) {}
     fn deadline(&self) -> Option<Monotonic> {
         None
     }
@@ -173,7 +173,7 @@ impl Replay for NoRecords {
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, _: Lost) {}
+    fn damaged(&mut self, _: PartitionId, _: LostEntries) {}
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }

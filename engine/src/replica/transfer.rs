@@ -15,7 +15,7 @@ pub(crate) const WAITING_MAX: usize = 64;
 
 /// The planned transfers of one replica, of which at most one has no outcome yet.
 #[derive(Debug, Default)]
-pub(super) struct Transfers(Option<Box<Transfer>>);
+pub(super) struct Transfers(Option<Box<PendingTransfer>>);
 
 impl Transfers {
     /// Records that the protocol has begun a transfer. The requests for an earlier one fail.
@@ -24,7 +24,12 @@ impl Transfers {
         tracing::info!(partition = %replica.status().partition, %to, "the leadership is being transferred");
         // Two stages of the transfer, and an election if the target fails.
         let until = cx.clock.now.after(replica.status().election_timeout * 5);
-        self.0 = Some(Box::new(Transfer { to, generation: replica.generation(), asked: Vec::new(), until }));
+        self.0 = Some(Box::new(PendingTransfer {
+            to,
+            generation: replica.generation(),
+            asked: Vec::new(),
+            until,
+        }));
     }
 
     /// Keeps a request until the outcome of the ongoing transfer is known.
@@ -69,7 +74,7 @@ impl Transfers {
 
 /// A transfer whose outcome is not known yet.
 #[derive(Debug)]
-struct Transfer {
+struct PendingTransfer {
     to: NodeId,
     /// The generation that the transfer ends.
     generation: Generation,
@@ -78,7 +83,7 @@ struct Transfer {
     until: Monotonic,
 }
 
-impl Transfer {
+impl PendingTransfer {
     /// The answer to the requests, if the next leader is known or the deadline has passed.
     fn outcome(&self, leader: Option<NodeId>, generation: Generation, now: Monotonic) -> Option<Response> {
         let (reason, why) = match leader.filter(|_| generation > self.generation) {
@@ -143,8 +148,12 @@ mod tests {
 
     #[test]
     fn a_transfer_succeeds_only_if_its_target_leads_a_later_generation() {
-        let transfer =
-            Transfer { to: NodeId(2), generation: Generation(4), asked: Vec::new(), until: Monotonic(9) };
+        let transfer = PendingTransfer {
+            to: NodeId(2),
+            generation: Generation(4),
+            asked: Vec::new(),
+            until: Monotonic(9),
+        };
         let outcome = |leader, generation, now| {
             transfer
                 .outcome(Some(NodeId(leader)), Generation(generation), Monotonic(now))

@@ -2,7 +2,7 @@
 //! first, and then applied (R20).
 
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{Generation, Index, Position};
 
 /// Requests waiting for entries that this node proposed, or found again, as the leader of one generation.
@@ -15,7 +15,7 @@ pub(crate) struct WaitingList<W: 'static> {
     /// Waiters for entries that this leader proposed, in index order.
     proposed: VecDeque<(Position, W)>,
     /// Waiters for entries that were already in the log when a retry asked for them.
-    found: Rare<BTreeMap<Index, Vec<(Position, W)>>>,
+    found: LazyBox<BTreeMap<Index, Vec<(Position, W)>>>,
     /// Entries up to here are committed.
     committed: Index,
 }
@@ -25,7 +25,7 @@ impl<W> WaitingList<W> {
         WaitingList {
             generation: Generation::ZERO,
             proposed: VecDeque::new(),
-            found: Rare::default(),
+            found: LazyBox::default(),
             committed: Index::ZERO,
         }
     }

@@ -1,13 +1,13 @@
 //! A leader's side of the requests that write: appends, sessions, and the operations on the partition's state.
 //!
 //! The protocol admits or refuses a proposal by the end of the log. A refusal that depends on the log is sent only when
-//! that part of the log can no longer change ([`Round::Refusal`]). An operation is answered at the same point, from the
+//! that part of the log can no longer change ([`RoundWaiter::Refusal`]). An operation is answered at the same point, from the
 //! committed state. It never waits for a state machine.
 
-use super::fencing::{Standing, standing};
-use super::log_writer::Source;
+use super::fencing::{FenceCheck, check_token};
+use super::log_writer::AppendSource;
 use super::queued::QueuedRequest;
-use super::read_queue::{Awaited, READS_WAITING_MAX, Round};
+use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
@@ -15,11 +15,11 @@ use crate::request::{
     Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, Request,
     RequestError, Response, SessionScope, TakenOver, UnavailableReason, Write,
 };
-use crate::services::Ration;
+use crate::services::FullDiskBudget;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, RoundKind, SESSIONS_MAX};
-use tidelog_metadata::{Eras, FirstCursors, Goal, Granted, Quota};
+use tidelog_metadata::{Eras, FirstCursors, Goal, GrantedTokens, Quota};
 use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
@@ -101,7 +101,7 @@ impl PartitionReplica {
             }
             break;
         }
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
         taken
     }
 
@@ -123,7 +123,7 @@ impl PartitionReplica {
                     return self.await_known(cx, Waiter { origin, asked, since: cx.clock.now }, position);
                 };
                 self.applier.await_new(position, new_waiter(cx, origin, asked));
-                self.settle(cx, Source::Proposal { meta, payload: &Bytes::new() });
+                self.settle(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }
@@ -145,7 +145,7 @@ impl PartitionReplica {
         self.applier.committed(high_water);
         self.applier.await_known(self.replica.generation(), position, waiter);
         self.applier.answer_unapplied(&self.replica, cx);
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 
     // --- operations -----------------------------------------------------------------------------------------
@@ -156,10 +156,12 @@ impl PartitionReplica {
             return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
         }
         let (proposal, asked) = match operation {
-            Operation::Describe => return self.confirm(cx, Round::Operation(origin, Awaited::Description)),
+            Operation::Describe => {
+                return self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Description));
+            }
             Operation::BeginEra(era) => {
                 return match self.replica.begin_era(cx.clock, era, &mut cx.scratch.effects) {
-                    Ok(()) => self.confirm(cx, Round::Operation(origin, Awaited::Bounds)),
+                    Ok(()) => self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Bounds)),
                     Err(refused) => self.refuse(cx, origin, refused, None),
                 };
             }
@@ -188,21 +190,21 @@ impl PartitionReplica {
             Err(refused) => return self.refuse(cx, origin, refused, asked.map(|at| at.offset)),
         };
         if !cx.wal.is_full() {
-            *cx.ration = Ration::default();
+            *cx.ration = FullDiskBudget::default();
         } else if matches!(admitted, Admitted::New(_)) && self.is_rationed(&operation) {
             cx.ration.take(cx.clock.now);
         }
         let receipt = admitted.receipt();
         let awaited = match operation {
-            Operation::TakeOver { .. } => Awaited::TakeOver(TakenOver {
+            Operation::TakeOver { .. } => AwaitedReply::TakeOver(TakenOver {
                 session: self.replica.session_id(receipt.position),
                 token: receipt.token,
                 end: receipt.offset,
                 era: receipt.position.generation.era(),
             }),
-            _ => Awaited::Bounds,
+            _ => AwaitedReply::Bounds,
         };
-        self.confirm(cx, Round::Operation(origin, awaited));
+        self.confirm(cx, RoundWaiter::Operation(origin, awaited));
     }
 
     /// Proposes entries of a backup, and answers when the log is committed up to its new end.
@@ -228,13 +230,13 @@ impl PartitionReplica {
             match admitted {
                 Ok(Some(ref meta)) => {
                     let payload = &entries.slice_ref(payload);
-                    self.settle(cx, Source::Proposal { meta, payload });
+                    self.settle(cx, AppendSource::Proposal { meta, payload });
                 }
                 Ok(None) => {}
                 Err(refused) => return self.refuse(cx, origin, refused, None),
             }
         }
-        self.confirm(cx, Round::Operation(origin, Awaited::Bounds));
+        self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Bounds));
     }
 
     /// Returns the refusal of a change for reasons that the protocol does not know.
@@ -272,7 +274,7 @@ impl PartitionReplica {
         }
     }
 
-    /// Whether an operation counts against the [`Ration`] of a full disk. A partition has one seal, and no more cursors
+    /// Whether an operation counts against the [`FullDiskBudget`] of a full disk. A partition has one seal, and no more cursors
     /// to delete than were set.
     fn is_rationed(&self, operation: &Operation) -> bool {
         match operation {
@@ -301,14 +303,14 @@ impl PartitionReplica {
     }
 
     /// Returns the answer to an operation whose entry is committed.
-    pub(super) fn outcome_of(&mut self, clock: Clock, awaited: Awaited) -> Response {
+    pub(super) fn outcome_of(&mut self, clock: Clock, awaited: AwaitedReply) -> Response {
         let now = self.replica.agreed_time(clock).unwrap_or(self.replica.log().newest_timestamp());
         let (log, state) = (self.replica.log(), self.replica.state());
         match awaited {
-            Awaited::Bounds => Ok(Reply::Bounds(self.bounds())),
-            Awaited::TakeOver(taken) => Ok(Reply::TakenOver(taken)),
-            Awaited::Description if state.is_deleted() => Err(RequestError::LogDeleted),
-            Awaited::Description => {
+            AwaitedReply::Bounds => Ok(Reply::Bounds(self.bounds())),
+            AwaitedReply::TakeOver(taken) => Ok(Reply::TakenOver(taken)),
+            AwaitedReply::Description if state.is_deleted() => Err(RequestError::LogDeleted),
+            AwaitedReply::Description => {
                 let cursors = state.cursors(now).map(|cursor| Cursor {
                     name: cursor.name,
                     offset: cursor.offset,
@@ -334,7 +336,7 @@ impl PartitionReplica {
     /// silent: the caller repeats the call until the goal is [attained](Self::attained).
     ///
     /// An added partition writes its `cursors` before its first settings, and so before any record.
-    pub(crate) fn pursue(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
+    pub(crate) fn propose_goal(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
         let state = self.replica.log().newest_state();
         let proposal = match goal {
             _ if !self.replica.is_leader() || self.writer.is_blocked() || state.is_deleted() => return,
@@ -342,19 +344,19 @@ impl PartitionReplica {
             Goal { version, .. } if *version <= state.settings_version().unwrap_or(0) => return,
             &Goal { version, settings, .. } => Proposal::Settings { version, settings },
         };
-        self.heartbeats().hear(cx.liveness, cx.clock);
+        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let cursors = cursors.filter(|_| self.replica.status().lacks_settings && !goal.deleted);
         for (&name, &expiry_ms) in cursors.into_iter().flatten() {
             let cursor =
                 Proposal::Cursor { name, at: Some(Offset::ZERO.into()), expiry_ms, by: Authority::None };
             let admitted = self.replica.propose(cx.clock, cursor, &mut cx.scratch.effects);
-            self.settle(cx, Source::None);
+            self.settle(cx, AppendSource::None);
             if admitted.is_err_and(|refused| refused != Refused::CursorsFull) || self.writer.is_blocked() {
                 return;
             }
         }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 
     /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged alteration, and the older
@@ -386,7 +388,7 @@ impl PartitionReplica {
     // --- refusals -------------------------------------------------------------------------------------------
 
     /// Answers a request that only a leader takes.
-    pub(super) fn turn_to_leader(&mut self, cx: &mut Context<'_>, origin: Origin) {
+    pub(super) fn redirect_to_leader(&mut self, cx: &mut Context<'_>, origin: Origin) {
         let error = self.error_of(cx, self.replica.not_leading(), None);
         cx.respond(origin, Err(error));
     }
@@ -396,10 +398,10 @@ impl PartitionReplica {
     #[cold]
     fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused, asked: Option<Offset>) {
         // A transfer whose time is up may have ended with this request.
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
         let error = self.error_of(cx, refused, asked);
         if refused.needs_confirmation() {
-            self.confirm(cx, Round::Refusal(origin, error));
+            self.confirm(cx, RoundWaiter::Refusal(origin, error));
         } else {
             cx.respond(origin, Err(error));
         }
@@ -413,7 +415,7 @@ impl PartitionReplica {
             | RequestError::Invalid { .. }
             | RequestError::Checksum
             | RequestError::Denied { .. } => cx.respond(origin, Err(error)),
-            _ => self.confirm(cx, Round::Refusal(origin, error)),
+            _ => self.confirm(cx, RoundWaiter::Refusal(origin, error)),
         }
     }
 
@@ -458,7 +460,7 @@ impl PartitionReplica {
     }
 
     /// Keeps a request until the log is committed up to its present end, and a majority has confirmed this leader.
-    fn confirm(&mut self, cx: &mut Context<'_>, request: Round) {
+    fn confirm(&mut self, cx: &mut Context<'_>, request: RoundWaiter) {
         let round = self.reads.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         match self.replica.request_round(cx.clock, RoundKind::LogEnd, round, &mut cx.scratch.effects) {
@@ -469,7 +471,7 @@ impl PartitionReplica {
             }
         }
         // The effects may include the entry of an operation, or the proof of an expiry.
-        self.settle(cx, Source::None);
+        self.settle(cx, AppendSource::None);
     }
 }
 
@@ -487,7 +489,7 @@ pub(super) fn oversized(batch: &Batch) -> Option<RequestError> {
 #[inline]
 fn refusal_of_append(
     log: &Log,
-    granted: &Granted,
+    granted: &GrantedTokens,
     (by, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
     batch: &Batch,
     payload_crc: u32,
@@ -520,13 +522,13 @@ fn refusal_of_append(
 }
 
 /// Checks a fencing token against the consistent core's grants.
-fn refusal_of_grant(log: &Log, granted: &Granted, fence: Fence) -> Option<RequestError> {
-    match standing(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
-        Standing::Good => None,
-        Standing::Unheard => {
+fn refusal_of_grant(log: &Log, granted: &GrantedTokens, fence: Fence) -> Option<RequestError> {
+    match check_token(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
+        FenceCheck::Good => None,
+        FenceCheck::Unheard => {
             Some(RequestError::Busy { retry_after: GRANTED_AFTER, reason: BusyReason::NotGranted })
         }
-        Standing::Over => Some(RequestError::TokenTooOld { newest: 0 }),
+        FenceCheck::Over => Some(RequestError::TokenTooOld { newest: 0 }),
     }
 }
 
@@ -534,7 +536,7 @@ fn refusal_of_grant(log: &Log, granted: &Granted, fence: Fence) -> Option<Reques
 #[inline]
 fn new_waiter(cx: &mut Context<'_>, origin: Origin, asked: AwaitedEntry) -> Waiter {
     if cx.returning.counts(&origin) {
-        cx.returning.came(cx.clock.now);
+        cx.returning.note_arrival(cx.clock.now);
     }
     Waiter { origin, asked, since: cx.clock.now }
 }

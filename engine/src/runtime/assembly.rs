@@ -18,7 +18,7 @@ use tidelog_types::ShardId;
 /// The result of opening a node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Ready {
+pub struct OpenedNode {
     /// The address on which shard 0 listens, or `None` without a network.
     pub address: Option<SocketAddr>,
     /// A description of what recovery found. Empty before the cluster's bootstrap.
@@ -38,7 +38,7 @@ pub(crate) struct Assembly {
 #[derive(Debug, Default)]
 struct Reports {
     inboxes: BTreeMap<ShardId, Inbox>,
-    open: BTreeMap<ShardId, Ready>,
+    open: BTreeMap<ShardId, OpenedNode>,
     ended: BTreeMap<ShardId, Result<(), Error>>,
     lock: Option<DirectoryLock>,
 }
@@ -59,7 +59,7 @@ impl Assembly {
 
     /// Creates the inbox of a shard that has begun. The last one connects the shards, and wakes them.
     pub(super) fn arrive(&self, options: &Options, waker: Waker) -> Commands {
-        self.life_cycle.enlist(waker.clone());
+        self.life_cycle.register_shard(waker.clone());
         let (inbox, mut commands) = inbox(options.limits.inbox, waker, Arc::clone(&self.life_cycle));
         (commands.has_threads, commands.shared_view) = (true, self.shared_view.clone());
         let mut reports = self.reports();
@@ -80,13 +80,13 @@ impl Assembly {
     }
 
     /// Records that a shard is open.
-    pub(super) fn note_open(&self, shard: ShardId, ready: Ready) {
+    pub(super) fn note_open(&self, shard: ShardId, ready: OpenedNode) {
         self.reports().open.insert(shard, ready);
         self.life_cycle.wake_tasks();
     }
 
     /// Returns the parts of the node's handles, once every shard is open.
-    pub(crate) fn opened(&self) -> Option<(Inboxes, Ready)> {
+    pub(crate) fn opened(&self) -> Option<(Inboxes, OpenedNode)> {
         let reports = self.reports();
         let mut ready = reports.open.values().next().filter(|_| reports.open.len() == self.shards)?.clone();
         if self.shards > 1 {

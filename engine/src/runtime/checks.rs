@@ -11,7 +11,7 @@ use tidelog_io::{BackEnd, Io, IoOptions, IoPlan, open_back_end};
 use tidelog_types::ShardId;
 
 /// The results of the checks that a start goes on to use.
-pub(super) struct Checked {
+pub(super) struct StartChecks {
     pub(super) io: Box<dyn Io>,
     pub(super) shards: u32,
 }
@@ -50,7 +50,7 @@ pub(super) fn run(
     plan: &IoPlan,
     transport: &MakeTransport,
     refuse: &mut dyn FnMut(Error) -> Result<(), Error>,
-) -> Result<Checked, Error> {
+) -> Result<StartChecks, Error> {
     let is_reachable = config.advertised().is_some();
     if !is_reachable {
         let why = format!(
@@ -79,5 +79,5 @@ pub(super) fn run(
         let listen = |shard| transport(&options.of_shard(ShardId(shard), shards))?.check_address(&mut *io);
         (0..shards).try_for_each(listen).or_else(refuse)?;
     }
-    Ok(Checked { io, shards })
+    Ok(StartChecks { io, shards })
 }

@@ -1,6 +1,6 @@
 //! [`Shard`]: a shard that the program's own executor turns.
 
-use super::shard_run::{Host, ShardRun};
+use super::shard_run::{ShardRun, ThreadOwner};
 use crate::mailbox::own_thread::HostThread;
 use crate::model::error::Error;
 use std::os::fd::{BorrowedFd, FromRawFd};
@@ -33,7 +33,7 @@ impl UnstartedShard {
     /// If the process has no descriptor or no memory left. The node then ends.
     pub fn start(self) -> Result<Shard, Error> {
         let number = self.number();
-        let guest = Guest::new(move |visit| self.0.run(Host::Program(visit)))
+        let guest = Guest::new(move |visit| self.0.run(ThreadOwner::Program(visit)))
             .map_err(|e| Error::Host { why: format!("cannot start shard {number}: {e}") })?;
         Ok(Shard { guest, number, thread: Some(HostThread::enter()) })
     }

@@ -13,7 +13,7 @@ mod hosted;
 mod shard_run;
 
 pub(crate) use assembly::Assembly;
-pub use assembly::Ready;
+pub use assembly::OpenedNode;
 pub use back_end::io_plan;
 pub use hosted::{Shard, UnstartedShard};
 
@@ -23,7 +23,7 @@ use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
 use crate::shard::MachineFactory;
-use shard_run::{Host, Parts, ShardRun};
+use shard_run::{ShardInputs, ShardRun, ThreadOwner};
 use std::sync::{Arc, Mutex, PoisonError};
 use tidelog_types::ShardId;
 
@@ -42,7 +42,8 @@ pub(crate) fn prepare(
     let options = Options::from(config);
     let (plan, shards, lock) = checks::on_own_thread(|| {
         let plan = back_end::plan(config);
-        let checks::Checked { mut io, shards } = checks::run(config, &options, &plan, &transport, &mut Err)?;
+        let checks::StartChecks { mut io, shards } =
+            checks::run(config, &options, &plan, &transport, &mut Err)?;
         let lock = options.data_dir.lock(&mut *io)?;
         Ok::<_, Error>((plan, shards, lock))
     })??;
@@ -50,7 +51,7 @@ pub(crate) fn prepare(
     let (transport, machines) = (Arc::new(transport), Arc::new(Mutex::new(machines)));
     let shard = |shard| {
         let machines = Arc::clone(&machines);
-        let parts = Parts {
+        let parts = ShardInputs {
             plan: plan.clone(),
             options: options.of_shard(ShardId(shard), shards),
             transport: Arc::clone(&transport),
@@ -71,7 +72,7 @@ pub(crate) fn spawn(shards: Vec<UnstartedShard>) -> Result<(), Error> {
         let number = shard.number();
         let run = move || {
             enter_node_thread();
-            shard.into_run().run(Host::Thread);
+            shard.into_run().run(ThreadOwner::Thread);
         };
         let spawned = std::thread::Builder::new().name(format!("tidelog-shard-{number}")).spawn(run);
         spawned

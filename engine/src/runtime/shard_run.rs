@@ -1,6 +1,6 @@
 //! The life of one shard on the real kernel, from the opening of its back-end to its end. Every host runs this code.
 
-use super::{Assembly, MakeTransport, Ready};
+use super::{Assembly, MakeTransport, OpenedNode};
 use crate::mailbox::life_cycle::words;
 use crate::model::error::Error;
 use crate::model::options::Options;
@@ -9,40 +9,40 @@ use crate::shard::lifecycle::recovery;
 use crate::shard::{MachineFactory, Turn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use tidelog_io::{Io, IoPlan, Visit, Wait};
+use tidelog_io::{GuestHandle, Io, IoPlan, Wait};
 use tidelog_types::ShardId;
 
 /// The owner of a shard's thread.
 #[derive(Clone, Copy)]
-pub(super) enum Host<'a> {
+pub(super) enum ThreadOwner<'a> {
     /// The engine. The shard sleeps in its back-end.
     Thread,
     /// The program. The shard returns to it instead of sleeping.
-    Program(&'a Visit<'a>),
+    Program(&'a GuestHandle<'a>),
 }
 
-impl<'a> Host<'a> {
+impl<'a> ThreadOwner<'a> {
     /// Opens the shard's back-end on the calling thread.
-    fn open(self, Parts { plan, options, .. }: &Parts) -> Result<Box<dyn Io + 'a>, Error> {
+    fn open(self, ShardInputs { plan, options, .. }: &ShardInputs) -> Result<Box<dyn Io + 'a>, Error> {
         let opened = match self {
-            Host::Thread => {
+            ThreadOwner::Thread => {
                 // The thread has inherited the cores of the one that opened the engine.
                 tidelog_io::unpin();
                 options.core().map_or(Ok(()), tidelog_io::pin_to_core)?;
                 plan.open().map(|io| io as Box<dyn Io + 'a>)
             }
-            Host::Program(visit) => visit.open(plan),
+            ThreadOwner::Program(visit) => visit.open(plan),
         };
         opened.map_err(|e| Error::Host { why: e.to_string() })
     }
 
     fn has_dropped_the_shard(self) -> bool {
-        matches!(self, Host::Program(visit) if visit.is_dropped())
+        matches!(self, ThreadOwner::Program(visit) if visit.is_dropped())
     }
 }
 
 /// The inputs of a shard.
-pub(super) struct Parts {
+pub(super) struct ShardInputs {
     pub(super) plan: IoPlan,
     pub(super) options: Options,
     pub(super) transport: Arc<MakeTransport>,
@@ -53,27 +53,27 @@ pub(super) struct Parts {
 pub(super) struct ShardRun {
     assembly: Arc<Assembly>,
     pub(super) shard: ShardId,
-    parts: Option<Parts>,
+    parts: Option<ShardInputs>,
     outcome: Result<(), Error>,
 }
 
 impl ShardRun {
-    pub(super) fn new(assembly: Arc<Assembly>, parts: Parts) -> ShardRun {
+    pub(super) fn new(assembly: Arc<Assembly>, parts: ShardInputs) -> ShardRun {
         let shard = parts.options.shard;
         ShardRun { assembly, shard, parts: Some(parts), outcome: Err(dropped(shard)) }
     }
 
     /// Runs the shard to its end.
-    pub(super) fn run(mut self, host: Host<'_>) {
+    pub(super) fn run(mut self, host: ThreadOwner<'_>) {
         if let Some(parts) = self.parts.take().filter(|_| !host.has_dropped_the_shard()) {
-            self.outcome = caught(|| self.run_on_back_end(parts, host));
+            self.outcome = catch_panic(|| self.run_on_back_end(parts, host));
         }
     }
 
-    fn run_on_back_end(&self, parts: Parts, host: Host<'_>) -> Result<(), Error> {
+    fn run_on_back_end(&self, parts: ShardInputs, host: ThreadOwner<'_>) -> Result<(), Error> {
         let mut io = host.open(&parts)?;
         // The back-end outlives a panic, so that its end can return to the host.
-        let outcome = caught(|| self.run_node(&mut *io, parts, host));
+        let outcome = catch_panic(|| self.run_node(&mut *io, parts, host));
         if matches!(outcome, Err(Error::DiskHangs { .. })) {
             // The kernel may still write from this memory into the directory, so both stay held.
             std::mem::forget(io);
@@ -85,8 +85,8 @@ impl ShardRun {
         outcome
     }
 
-    fn run_node(&self, io: &mut dyn Io, parts: Parts, host: Host<'_>) -> Result<(), Error> {
-        let Parts { options, transport, machines, .. } = parts;
+    fn run_node(&self, io: &mut dyn Io, parts: ShardInputs, host: ThreadOwner<'_>) -> Result<(), Error> {
+        let ShardInputs { options, transport, machines, .. } = parts;
         let transport = transport(&options)?;
         let commands = self.assembly.arrive(&options, io.waker());
         while !self.assembly.is_complete() {
@@ -107,13 +107,13 @@ impl ShardRun {
     }
 
     /// Runs the turns of the shard until it ends.
-    fn drive(&self, io: &mut dyn Io, node: &mut Node, host: Host<'_>) -> Result<(), Error> {
+    fn drive(&self, io: &mut dyn Io, node: &mut Node, host: ThreadOwner<'_>) -> Result<(), Error> {
         let (mut wait, mut is_open) = (Wait::No, false);
         while !host.has_dropped_the_shard() {
             if !is_open && node.is_ready() {
                 is_open = true;
                 let recovery = node.shard().recovery().map(recovery::describe).unwrap_or_default();
-                self.assembly.note_open(self.shard, Ready { address: node.address(), recovery });
+                self.assembly.note_open(self.shard, OpenedNode { address: node.address(), recovery });
             }
             match node.turn(io, wait)? {
                 Turn::Until(deadline) => wait = Wait::Until(deadline),
@@ -131,7 +131,7 @@ impl Drop for ShardRun {
     }
 }
 
-fn caught(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+fn catch_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }))
 }
 

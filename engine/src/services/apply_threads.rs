@@ -2,7 +2,7 @@
 //!
 //! Calls wait in *lanes*. The calls of one lane run one after the other, and different lanes run side by side. A thread
 //! starts when a lane has a call and no thread is idle, and ends when it has been idle for a while. The shard never waits
-//! for a call. It holds a [`Task`], and is woken when the result is there.
+//! for a call. It holds a [`CallHandle`], and is woken when the result is there.
 //!
 //! A node that its caller drives, as the simulator does, has no threads. Its shard makes the calls itself in a later step
 //! of its turn, so that their results also come late.
@@ -30,8 +30,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(500);
 const END_MAX: Duration = Duration::from_secs(5);
 
 /// A partition, and whether the lane reads its snapshots or calls its state machine.
-type Key = (PartitionId, bool);
-type Work = Box<dyn FnOnce(&mut Caller<'_, '_>) + Send>;
+type LaneKey = (PartitionId, bool);
+type ApplyJob = Box<dyn FnOnce(&mut CallingThread<'_, '_>) + Send>;
 
 /// The shard's end of its apply threads.
 pub(crate) struct ApplyThreads {
@@ -39,15 +39,15 @@ pub(crate) struct ApplyThreads {
     /// The longest delay of a call without threads.
     delay_max: Duration,
     /// The times of the next calls without threads.
-    due: BTreeMap<Key, Monotonic>,
+    due: BTreeMap<LaneKey, Monotonic>,
     /// The calls that were running at the last search.
-    running: BTreeMap<Key, Running>,
+    running: BTreeMap<LaneKey, RunningCall>,
     watch_at: Monotonic,
 }
 
 /// A call that has not returned yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningCall {
     pub(crate) partition: PartitionId,
     pub(crate) call: &'static str,
     /// The time at which the shard first saw it.
@@ -69,9 +69,9 @@ struct Pool {
 #[derive(Default)]
 struct Lanes {
     /// The calls of each lane that has one waiting or running.
-    calls: BTreeMap<Key, Calls>,
+    calls: BTreeMap<LaneKey, CallQueue>,
     /// The lanes whose next call may begin.
-    ready: VecDeque<Key>,
+    ready: VecDeque<LaneKey>,
     /// The partitions of the calls that have ended.
     done: Vec<PartitionId>,
     failure: Option<Error>,
@@ -81,14 +81,14 @@ struct Lanes {
 }
 
 #[derive(Default)]
-struct Calls {
-    waiting: VecDeque<(&'static str, Work)>,
+struct CallQueue {
+    waiting: VecDeque<(&'static str, ApplyJob)>,
     /// The name and the number of the running call.
     running: Option<(&'static str, u64)>,
 }
 
 impl Lanes {
-    fn begin(&mut self, key: Key) -> Work {
+    fn begin(&mut self, key: LaneKey) -> ApplyJob {
         self.begun += 1;
         let calls = self.calls.get_mut(&key).expect("a ready lane has calls");
         let (name, work) = calls.waiting.pop_front().expect("a ready lane has a waiting call");
@@ -96,7 +96,7 @@ impl Lanes {
         work
     }
 
-    fn end(&mut self, key: Key) {
+    fn end(&mut self, key: LaneKey) {
         self.done.push(key.0);
         match self.calls.get_mut(&key).filter(|calls| !calls.waiting.is_empty()) {
             Some(calls) => {
@@ -113,12 +113,12 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell_shard(&self) {
+    fn notify_shard(&self) {
         self.has_news.store(true, Ordering::Release);
         self.waker.iter().for_each(Waker::wake);
     }
 
-    fn push(self: &Arc<Pool>, key: Key, name: &'static str, work: Work) {
+    fn push(self: &Arc<Pool>, key: LaneKey, name: &'static str, work: ApplyJob) {
         if self.waker.is_none() && self.is_ending.load(Ordering::Acquire) {
             return;
         }
@@ -130,7 +130,7 @@ impl Pool {
         }
         lanes.ready.push_back(key);
         if self.waker.is_none() {
-            return self.tell_shard();
+            return self.notify_shard();
         }
         if lanes.ready.len() > lanes.idle && lanes.threads < THREADS_MAX {
             let pool = Arc::clone(self);
@@ -140,7 +140,7 @@ impl Pool {
                 Err(error) => {
                     let why = format!("no thread could be started for the state machines: {error}");
                     lanes.failure.get_or_insert(Error::Host { why });
-                    self.tell_shard();
+                    self.notify_shard();
                 }
             }
         }
@@ -167,7 +167,7 @@ impl Pool {
             let work = lanes.begin(key);
             (lanes.idle, was_idle) = (lanes.idle - 1, false);
             drop(lanes);
-            let mut caller = Caller { pool: self, shard_io: None };
+            let mut caller = CallingThread { pool: self, shard_io: None };
             let panic = catch_unwind(AssertUnwindSafe(|| work(&mut caller))).err();
             lanes = self.lock();
             if let Some(panic) = panic {
@@ -179,7 +179,7 @@ impl Pool {
             if self.is_ending.load(Ordering::Acquire) {
                 self.has_work.notify_all();
             }
-            self.tell_shard();
+            self.notify_shard();
             lanes = self.lock();
         }
     }
@@ -234,18 +234,18 @@ impl ApplyThreads {
         }
         for (key, _) in self.due.extract_if(.., |_, at| *at <= now) {
             let (work, mut fg) = (self.pool.lock().begin(key), Foreground::new(io));
-            work(&mut Caller { pool: &self.pool, shard_io: Some(&mut fg) });
+            work(&mut CallingThread { pool: &self.pool, shard_io: Some(&mut fg) });
             others.extend(fg.finish());
             self.pool.lock().end(key);
         }
         if !self.pool.lock().ready.is_empty() {
-            self.pool.tell_shard();
+            self.pool.notify_shard();
         }
     }
 
     /// Searches for stalled calls from time to time, and passes each to `report` once.
     #[inline]
-    pub(crate) fn watch(&mut self, now: Monotonic, mut report: impl FnMut(&Running)) {
+    pub(crate) fn watch(&mut self, now: Monotonic, mut report: impl FnMut(&RunningCall)) {
         if now < self.watch_at {
             return;
         }
@@ -253,7 +253,7 @@ impl ApplyThreads {
         let before = std::mem::take(&mut self.running);
         for (key, calls) in &self.pool.lock().calls {
             let Some((call, number)) = calls.running else { continue };
-            let new = Running { partition: key.0, call, since: now, number, is_stalled: false };
+            let new = RunningCall { partition: key.0, call, since: now, number, is_stalled: false };
             self.running
                 .insert(*key, before.get(key).copied().filter(|it| it.number == number).unwrap_or(new));
         }
@@ -266,7 +266,7 @@ impl ApplyThreads {
     }
 
     /// The stalled calls, as of the last search.
-    pub(crate) fn stalled(&self) -> impl Iterator<Item = &Running> {
+    pub(crate) fn stalled(&self) -> impl Iterator<Item = &RunningCall> {
         self.running.values().filter(|running| running.is_stalled)
     }
 
@@ -321,7 +321,7 @@ impl Drop for ApplyThreads {
 #[derive(Clone)]
 pub(crate) struct Lane {
     pool: Arc<Pool>,
-    key: Key,
+    key: LaneKey,
 }
 
 impl Lane {
@@ -334,9 +334,9 @@ impl Lane {
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         name: &'static str,
-        work: impl FnOnce(&mut Caller<'_, '_>) -> T + Send + 'static,
-    ) -> Task<T> {
-        let task = Task::default();
+        work: impl FnOnce(&mut CallingThread<'_, '_>) -> T + Send + 'static,
+    ) -> CallHandle<T> {
+        let task = CallHandle::default();
         let result = task.clone();
         self.pool.push(self.key, name, Box::new(move |caller| result.put(work(caller))));
         task
@@ -344,11 +344,11 @@ impl Lane {
 }
 
 /// The place for the result of a call. Clones share it. The call is made even if nobody waits for it.
-pub(crate) struct Task<T>(Arc<Mutex<Option<T>>>);
+pub(crate) struct CallHandle<T>(Arc<Mutex<Option<T>>>);
 
-impl<T> Task<T> {
-    pub(crate) fn ready(result: T) -> Task<T> {
-        Task(Arc::new(Mutex::new(Some(result))))
+impl<T> CallHandle<T> {
+    pub(crate) fn ready(result: T) -> CallHandle<T> {
+        CallHandle(Arc::new(Mutex::new(Some(result))))
     }
 
     pub(crate) fn put(&self, result: T) {
@@ -365,25 +365,25 @@ impl<T> Task<T> {
     }
 }
 
-impl<T> Default for Task<T> {
-    fn default() -> Task<T> {
-        Task(Arc::default())
+impl<T> Default for CallHandle<T> {
+    fn default() -> CallHandle<T> {
+        CallHandle(Arc::default())
     }
 }
 
-impl<T> Clone for Task<T> {
-    fn clone(&self) -> Task<T> {
-        Task(Arc::clone(&self.0))
+impl<T> Clone for CallHandle<T> {
+    fn clone(&self) -> CallHandle<T> {
+        CallHandle(Arc::clone(&self.0))
     }
 }
 
 /// The thread that makes a call.
-pub(crate) struct Caller<'a, 'io> {
+pub(crate) struct CallingThread<'a, 'io> {
     pool: &'a Pool,
     shard_io: Option<&'a mut Foreground<'io>>,
 }
 
-impl<'a> Caller<'a, '_> {
+impl<'a> CallingThread<'a, '_> {
     /// The flag that is set when the node ends. A long call should then return early.
     pub(crate) fn ending(&self) -> &'a AtomicBool {
         &self.pool.is_ending

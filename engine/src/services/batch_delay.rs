@@ -47,8 +47,8 @@ impl BatchDelay {
     }
 
     /// Records that a writer's record has arrived.
-    pub(crate) fn came(&mut self, now: Monotonic) {
-        self.delay.came(now, 1);
+    pub(crate) fn note_arrival(&mut self, now: Monotonic) {
+        self.delay.note_arrival(now, 1);
     }
 
     /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.

@@ -4,11 +4,11 @@
 //! disk whose oldest write is older than the stall time-out is *stalled* until that write is done. Then it is
 //! *behind* for a time that doubles with each relapse, up to a limit. Without that time, leadership would
 //! return too soon and move back and forth. The consensus core decides what follows
-//! ([`tidelog_consensus::Disk`]). Nothing here reads the disk or waits for it.
+//! ([`tidelog_consensus::DiskState`]). Nothing here reads the disk or waits for it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidelog_consensus::{Disk, Health};
+use tidelog_consensus::{DiskHealth, DiskState};
 use tidelog_types::Monotonic;
 
 /// The number of election time-outs for which a disk ranks behind others after its first stall.
@@ -115,13 +115,13 @@ impl DiskMonitor {
     }
 
     /// Returns the disk's state for the replicas.
-    pub(crate) fn disk(&self) -> Disk {
+    pub(crate) fn disk(&self) -> DiskState {
         let health = match self.stalled_since {
-            Some(_) => Health::Stalled,
-            None if self.now < self.behind_until => Health::Behind,
-            None => Health::Steady,
+            Some(_) => DiskHealth::Stalled,
+            None if self.now < self.behind_until => DiskHealth::Behind,
+            None => DiskHealth::Steady,
         };
-        Disk { oldest_ms: millis(self.age()), health }
+        DiskState { oldest_ms: millis(self.age()), health }
     }
 
     /// The time at which the disk would stall if nothing became durable.
@@ -201,7 +201,7 @@ mod tests {
         );
         assert_eq!(
             (watch.disk(), watch.deadline()),
-            (Disk { oldest_ms: 200, health: Health::Stalled }, None)
+            (DiskState { oldest_ms: 200, health: DiskHealth::Stalled }, None)
         );
         assert_eq!(watch.observe(at(300), Some(at(5))), None);
         assert_eq!(watch.stalled_ms(), 295);
@@ -209,11 +209,14 @@ mod tests {
         let back =
             DiskChange::Back { stalled: Duration::from_millis(395), behind: Duration::from_millis(1000) };
         assert_eq!(watch.observe(at(400), Some(at(390))), Some(back));
-        assert_eq!((watch.disk(), watch.behind_ms()), (Disk { oldest_ms: 10, health: Health::Behind }, 1000));
+        assert_eq!(
+            (watch.disk(), watch.behind_ms()),
+            (DiskState { oldest_ms: 10, health: DiskHealth::Behind }, 1000)
+        );
         watch.observe(at(1399), None);
-        assert_eq!(watch.disk().health, Health::Behind);
+        assert_eq!(watch.disk().health, DiskHealth::Behind);
         watch.observe(at(1400), None);
-        assert_eq!((watch.disk(), watch.stalled_ms(), watch.stalls()), (Disk::default(), 0, 1));
+        assert_eq!((watch.disk(), watch.stalled_ms(), watch.stalls()), (DiskState::default(), 0, 1));
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::model::options::Options;
 use crate::model::transport::{ENDED_MAX, MARKS_MAX, PeerShard, ShardHeartbeat};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, Disk, LEASE_PROMISE_MAX};
+use tidelog_consensus::{AnsweredHeartbeat, DiskState, LEASE_PROMISE_MAX};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
@@ -43,34 +43,36 @@ const READS_PART: u32 = 8;
 
 /// The lease settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Leases {
+pub(crate) struct LeaseSettings {
     /// The duration of the lease promise in each answer to a heartbeat.
     lease_promise: Duration,
     /// The maximum drift of any node's clock, in parts per million.
     drift_ppm: u32,
 }
 
-impl Leases {
+impl LeaseSettings {
     /// Returns the lease settings, or `None` if lease reads are not allowed.
-    pub(crate) fn of(options: &Options) -> Option<Leases> {
-        options.lease_drift_ppm.map(|drift_ppm| Leases::new(options.replication.election_timeout, drift_ppm))
+    pub(crate) fn of(options: &Options) -> Option<LeaseSettings> {
+        options
+            .lease_drift_ppm
+            .map(|drift_ppm| LeaseSettings::new(options.replication.election_timeout, drift_ppm))
     }
 
     /// Replicas promise only what they do anyway while they see no sign that their leader has ended.
-    pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> Leases {
-        Leases { lease_promise: election_timeout.min(LEASE_PROMISE_MAX), drift_ppm }
+    pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> LeaseSettings {
+        LeaseSettings { lease_promise: election_timeout.min(LEASE_PROMISE_MAX), drift_ppm }
     }
 
     /// Returns the part of a peer's lease promise that is safe on this clock. The peer's clock may run fast, and this
     /// one slow.
-    fn certain(self, lease_promise: Duration) -> Duration {
+    fn safe_promise(self, lease_promise: Duration) -> Duration {
         lease_promise.saturating_sub(lease_promise.saturating_mul(2 * self.drift_ppm) / 1_000_000)
     }
 }
 
 /// The changes that a received heartbeat caused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct LivenessChanges {
     /// The peer's WAL was closed or reopened, so no replica there leads or follows one of this shard any more.
     pub(crate) over: bool,
     /// The peer's heartbeats have resumed, so its followers here can quiesce.
@@ -82,7 +84,7 @@ pub(crate) struct Changes {
 
 /// The heartbeat state between this shard and one other.
 #[derive(Debug, Default)]
-struct Pair {
+struct PeerLiveness {
     /// The last reported epoch of the peer's WAL, or `None` before its first heartbeat.
     opening: Option<u64>,
     /// The arrival time of the peer's last heartbeat, or `None` while they do not arrive.
@@ -107,7 +109,7 @@ struct Pair {
     marks: Vec<(PartitionId, Generation, Index)>,
 }
 
-impl Pair {
+impl PeerLiveness {
     /// The time at which a heartbeat for reads may be sent, or `None` if no read waits.
     fn reads_at(&self, interval: Duration) -> Option<Monotonic> {
         let free_at = || self.under_way.map_or(Monotonic(0), |(_, sent)| sent.after(interval / READS_PART));
@@ -123,7 +125,7 @@ pub(crate) struct Liveness {
     /// The time without a heartbeat, or without an answer, after which a peer counts as silent.
     timeout: Duration,
     /// In ascending order of the peers. Every turn walks through them, which a tree makes slow.
-    pairs: Vec<(PeerShard, Pair)>,
+    pairs: Vec<(PeerShard, PeerLiveness)>,
     /// The number of the last heartbeat.
     number: u64,
     /// The time at which the next heartbeats to all peers are due.
@@ -133,14 +135,14 @@ pub(crate) struct Liveness {
     /// Partitions with reads that wait for answers.
     readers: Vec<PartitionId>,
     /// `None` if lease reads are not allowed here.
-    leases: Option<Leases>,
+    leases: Option<LeaseSettings>,
     /// The end of the lease promise to each node, which binds its followers here. It outlasts the channel.
     lease_promises: BTreeMap<NodeId, Monotonic>,
 }
 
 impl Liveness {
     /// Creates the state for a newly opened WAL.
-    pub(crate) fn new(interval: Duration, timeout: Duration, leases: Option<Leases>) -> Liveness {
+    pub(crate) fn new(interval: Duration, timeout: Duration, leases: Option<LeaseSettings>) -> Liveness {
         Liveness {
             interval,
             timeout,
@@ -162,8 +164,8 @@ impl Liveness {
     /// Registers a new channel, discarding the state of an earlier one.
     pub(crate) fn connected(&mut self, peer: PeerShard) {
         match self.place(peer) {
-            Ok(at) => self.pairs[at].1 = Pair::default(),
-            Err(at) => self.pairs.insert(at, (peer, Pair::default())),
+            Ok(at) => self.pairs[at].1 = PeerLiveness::default(),
+            Err(at) => self.pairs.insert(at, (peer, PeerLiveness::default())),
         }
         self.version += 1;
     }
@@ -269,16 +271,21 @@ impl Liveness {
     }
 
     /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
-    pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, heartbeat: &ShardHeartbeat) -> Changes {
+    pub(crate) fn handle_incoming(
+        &mut self,
+        clock: Clock,
+        from: PeerShard,
+        heartbeat: &ShardHeartbeat,
+    ) -> LivenessChanges {
         let (newest, over) = (self.number, self.ends_wal(from, heartbeat));
-        let Ok(at) = self.place(from) else { return Changes::default() };
+        let Ok(at) = self.place(from) else { return LivenessChanges::default() };
         let (_, pair) = &mut self.pairs[at];
         pair.opening = Some(heartbeat.opening);
         if over {
             (pair.heard, pair.answered) = (None, None);
             self.version += 1;
         }
-        let mut changes = Changes { over, ..Changes::default() };
+        let mut changes = LivenessChanges { over, ..LivenessChanges::default() };
         if heartbeat.opening == 0 {
             return changes;
         }
@@ -291,7 +298,7 @@ impl Liveness {
             pair.under_way = pair.under_way.filter(|(newest, _)| *newest > heartbeat.answers);
             let (number, answered) = (heartbeat.answers, clock.now);
             let lease_promise =
-                self.leases.map_or(Duration::ZERO, |leases| leases.certain(heartbeat.lease_promise));
+                self.leases.map_or(Duration::ZERO, |leases| leases.safe_promise(heartbeat.lease_promise));
             let (wall, disk, lease_promised_until) =
                 (heartbeat.wall, heartbeat.disk, sent.after(lease_promise));
             pair.answered =
@@ -351,19 +358,19 @@ impl Liveness {
 
     /// Whether a heartbeat is sent in this turn.
     pub(crate) fn are_due(&self, now: Monotonic) -> bool {
-        let for_reads = |pair: &Pair| pair.reads_at(self.interval).is_some_and(|at| now >= at);
+        let for_reads = |pair: &PeerLiveness| pair.reads_at(self.interval).is_some_and(|at| now >= at);
         self.are_all_due(now) || self.pairs.iter().any(|(_, pair)| for_reads(pair))
     }
 
     /// Whether heartbeats are sent to all peers in this turn.
     fn are_all_due(&self, now: Monotonic) -> bool {
-        let joins = |pair: &Pair| pair.to_answer > 0 && now.after(self.interval / 2) >= self.next_at;
+        let joins = |pair: &PeerLiveness| pair.to_answer > 0 && now.after(self.interval / 2) >= self.next_at;
         !self.pairs.is_empty() && now >= self.next_at || self.pairs.iter().any(|(_, pair)| joins(pair))
     }
 
     /// Whether [`Self::send`] may have anything to send now.
     pub(crate) fn may_send(&self, now: Monotonic) -> bool {
-        let has_news = |pair: &Pair| pair.wanted || pair.to_answer > 0 || !pair.ended.is_empty();
+        let has_news = |pair: &PeerLiveness| pair.wanted || pair.to_answer > 0 || !pair.ended.is_empty();
         self.pairs.iter().any(|(_, pair)| now >= self.next_at || has_news(pair))
     }
 
@@ -386,7 +393,7 @@ impl Liveness {
         &mut self,
         clock: Clock,
         opening: u64,
-        disk: Disk,
+        disk: DiskState,
         mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
         let interval = self.interval;
@@ -439,7 +446,7 @@ impl Liveness {
     pub(crate) fn close(
         &mut self,
         clock: Clock,
-        disk: Disk,
+        disk: DiskState,
         mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
         let heartbeat = ShardHeartbeat {

@@ -13,7 +13,7 @@
 //! | [`BatchDelay`] | batches that wait for writers |
 //! | [`DiskMonitor`] | disks that hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
-//! | [`Ration`] | the rate of operations on a full disk |
+//! | [`FullDiskBudget`] | the rate of operations on a full disk |
 //! | [`WalLoad`] | the write rate of the WAL, to which background work yields |
 
 mod apply_threads;
@@ -27,12 +27,12 @@ mod space_monitor;
 mod sweeps;
 mod wal_load;
 
-pub(crate) use apply_threads::{ApplyThreads, Caller, Lane, Running, STALLS_AFTER, Task};
+pub(crate) use apply_threads::{ApplyThreads, CallHandle, CallingThread, Lane, RunningCall, STALLS_AFTER};
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
-pub(crate) use liveness::{Leases, Liveness};
-pub(crate) use pending_read::{PendingRead, Search};
-pub(crate) use ration::Ration;
+pub(crate) use liveness::{LeaseSettings, Liveness};
+pub(crate) use pending_read::{PendingRead, SearchRange};
+pub(crate) use ration::FullDiskBudget;
 #[cfg(test)]
 pub(crate) use read_scheduler::TURN_BYTES_MAX;
 pub(crate) use read_scheduler::{ReadFor, ReadScheduler};

@@ -19,7 +19,7 @@ pub(crate) struct PendingRead {
     /// No record below this offset is wanted. It rises while the beginning of the read is sought.
     pub(crate) least: Offset,
     pub(crate) to: Option<Offset>,
-    pub(crate) search: Search,
+    pub(crate) search: SearchRange,
     pub(crate) bytes_max: usize,
     pub(crate) level: Level,
     /// The condition that the read waits for in addition to its level.
@@ -35,7 +35,7 @@ pub(crate) struct PendingRead {
 
 /// The part of the log that a disk read searches.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Search {
+pub(crate) struct SearchRange {
     /// The first entry that the read may need.
     pub(crate) floor: Index,
     /// The committed end when the search began.
@@ -51,7 +51,7 @@ impl PendingRead {
             from: Start::First,
             least: Offset::ZERO,
             to: None,
-            search: Search::default(),
+            search: SearchRange::default(),
             bytes_max: 1,
             level,
             awaits: wait_policy.until,

@@ -14,12 +14,12 @@ const STEP: Duration = Duration::from_millis(20);
 
 /// The entries that a shard has admitted since its disk became full.
 #[derive(Debug, Default)]
-pub(crate) struct Ration {
+pub(crate) struct FullDiskBudget {
     taken: u32,
     next_at: Monotonic,
 }
 
-impl Ration {
+impl FullDiskBudget {
     /// Returns the time until the next entry may be written, or `None` if it may be written now.
     pub(crate) fn wait(&self, now: Monotonic) -> Option<Duration> {
         (now < self.next_at).then(|| self.next_at.since(now))
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_full_for_a_day_takes_a_few_thousand_entries() {
-        let (mut ration, mut now, mut at_once) = (Ration::default(), Monotonic(0), 0);
+        let (mut ration, mut now, mut at_once) = (FullDiskBudget::default(), Monotonic(0), 0);
         while now.since(Monotonic(0)) < Duration::from_secs(86_400) && ration.taken < 10_000 {
             at_once += u32::from(now == Monotonic(0));
             ration.take(now);

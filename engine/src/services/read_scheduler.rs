@@ -9,7 +9,7 @@ use super::PendingRead;
 use super::sweeps::Sweeps;
 use super::wal_load::{CatchUp, WalLoad};
 use crate::mailbox::origin::Origin;
-use crate::model::transport::Queue;
+use crate::model::transport::QueueLevel;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_consensus::Member;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -234,10 +234,10 @@ impl ReadScheduler {
     }
 
     /// The disk reads in flight and the queued reads, with their bounds.
-    pub(crate) fn queues(&self) -> [Queue; 2] {
+    pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
-            Queue::new("disk_reads", self.in_flight.len(), READS_MAX),
-            Queue::new("queued_reads", self.waiting.len(), WAITING_MAX),
+            QueueLevel::new("disk_reads", self.in_flight.len(), READS_MAX),
+            QueueLevel::new("queued_reads", self.waiting.len(), WAITING_MAX),
         ]
     }
 

@@ -19,7 +19,7 @@ const NEAR_MAX: usize = 128;
 
 /// The partitions that wait to read for one peer, each once.
 #[derive(Debug, Default)]
-struct Line {
+struct SweepQueue {
     by_position: BTreeSet<(Lsn, PartitionId)>,
     members: BTreeSet<PartitionId>,
 }
@@ -28,7 +28,7 @@ struct Line {
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
     /// No queue is empty.
-    lines: BTreeMap<NodeId, Line>,
+    lines: BTreeMap<NodeId, SweepQueue>,
     /// The partitions that may read in this turn, each with the number of its neighbours.
     let_in: BTreeMap<(NodeId, PartitionId), usize>,
 }

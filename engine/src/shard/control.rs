@@ -7,12 +7,12 @@ use super::lifecycle::stop::Stop;
 use super::network::Network;
 use super::replicas::Replicas;
 use crate::control::{
-    Actions, AdmissionAction, BalancerView, ControlPlane, CoreView, MemberChange, Nodes, ReplicaSet,
-    ReplicaView, check_members, sites,
+    AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
+    ReplicaSet, ReplicaView, check_members, sites,
 };
 use crate::mailbox::origin::Origin;
 use crate::model::options::Options;
-use crate::model::transport::Expelled;
+use crate::model::transport::ExpulsionReason;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica, copies};
@@ -20,9 +20,9 @@ use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{ChangeRefused, Configuration, Health};
+use tidelog_consensus::{ChangeRefused, Configuration, DiskHealth};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Core, Goal, Map, Members};
+use tidelog_metadata::{Command, Core, Goal, Members, PartitionMap};
 use tidelog_types::{Address, Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
@@ -49,7 +49,7 @@ impl ControlHost<'_> {
             return;
         }
         self.node.map.iter().for_each(|map| self.network.transport.follow_map(map));
-        self.plane.controller.hasten(self.clock.now);
+        self.plane.controller.expedite(self.clock.now);
         if let Some(map) = &self.node.map {
             // In a new era the core may have lost anything.
             let known = before.map.as_deref().filter(|old| old.era() == map.era());
@@ -77,7 +77,10 @@ impl ControlHost<'_> {
         let clock = self.clock;
         let is_due = self.plane.balancer.deadline().is_some_and(|at| clock.now >= at);
         let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
-        open.replicas.partitions.iter_mut().for_each(|p| p.heartbeats().hear(&open.liveness, clock));
+        open.replicas
+            .partitions
+            .iter_mut()
+            .for_each(|p| p.heartbeats().handle_incoming(&open.liveness, clock));
         if self.stop.has_begun() {
             return;
         }
@@ -85,7 +88,7 @@ impl ControlHost<'_> {
         let view = BalancerView {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
-            is_disk_steady: open.disk.health == Health::Steady,
+            is_disk_steady: open.disk.health == DiskHealth::Steady,
             step: &|voters| self.network.addresses.step(own, voters),
         };
         let transfers = self.plane.balancer.check(clock, &view);
@@ -119,16 +122,16 @@ impl ControlHost<'_> {
         }
         // A node that is alone has no other place for its replicas, and no space to waste on saying so.
         let node_full = self.node.full.filter(|full| !full || self.network.addresses.iter().nth(1).is_some());
-        let disks = (self.plane.balancer.lasting_space(now), node_full);
+        let disks = (self.plane.balancer.stable_fullness(now), node_full);
         if let Some(report) = self.plane.controller.report_disk(now, map, disks, shard_events) {
             self.plane.commands.push(report);
         }
     }
 
     /// Runs the checks for the partitions that this shard leads.
-    fn check_leaders(&mut self, io: &mut dyn Io, map: &Map) {
+    fn check_leaders(&mut self, io: &mut dyn Io, map: &PartitionMap) {
         let now = self.clock.now;
-        self.pursue_goals(io, map);
+        self.reconcile_goals(io, map);
         let replicas = self.state.open().map(|open| &open.replicas.partitions);
         if let Some(report) = self.plane.controller.machines.check(now, self.options.node, map, replicas) {
             self.plane.commands.push(report);
@@ -157,7 +160,7 @@ impl ControlHost<'_> {
             Some(CoreView {
                 replica,
                 is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
-                nodes: Nodes::new(
+                nodes: ClusterNodes::new(
                     self.options.node,
                     self.node,
                     &self.network.addresses,
@@ -188,7 +191,7 @@ impl ControlHost<'_> {
     }
 
     /// Has the leaders of this shard write the settings and the deletions that the catalog wants, and reports them.
-    fn pursue_goals(&mut self, io: &mut dyn Io, map: &Map) {
+    fn reconcile_goals(&mut self, io: &mut dyn Io, map: &PartitionMap) {
         if !self.plane.controller.goals_are_due(self.clock.now) {
             return;
         }
@@ -197,7 +200,7 @@ impl ControlHost<'_> {
         for (id, goal) in due.to_pursue {
             self.with_replicas(io, |replicas, cx| {
                 let Some(leader) = replicas.partitions.get_mut(id) else { return };
-                leader.pursue(cx, &goal, map.first_cursors(id));
+                leader.propose_goal(cx, &goal, map.first_cursors(id));
                 replicas.touched.insert(id);
             });
         }
@@ -217,9 +220,11 @@ impl ControlHost<'_> {
         };
         let Some(known) = decoded.sites_mut() else { return command };
         let nodes =
-            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
+            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         *known = sites(core, self.node.map.as_deref(), nodes);
-        if core.is_leader() && self.node.map.as_ref().is_some_and(|map| map.awaits_draw(core.generation())) {
+        if core.is_leader()
+            && self.node.map.as_ref().is_some_and(|map| map.needs_random_start(core.generation()))
+        {
             let draw = Command::Draw(io.random());
             self.plane.commands.push(draw);
         }
@@ -227,20 +232,20 @@ impl ControlHost<'_> {
     }
 
     /// Takes the next step of each order for a partition that this shard leads.
-    fn carry_out_orders(&mut self, io: &mut dyn Io, map: &Map) {
+    fn carry_out_orders(&mut self, io: &mut dyn Io, map: &PartitionMap) {
         let (clock, Some(open)) = (self.clock, self.state.open_mut()) else { return };
         for (partition, _) in map.orders() {
             // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            led.into_iter().for_each(|local| local.heartbeats().hear(&open.liveness, clock));
+            led.into_iter().for_each(|local| local.heartbeats().handle_incoming(&open.liveness, clock));
         }
         let nodes =
-            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
+            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let actions = self.plane.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
         self.perform(io, actions);
     }
 
-    fn perform(&mut self, io: &mut dyn Io, Actions { changes, commands, to_ask }: Actions) {
+    fn perform(&mut self, io: &mut dyn Io, ControlActions { changes, commands, to_ask }: ControlActions) {
         for id in to_ask {
             self.with_replicas(io, |replicas, cx| {
                 replicas.partitions.get_mut(id).into_iter().for_each(|leader| copies::ask(leader, cx));
@@ -258,7 +263,7 @@ impl ControlHost<'_> {
         let partition = change.partition();
         let Some(replica) = replicas.partitions.get_mut(partition) else { return };
         replicas.touched.insert(partition);
-        replica.heartbeats().hear(cx.liveness, cx.clock);
+        replica.heartbeats().handle_incoming(cx.liveness, cx.clock);
         if let Some(to) = self.plane.controller.transfer_before(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(to)).is_ok()
         {
@@ -275,7 +280,7 @@ impl ControlHost<'_> {
         let leader = self.state.open()?.replicas.partitions.led(partition)?;
         match request {
             Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
-                let nodes = Nodes::new(
+                let nodes = ClusterNodes::new(
                     self.options.node,
                     self.node,
                     &self.network.addresses,
@@ -292,7 +297,7 @@ impl ControlHost<'_> {
         let core = self.state.open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
         let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
         let nodes =
-            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
+            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let (core, mut action) = ((core, core.core().map(Core::map)), None);
         let response = self.plane.admission.admit(self.clock.now, asked, core, nodes, &mut action);
         match action {
@@ -313,7 +318,7 @@ impl ControlHost<'_> {
     /// Asks the node to raise the feature level to the one that this program supports. Returns the level in use.
     pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
         let nodes =
-            Nodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
+            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
         let replicas = self.state.open().map(|open| &open.replicas.partitions);
         self.plane.level_raise.request(
             (self.node.feature_level, self.options.feature_level),
@@ -324,14 +329,14 @@ impl ControlHost<'_> {
     }
 
     /// Handles a peer's report that this node's data directory must be excluded.
-    pub(super) fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
+    pub(super) fn note_expelled(&mut self, by: NodeId, verdict: ExpulsionReason) {
         let exclusion = match verdict {
-            Expelled::Replaced => {
+            ExpulsionReason::Replaced => {
                 let others =
                     self.network.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
                 self.plane.directories.judge_replaced(by, others)
             }
-            Expelled::Older => {
+            ExpulsionReason::Older => {
                 self.state.open().and_then(|open| self.plane.directories.judge_older(by, open.wal.epoch()))
             }
         };
@@ -377,7 +382,7 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.replica().heir(clock, wanted)
+        self.replica().steady_transfer_target(clock, wanted)
     }
 
     fn configuration(&self) -> &Configuration {
@@ -413,7 +418,7 @@ impl ReplicaView for PartitionReplica {
         &self,
         clock: Clock,
         next: &Members,
-        map: &Map,
+        map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRefused> {
         copies::check(self, clock.now, (&next.voters, &next.learners), Some(map), is_connected)

@@ -44,7 +44,7 @@ use lifecycle::stop::Stop;
 use network::Network;
 use population::Population;
 use population::machines::Machines;
-use replicas::{Change, Replicas};
+use replicas::{ReplicaChange, Replicas};
 use requests::siblings::{NodeRequest, Siblings};
 use status::StatusView;
 use status::monitor::SymptomInputs;
@@ -55,21 +55,21 @@ use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
-use crate::model::identity::{Excluded, Identity};
+use crate::model::identity::{ExclusionReason, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::{Event, Queue, Transport};
+use crate::model::transport::{QueueLevel, Transport, TransportEvent};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
 use crate::request::{BusyReason, RequestError, ShardReport, SymptomKind};
-use crate::services::{ApplyThreads, Running, STALLS_AFTER};
+use crate::services::{ApplyThreads, RunningCall, STALLS_AFTER};
 use files::steady_clock::SteadyClock;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{Health, Observation, Replica};
+use tidelog_consensus::{DiskHealth, Observation, Replica};
 use tidelog_io::{Completion, Io, IoClass, IoTag, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs, ShardId, filled};
@@ -222,7 +222,7 @@ impl Shard {
     }
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
-    pub(crate) fn exclude(&mut self, why: Excluded) {
+    pub(crate) fn exclude(&mut self, why: ExclusionReason) {
         if let Some(open) = self.state.open_mut() {
             open.outbox.exclude(why);
         }
@@ -258,7 +258,7 @@ impl Shard {
     /// it is given to the embedding program. A full disk also counts, because nothing can be committed then. This
     /// visits every replica, so a serving node must not call it in each turn.
     pub fn is_settled(&self) -> bool {
-        let is_followed = |map: &tidelog_metadata::Map| {
+        let is_followed = |map: &tidelog_metadata::PartitionMap| {
             map.is_bootstrapped() && self.node.map.as_ref().is_some_and(|own| own.version() == map.version())
         };
         self.state.lacks_space().is_some()
@@ -297,7 +297,7 @@ impl Shard {
     }
 
     /// The partition map, if the replica of the core is in this shard: for checkers.
-    pub fn partition_map(&self) -> Option<&tidelog_metadata::Map> {
+    pub fn partition_map(&self) -> Option<&tidelog_metadata::PartitionMap> {
         self.state.core()?.core().map(tidelog_metadata::Core::map)
     }
 
@@ -307,7 +307,7 @@ impl Shard {
     }
 
     /// The queues whose bounds do not depend on the configuration, for checkers.
-    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+    pub fn queues(&self) -> impl Iterator<Item = QueueLevel> {
         self.status().queues()
     }
 
@@ -346,13 +346,13 @@ impl Shard {
     }
 
     /// Whether the node was asked to stop.
-    pub(crate) fn is_to_stop(&self) -> bool {
+    pub(crate) fn is_stop_requested(&self) -> bool {
         self.stop.has_begun() || self.inbox.life_cycle.is_stopping()
     }
 
     /// The number of requests and answers that wait for this shard. A caller that drives the shard without a thread
     /// must give it a turn when this has grown since its last turn.
-    pub fn mail(&self) -> usize {
+    pub fn pending_messages(&self) -> usize {
         self.inbox.len() + self.siblings.as_ref().map_or(0, Siblings::answers)
     }
 
@@ -431,8 +431,8 @@ impl Shard {
         if let Some(open) = self.state.open_mut() {
             self.disk.watch_writes(self.clock.now, open, &self.inbox.life_cycle.events);
             self.control.balancer.note_space(self.clock.now, open.wal.is_full());
-            if self.control.balancer.stands_back() && open.disk.health == Health::Steady {
-                open.disk.health = Health::Behind; // so that other nodes are preferred as leaders
+            if self.control.balancer.yields_leadership() && open.disk.health == DiskHealth::Steady {
+                open.disk.health = DiskHealth::Behind; // so that other nodes are preferred as leaders
             }
         }
         self.state.check_machines()?;
@@ -468,7 +468,7 @@ impl Shard {
         }
         self.with_replicas(io, |replicas, cx| {
             replicas.deliver(cx);
-            replicas.hear_heartbeats(cx);
+            replicas.process_heartbeats(cx);
         });
         if let Some(open) = self.state.open_mut() {
             self.population.follow_members(io, open, &mut self.network, self.clock);
@@ -516,7 +516,7 @@ impl Shard {
             replicas.write_batch(&mut cx, !self.stop.refuses_work());
             let (now, mut led_otherwise) = (self.clock.now, false);
             let period_ended = replicas.visit_touched(&mut cx, |id, change| {
-                if let Change::Leadership(Leadership { generation, leader, role }) = change {
+                if let ReplicaChange::Leadership(Leadership { generation, leader, role }) = change {
                     // Events and metrics are of the partitions that programs have handles to.
                     if id != PartitionId::CORE {
                         let events = &self.inbox.life_cycle.events;
@@ -588,7 +588,7 @@ impl Shard {
     /// If a call has panicked.
     fn poll_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let (threads, now) = (&mut self.population.machines.threads, self.clock.now);
-        threads.watch(now, |&Running { partition, call, .. }| {
+        threads.watch(now, |&RunningCall { partition, call, .. }| {
             tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
             self.inbox.life_cycle.events.publish(crate::Event::MachineStalled { partition, call });
         });
@@ -651,10 +651,10 @@ impl Shard {
             shard_events.push(ShardEvent::Raise(level));
         }
         let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) else { return };
-        let accused = open.outbox.take_accusations();
+        let accused = open.outbox.take_violations();
         let excluded = open.outbox.take_exclusion();
         for (peer, partition, why) in accused {
-            self.network.transport.accuse(io, peer, partition, why);
+            self.network.transport.report_violation(io, peer, partition, why);
         }
         let (Some(excluded), Some(open)) = (excluded, self.state.open_mut()) else { return };
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
@@ -671,17 +671,17 @@ impl Shard {
         let mut cancelled = Vec::new();
         for event in events.drain(..) {
             match event {
-                Event::Hello { hello, dialled, admitted } => {
+                TransportEvent::Hello { hello, dialled, admitted } => {
                     self.control.directories.connected(hello.node, hello.incarnation, hello.feature_level);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
                         shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
                     }
                 }
-                Event::Remember(known) => self.network.peer_memory.store(io, known.encode()),
-                Event::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
-                Event::Sought { node, found } => self.control.admission.found(node, found),
-                Event::Up(peer) => {
+                TransportEvent::Remember(known) => self.network.peer_memory.store(io, known.encode()),
+                TransportEvent::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
+                TransportEvent::Sought { node, found } => self.control.admission.found(node, found),
+                TransportEvent::Up(peer) => {
                     self.network.connected.insert(peer);
                     if let Some(open) = self.state.open() {
                         self.control.directories.note_accepted(peer.node, open.wal.epoch());
@@ -696,7 +696,7 @@ impl Shard {
                         );
                     }
                 }
-                Event::Down(peer) => {
+                TransportEvent::Down(peer) => {
                     self.network.connected.remove(&peer);
                     if !self.network.connected.iter().any(|other| other.node == peer.node) {
                         self.control.directories.disconnected(peer.node);
@@ -708,12 +708,12 @@ impl Shard {
                         open.replicas.peer_down(&mut open.liveness, self.clock, peer);
                     }
                 }
-                Event::Ended(peer) => {
+                TransportEvent::Ended(peer) => {
                     if let Some(open) = self.state.open_mut() {
                         open.replicas.peer_ended(self.clock, peer, self.options.replication.election_timeout);
                     }
                 }
-                Event::Refused { node, reason, verdict } => {
+                TransportEvent::Refused { node, reason, verdict } => {
                     if self.network.addresses.peers().any(|peer| peer == node) {
                         shard_events.push(ShardEvent::Refused(node, reason));
                         verdict
@@ -721,7 +721,7 @@ impl Shard {
                             .for_each(|verdict| self.control_host().note_expelled(node, verdict));
                     }
                 }
-                Event::Peer { from, message } => {
+                TransportEvent::Peer { from, message } => {
                     // A peer that is wrong about the number of shards here sends to the wrong one.
                     if let Some(open) =
                         self.state.open_mut().filter(|_| self.options.is_here(message.partition))
@@ -729,14 +729,16 @@ impl Shard {
                         open.replicas.receive(from.node, message);
                     }
                 }
-                Event::ShardHeartbeat { from, heartbeat } => {
+                TransportEvent::ShardHeartbeat { from, heartbeat } => {
                     if let Some(open) = self.state.open_mut() {
                         open.replicas.receive_heartbeat(from, heartbeat);
                     }
                 }
-                Event::Request { client, request } => self.take_request(io, Origin::Client(client), request),
-                Event::Cancelled { client } => cancelled.push(client),
-                Event::ClientGone { connection } => {
+                TransportEvent::Request { client, request } => {
+                    self.take_request(io, Origin::Client(client), request)
+                }
+                TransportEvent::Cancelled { client } => cancelled.push(client),
+                TransportEvent::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
                     if let Some(open) = self.state.open_mut() {
                         open.forget_readers(
@@ -781,7 +783,7 @@ impl Shard {
         let report = filled!(ShardReport {
             shard: self.options.shard.get(),
             uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
-            leaves: self.is_to_stop() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
+            leaves: self.is_stop_requested() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
             metrics: self.inbox.metrics.load(),
             traffic: self.network.transport.traffic(),
             queues: self.status().shard_bounds(),

@@ -5,7 +5,7 @@ use super::files::small_file::SmallFile;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
-use crate::model::transport::{Event, PeerShard, Transport};
+use crate::model::transport::{PeerShard, Transport, TransportEvent};
 use crate::request::Response;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(crate) struct Network {
     pub(super) addresses: Arc<AddressBook>,
     pub(super) connected: BTreeSet<PeerShard>,
     /// The transport's events that the shard has not handled yet.
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<TransportEvent>,
     pub(super) peer_memory: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
     address_file: SmallFile,

@@ -24,7 +24,7 @@ fn append_of(record: Bytes) -> Request {
 #[test]
 fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
     let world = World::new(1);
-    let mut life = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
     let mut run = [1, 1, 1, 1, MIB, 3 * MIB / 2, MIB, 1].map(|bytes| append_of(vec![7; bytes].into()));
     if let Request::Write(Write::Append { payload_crc, .. }) = &mut run[1] {
         *payload_crc ^= 1;
@@ -32,9 +32,9 @@ fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
     if let Request::Write(Write::Append { conditions, .. }) = &mut run[3] {
         conditions.get_or_insert_default().expected = Some(Offset(1).into());
     }
-    let answers = run.map(|append| life.inbox.request(append));
-    life.wait = Wait::No;
-    life.run_for(Duration::from_secs(5)).unwrap();
+    let answers = run.map(|append| process.inbox.request(append));
+    process.wait = Wait::No;
+    process.run_for(Duration::from_secs(5)).unwrap();
     let offsets = answers.map(|mut answer| match answer.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(Ok(Reply::Appended { offsets, .. })) => Ok(offsets.start.0),
         Poll::Ready(Err(error)) => Err(error),
@@ -50,9 +50,9 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     let world = World::new(1);
     let mut in_memory = options(keep());
     in_memory.wal.cache = 64 * MIB;
-    let mut life = Process::open_with(&world, in_memory, false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, in_memory, false).unwrap().unwrap();
     for _ in 0..3 {
-        life.append(&vec![7; MIB]).unwrap();
+        process.append(&vec![7; MIB]).unwrap();
     }
     let read = || {
         Request::Read(Read::Records {
@@ -64,13 +64,13 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
             wait_policy: Default::default(),
         })
     };
-    let mut reads: Vec<_> = (0..60).map(|_| life.inbox.request(read())).collect();
-    let mut append = Some(life.inbox.request(append_of(Bytes::from_static(b"between the reads"))));
+    let mut reads: Vec<_> = (0..60).map(|_| process.inbox.request(read())).collect();
+    let mut append = Some(process.inbox.request(append_of(Bytes::from_static(b"between the reads"))));
     let cx = &mut Context::from_waker(Waker::noop());
     while !reads.is_empty() {
         // The disk goes on meanwhile.
-        life.wait = Wait::Until(life.io.clock().now.after(Duration::from_millis(1)));
-        life.turn().unwrap();
+        process.wait = Wait::Until(process.io.clock().now.after(Duration::from_millis(1)));
+        process.turn().unwrap();
         let mut served = Vec::new();
         reads.retain_mut(|read| match read.poll(cx) {
             Poll::Ready(Ok(Reply::Records(records))) => {
@@ -95,19 +95,19 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
 fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     let world = World::new(1);
     for start in 0..3 {
-        let mut life = Process::open_with(&world, options(keep()), true).unwrap().unwrap();
-        let up = Duration::from_nanos(life.io.clock().now.0);
+        let mut process = Process::open_with(&world, options(keep()), true).unwrap().unwrap();
+        let up = Duration::from_nanos(process.io.clock().now.0);
         assert!(up > Duration::from_secs(60), "the host was up for {up:?}, too short to be noticed");
-        life.append(b"one").unwrap();
-        life.run_for(Duration::from_secs(5)).unwrap();
+        process.append(b"one").unwrap();
+        process.run_for(Duration::from_secs(5)).unwrap();
         if start > 0 {
             world.fail_at(1, world.disk_ops(1) + 1, DiskFault::WriteError);
-            drop(life.inbox.request(append_of(Bytes::from_static(b"two"))));
-            life.wait = Wait::No;
-            life.run_for(Duration::from_secs(5)).unwrap();
-            assert_eq!(life.node.shard().disk.health.failures(), 1, "the WAL was reopened");
+            drop(process.inbox.request(append_of(Bytes::from_static(b"two"))));
+            process.wait = Wait::No;
+            process.run_for(Duration::from_secs(5)).unwrap();
+            assert_eq!(process.node.shard().disk.health.failures(), 1, "the WAL was reopened");
         }
-        assert_eq!(life.node.shard().meter.read(None).pauses, 0, "start {start}");
+        assert_eq!(process.node.shard().meter.read(None).pauses, 0, "start {start}");
     }
 }
 
@@ -115,19 +115,19 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
 #[test]
 fn a_write_that_fails_during_a_wait_ends_the_wal_at_once() {
     let world = World::new(1);
-    let mut life = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
-    life.run_for(Duration::from_secs(5)).unwrap();
+    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    process.run_for(Duration::from_secs(5)).unwrap();
     world.fail_next(1, DiskFault::WriteError);
-    let _append = life.inbox.request(append_of(Bytes::from_static(b"one")));
-    life.wait = Wait::No;
-    life.turn().unwrap();
-    let (mut others, until) = (Vec::new(), life.io.clock().now.after(Duration::from_millis(100)));
-    while life.io.clock().now < until {
-        life.io.poll(Wait::Until(until), &mut others);
+    let _append = process.inbox.request(append_of(Bytes::from_static(b"one")));
+    process.wait = Wait::No;
+    process.turn().unwrap();
+    let (mut others, until) = (Vec::new(), process.io.clock().now.after(Duration::from_millis(100)));
+    while process.io.clock().now < until {
+        process.io.poll(Wait::Until(until), &mut others);
     }
-    assert!(life.node.shard().wal().is_some());
-    life.node.shard_mut().complete_all(&mut life.io, others);
-    assert!(life.node.shard().wal().is_none());
+    assert!(process.node.shard().wal().is_some());
+    process.node.shard_mut().complete_all(&mut process.io, others);
+    assert!(process.node.shard().wal().is_none());
 }
 
 /// Regression: a node wrote more than twice its payload, because freed segments were deleted and new ones zero-filled.
@@ -139,19 +139,19 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     options.wal.cache = MIB;
     options.wal.checkpoint_every = 16 << 20;
     options.wal.marker_after = Duration::from_millis(50);
-    let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
     let payload = Bytes::from(vec![7; PAYLOAD]);
     let request = append_of(payload);
     let cx = &mut Context::from_waker(Waker::noop());
     // 256 clients, each of which appends again when it has its answer.
-    let mut append = |life: &mut Process, mut count: usize| {
+    let mut append = |process: &mut Process, mut count: usize| {
         let mut appends = Vec::new();
         while count > 0 || !appends.is_empty() {
             while count > 0 && appends.len() < 256 {
-                appends.push(life.inbox.request(request.clone()));
+                appends.push(process.inbox.request(request.clone()));
                 count -= 1;
             }
-            life.turn().unwrap();
+            process.turn().unwrap();
             appends.retain_mut(|append| match append.poll(cx) {
                 Poll::Ready(answer) => answer.is_err(),
                 Poll::Pending => true,
@@ -160,9 +160,9 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     };
     // A segment lasts for two seconds, as on a real disk.
     world.slow_disk(1, 50);
-    append(&mut life, 100 << 10);
+    append(&mut process, 100 << 10);
     let before = world.disk_written(1);
-    append(&mut life, 100 << 10);
+    append(&mut process, 100 << 10);
     let written = world.disk_written(1) - before;
     let payload = (100 << 10) * PAYLOAD as u64;
     // Record headers take 6 %; the rest is the ends of batches, marks and checkpoints.

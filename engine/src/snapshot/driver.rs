@@ -1,23 +1,23 @@
 //! The snapshots of a shard: those that are wanted, the one in progress, and its share of the disk.
 //!
-//! There is one snapshot at a time, with one disk operation at a time and a pause after it ([`Pace`]), so that it does
+//! There is one snapshot at a time, with one disk operation at a time and a pause after it ([`SnapshotPace`]), so that it does
 //! not slow down the appends of all partitions. A snapshot whose state machine is slow to give a piece is parked, and lets
 //! the others pass. A failed snapshot is tried again after a while, and its requester is told the reason.
 
 use super::export::Exports;
-use super::format::Header;
+use super::format::SnapshotHeader;
 use super::give::{SnapshotSender, WantedPiece};
-use super::job::{Job, JobStep};
-use super::pace::{Pace, piece_bytes};
+use super::job::{JobStep, SnapshotJob};
+use super::pace::{SnapshotPace, piece_bytes};
 use super::remove::SnapshotRemover;
-use super::stream::Streams;
-use super::take::{Progress, SnapshotReceiver};
+use super::stream::PeerStreams;
+use super::take::{FetchProgress, SnapshotReceiver};
 use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Context, Offer, ReceivedSnapshotMessage, SnapshotStart};
+use crate::replica::{Context, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
 use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -53,19 +53,19 @@ pub(crate) struct Snapshots {
     not_before: BTreeMap<PartitionId, Monotonic>,
     /// The partition that had the last turn. The search for the next one begins after it.
     last: PartitionId,
-    job: Option<Job>,
+    job: Option<SnapshotJob>,
     /// The time at which the job is parked, if it waits for an apply thread.
     park_at: Option<Monotonic>,
-    parked: Vec<Job>,
+    parked: Vec<SnapshotJob>,
     /// The token and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
     /// The duration of the last piece, kept until its pause is computed.
     took: Option<Duration>,
-    pace: Pace,
+    pace: SnapshotPace,
     tags: IoTags,
     /// The time of the job's next step. `None` while it waits for an apply thread.
     resume: Option<Monotonic>,
-    streams: Streams,
+    streams: PeerStreams,
     pub(crate) exports: Exports,
     giving: SnapshotSender,
     taking: SnapshotReceiver,
@@ -87,10 +87,10 @@ impl Snapshots {
             parked: Vec::new(),
             in_flight: None,
             took: None,
-            pace: Pace::default(),
+            pace: SnapshotPace::default(),
             tags: IoTags::default(),
             resume: None,
-            streams: Streams::default(),
+            streams: PeerStreams::default(),
             exports: Exports::default(),
         }
     }
@@ -122,7 +122,7 @@ impl Snapshots {
     }
 
     /// The progress of a snapshot that is being received.
-    pub(crate) fn fetched(&self, partition: PartitionId) -> Option<Progress> {
+    pub(crate) fn fetched(&self, partition: PartitionId) -> Option<FetchProgress> {
         self.taking.progress(partition)
     }
 
@@ -201,26 +201,26 @@ impl Snapshots {
     }
 
     /// Handles the peers' snapshot messages since the last turn.
-    fn hear(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
+    fn handle_incoming(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
         for ReceivedSnapshotMessage { partition: id, from, message, bytes } in
             cx.outbox.take_snapshot_messages()
         {
             let Some(partition) = partitions.get_mut(id) else { continue };
             let SnapshotMessage::Fetch { covered, at, above, .. } = message else {
-                self.taking.hear(cx, id, from, message, bytes);
+                self.taking.handle_incoming(cx, id, from, message, bytes);
                 continue;
             };
             let wanted = WantedPiece { partition: id, to: from, covered, at };
             match partition.snapshots().offer(cx.clock.now, from.node, above) {
-                Offer::File(own) => {
+                SnapshotOffer::File(own) => {
                     let at = if own == covered { at } else { 0 };
                     self.giving.ask(cx.clock.now, WantedPiece { covered: own, at, ..wanted });
                     continue;
                 }
-                Offer::Stream if self.streams.ask(cx, partition, wanted, above) => continue,
+                SnapshotOffer::Stream if self.streams.ask(cx, partition, wanted, above) => continue,
                 // A new snapshot may be usable.
-                Offer::Nothing if partition.applied().is_some() => self.want(id),
-                Offer::Stream | Offer::Nothing => {}
+                SnapshotOffer::Nothing if partition.applied().is_some() => self.want(id),
+                SnapshotOffer::Stream | SnapshotOffer::Nothing => {}
             }
             cx.send_snapshot(partition.replica(), from, SnapshotMessage::Lacking, Vec::new());
         }
@@ -233,7 +233,7 @@ impl Snapshots {
         partitions: &mut Partitions,
         touched: &mut impl FnMut(PartitionId),
     ) {
-        self.hear(cx, partitions);
+        self.handle_incoming(cx, partitions);
         self.giving.run(cx, partitions, &mut self.tags);
         self.streams.run(cx, partitions);
         self.exports.run(cx);
@@ -248,7 +248,7 @@ impl Snapshots {
         }
         while self.in_flight.is_none() {
             let Some(job) = &mut self.job else {
-                let goes_on = |job: &mut Job| !job.waits() || partitions.get(job.partition).is_none();
+                let goes_on = |job: &mut SnapshotJob| !job.waits() || partitions.get(job.partition).is_none();
                 (self.job, self.park_at) = (self.parked.extract_if(.., goes_on).next(), None);
                 if self.job.is_none() && !self.begin(cx, partitions) {
                     return;
@@ -323,8 +323,8 @@ impl Snapshots {
         match beginning {
             SnapshotStart::From(begun) => {
                 tracing::info!(partition = %id, covered = ?begun.covered, "snapshot begins");
-                let header = Header { partition: id, covered: begun.covered, cluster: cx.cluster };
-                self.job = Some(Job::new(&self.data_dir, header, begun, askers, now));
+                let header = SnapshotHeader { partition: id, covered: begun.covered, cluster: cx.cluster };
+                self.job = Some(SnapshotJob::new(&self.data_dir, header, begun, askers, now));
                 self.resume = Some(now);
             }
             SnapshotStart::Same(covered) => {
@@ -349,8 +349,13 @@ impl Snapshots {
         true
     }
 
-    fn end(&mut self, cx: &mut Context<'_>, job: Job, outcome: Result<super::format::Totals, String>) {
-        let Job { partition, covered, askers, began, .. } = job;
+    fn end(
+        &mut self,
+        cx: &mut Context<'_>,
+        job: SnapshotJob,
+        outcome: Result<super::format::SnapshotTotals, String>,
+    ) {
+        let SnapshotJob { partition, covered, askers, began, .. } = job;
         match outcome {
             Ok(totals) => {
                 let bytes = totals.base_bytes + totals.state_bytes;

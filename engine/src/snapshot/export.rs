@@ -5,9 +5,9 @@
 
 use super::source::fill;
 use crate::mailbox::origin::Origin;
-use crate::replica::{Captured, Context, PartitionReplica};
+use crate::replica::{CapturedState, Context, PartitionReplica};
 use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Response, UnavailableReason};
-use crate::services::{Lane, Task};
+use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_types::{Control, Import, Index, Monotonic, Offset, RecordHeader, filled};
@@ -21,26 +21,26 @@ const LATER: Duration = Duration::from_millis(20);
 
 /// The snapshots that a shard's state machines give to clients.
 #[derive(Default)]
-pub(crate) struct Exports(Vec<Stream>);
+pub(crate) struct Exports(Vec<ExportStream>);
 
-struct Stream {
+struct ExportStream {
     name: u64,
     /// The header of each piece, without its number.
     header: RecordHeader,
     lane: Lane,
     /// The unread rest of the snapshot, whenever no apply thread has it.
-    rest: Task<Captured>,
+    rest: CallHandle<CapturedState>,
     /// The piece that was asked for last.
     number: u64,
-    piece: Piece,
+    piece: ExportPiece,
     asker: Option<Origin>,
     asked: Monotonic,
 }
 
-enum Piece {
+enum ExportPiece {
     Wanted,
     /// The result has the entry, and whether it is the last one.
-    Reading(Task<Result<(Bytes, bool), String>>),
+    Reading(CallHandle<Result<(Bytes, bool), String>>),
     Read(Bytes),
 }
 
@@ -62,8 +62,8 @@ impl Exports {
             Ok(stream) => stream,
             Err(error) => return cx.respond(origin, Err(error)),
         };
-        if number == stream.number + 1 && matches!(stream.piece, Piece::Read(_)) {
-            (stream.number, stream.piece) = (number, Piece::Wanted);
+        if number == stream.number + 1 && matches!(stream.piece, ExportPiece::Read(_)) {
+            (stream.number, stream.piece) = (number, ExportPiece::Wanted);
         }
         let turned_away = if number == stream.number { stream.asker.replace(origin) } else { Some(origin) };
         turned_away.into_iter().for_each(|origin| cx.respond(origin, Err(RequestError::busy(LATER))));
@@ -79,7 +79,7 @@ impl Exports {
         replica: &mut PartitionReplica,
         end: Offset,
         (name, number): (u64, u64),
-    ) -> Result<Stream, RequestError> {
+    ) -> Result<ExportStream, RequestError> {
         check_leader(cx, replica, end)?;
         if replica.replica().status().environment.is_plain {
             let why = "the leader runs no state machine for the partition, and no voter with the state has taken over";
@@ -116,13 +116,13 @@ impl Exports {
             )
         };
         let (lane, rest) = (begun.lane, begun.state);
-        Ok(Stream {
+        Ok(ExportStream {
             name,
             header,
             lane,
             rest,
             number,
-            piece: Piece::Wanted,
+            piece: ExportPiece::Wanted,
             asker: None,
             asked: cx.clock.now,
         })
@@ -148,33 +148,33 @@ impl Exports {
     }
 }
 
-impl Stream {
+impl ExportStream {
     /// Returns whether the stream goes on.
     fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        if matches!(self.piece, Piece::Wanted) {
-            self.piece = self.rest.take().map_or(Piece::Wanted, |state| self.read(state));
+        if matches!(self.piece, ExportPiece::Wanted) {
+            self.piece = self.rest.take().map_or(ExportPiece::Wanted, |state| self.read(state));
         }
         let read = match &self.piece {
             _ if cx.clock.now.since(self.asked) >= END_AFTER => {
                 Some(Err("the state machine is too slow".into()))
             }
-            Piece::Wanted => None,
-            Piece::Reading(task) => task.take(),
-            Piece::Read(entry) => Some(Ok((entry.clone(), false))),
+            ExportPiece::Wanted => None,
+            ExportPiece::Reading(task) => task.take(),
+            ExportPiece::Read(entry) => Some(Ok((entry.clone(), false))),
         };
         let Some(read) = read else { return true };
         if let Some(asker) = self.asker.take() {
             cx.respond(asker, read.clone().map_err(|why| lost(&why)).and_then(|(entry, _)| answer(entry)));
         }
         let Ok((entry, false)) = read else { return false };
-        self.piece = Piece::Read(entry);
+        self.piece = ExportPiece::Read(entry);
         true
     }
 
-    fn read(&self, state: Captured) -> Piece {
+    fn read(&self, state: CapturedState) -> ExportPiece {
         let extension = Control::Import(Import::Piece { number: self.number }).extension();
         let (header, rest) = (RecordHeader { extension, ..self.header }, self.rest.clone());
-        Piece::Reading(self.lane.spawn("read", move |caller| {
+        ExportPiece::Reading(self.lane.spawn("read", move |caller| {
             let (mut state, mut piece) = (state?.ok_or("it has no state")?, vec![0; Import::PIECE_BYTES]);
             let len = fill(&mut state, &mut piece, caller.ending()).map_err(|error| error.to_string())?;
             rest.put(Ok(Some(state)));
@@ -183,7 +183,7 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for ExportStream {
     /// The program's snapshot may block when it is dropped.
     fn drop(&mut self) {
         let rest = std::mem::take(&mut self.rest);

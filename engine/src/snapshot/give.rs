@@ -38,7 +38,7 @@ pub(super) struct WantedPiece {
 
 /// The file that was read last.
 #[derive(Debug)]
-struct Open {
+struct OpenSnapshot {
     partition: PartitionId,
     covered: Position,
     file: FileId,
@@ -46,7 +46,7 @@ struct Open {
 }
 
 #[derive(Debug)]
-enum Doing {
+enum SenderOp {
     Open(WantedPiece),
     Read(WantedPiece),
     Close,
@@ -56,9 +56,9 @@ enum Doing {
 pub(super) struct SnapshotSender {
     data_dir: DataDir,
     waiting: VecDeque<WantedPiece>,
-    open: Option<Open>,
+    open: Option<OpenSnapshot>,
     /// The operation in flight, with its token.
-    doing: Option<(u64, Doing)>,
+    doing: Option<(u64, SenderOp)>,
     done: Option<Result<Output, IoError>>,
     /// The time of the last request from a peer.
     asked: Monotonic,
@@ -144,7 +144,7 @@ impl SnapshotSender {
                 && let Some(open) = &self.open
             {
                 let op = Op::CloseFile { file: open.file };
-                self.submit(cx, tags, op, Doing::Close);
+                self.submit(cx, tags, op, SenderOp::Close);
             }
             return;
         };
@@ -161,27 +161,27 @@ impl SnapshotSender {
         match &self.open {
             Some(open) if (open.partition, open.covered) == (wanted.partition, wanted.covered) => {
                 if wanted.at >= open.bytes {
-                    return tell(cx, partitions, &wanted, SnapshotMessage::Lacking);
+                    return notify(cx, partitions, &wanted, SnapshotMessage::Lacking);
                 }
                 let (file, offset) = (open.file, wanted.at);
                 let bytes = piece_bytes(cx.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
                 let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
-                self.submit(cx, tags, op, Doing::Read(wanted));
+                self.submit(cx, tags, op, SenderOp::Read(wanted));
             }
             Some(open) => {
                 let op = Op::CloseFile { file: open.file };
                 self.waiting.push_front(wanted);
-                self.submit(cx, tags, op, Doing::Close);
+                self.submit(cx, tags, op, SenderOp::Close);
             }
             None => {
                 let dir = self.data_dir.snapshots(wanted.partition);
                 let op = Op::Open { path: dir.join(files::name(wanted.covered)), mode: OpenMode::Read };
-                self.submit(cx, tags, op, Doing::Open(wanted));
+                self.submit(cx, tags, op, SenderOp::Open(wanted));
             }
         }
     }
 
-    fn submit(&mut self, cx: &mut Context<'_>, tags: &mut IoTags, op: Op, doing: Doing) {
+    fn submit(&mut self, cx: &mut Context<'_>, tags: &mut IoTags, op: Op, doing: SenderOp) {
         let tag = tags.submit(cx.io, op);
         self.doing = Some((tag, doing));
     }
@@ -190,16 +190,16 @@ impl SnapshotSender {
         &mut self,
         cx: &mut Context<'_>,
         partitions: &Partitions,
-        doing: Doing,
+        doing: SenderOp,
         result: Result<Output, IoError>,
     ) {
         match (doing, result) {
-            (Doing::Open(wanted), Ok(Output::Opened { file, bytes })) => {
+            (SenderOp::Open(wanted), Ok(Output::Opened { file, bytes })) => {
                 let WantedPiece { partition, covered, .. } = wanted;
-                self.open = Some(Open { partition, covered, file, bytes });
+                self.open = Some(OpenSnapshot { partition, covered, file, bytes });
                 self.waiting.push_front(wanted);
             }
-            (Doing::Read(wanted), Ok(Output::Read { mut buffer, bytes })) => {
+            (SenderOp::Read(wanted), Ok(Output::Read { mut buffer, bytes })) => {
                 let file_bytes = self.open.as_ref().map_or(0, |open| open.bytes);
                 buffer.truncate(bytes);
                 let piece = SnapshotMessage::Piece { covered: wanted.covered, at: wanted.at, file_bytes };
@@ -207,17 +207,17 @@ impl SnapshotSender {
                     cx.send_snapshot(partition.replica(), wanted.to, piece, vec![buffer.freeze()]);
                 }
             }
-            (Doing::Close, _) => self.open = None,
-            (Doing::Open(wanted) | Doing::Read(wanted), outcome) => {
+            (SenderOp::Close, _) => self.open = None,
+            (SenderOp::Open(wanted) | SenderOp::Read(wanted), outcome) => {
                 let error = outcome.err().map(|error| error.to_string());
                 tracing::warn!(partition = %wanted.partition, error, "a snapshot could not be read for a peer");
-                tell(cx, partitions, &wanted, SnapshotMessage::Lacking);
+                notify(cx, partitions, &wanted, SnapshotMessage::Lacking);
             }
         }
     }
 }
 
-fn tell(cx: &mut Context<'_>, partitions: &Partitions, wanted: &WantedPiece, message: SnapshotMessage) {
+fn notify(cx: &mut Context<'_>, partitions: &Partitions, wanted: &WantedPiece, message: SnapshotMessage) {
     if let Some(partition) = partitions.get(wanted.partition) {
         cx.send_snapshot(partition.replica(), wanted.to, message, Vec::new());
     }

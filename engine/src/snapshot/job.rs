@@ -12,10 +12,10 @@
 //! job does not know the state machine, the log, or the reasons for which it is delayed.
 
 use super::files;
-use super::format::{Header, Totals, Walk};
-use super::source::Source;
+use super::format::{SnapshotHeader, SnapshotTotals, SnapshotVerifier};
+use super::source::SnapshotSource;
 use crate::mailbox::origin::Origin;
-use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
 use crate::replica::SnapshotInput;
 use std::collections::VecDeque;
@@ -36,18 +36,18 @@ enum JobStage {
 
 /// The next action that a job needs.
 pub(super) enum JobStep {
-    /// Submit this operation, and pass its result to [`Job::done`].
+    /// Submit this operation, and pass its result to [`SnapshotJob::done`].
     Op(Op),
     /// Ask again when an apply thread has ended a call.
     Piece,
-    /// Write the snapshot mark, and call [`Job::marked`] when it is durable.
+    /// Write the snapshot mark, and call [`SnapshotJob::marked`] when it is durable.
     Mark,
     /// The job has ended with this outcome.
-    Nothing(Result<Totals, String>),
+    Nothing(Result<SnapshotTotals, String>),
 }
 
 /// A snapshot under way.
-pub(super) struct Job {
+pub(super) struct SnapshotJob {
     pub(super) partition: PartitionId,
     pub(super) covered: Position,
     /// The requests that wait for this snapshot.
@@ -58,26 +58,26 @@ pub(super) struct Job {
     dir: PathBuf,
     path: PathBuf,
     /// `None` after the last piece.
-    source: Option<Source>,
-    totals: Totals,
+    source: Option<SnapshotSource>,
+    totals: SnapshotTotals,
     written: u64,
-    walk: Walk,
-    expected: Header,
+    walk: SnapshotVerifier,
+    expected: SnapshotHeader,
     pub(super) file: AtomicFile,
     step: JobStage,
 }
 
-impl Job {
+impl SnapshotJob {
     pub(super) fn new(
         data_dir: &DataDir,
-        header: Header,
+        header: SnapshotHeader,
         begun: SnapshotInput,
         askers: Vec<Origin>,
         now: Monotonic,
-    ) -> Job {
+    ) -> SnapshotJob {
         let dir = data_dir.snapshots(header.partition);
         let path = dir.join(files::name(header.covered));
-        Job {
+        SnapshotJob {
             partition: header.partition,
             covered: header.covered,
             askers,
@@ -86,10 +86,10 @@ impl Job {
             file: AtomicFile::new(path.clone()),
             path,
             dir,
-            source: Some(Source::new(header, 0, begun)),
-            totals: Totals::default(),
+            source: Some(SnapshotSource::new(header, 0, begun)),
+            totals: SnapshotTotals::default(),
             written: 0,
-            walk: Walk::default(),
+            walk: SnapshotVerifier::default(),
             expected: header,
             step: JobStage::CreateDirs(data_dir.create_snapshots(header.partition).into()),
         }
@@ -103,7 +103,7 @@ impl Job {
 
     /// Whether the job waits for its state machine.
     pub(super) fn waits(&self) -> bool {
-        self.source.as_ref().is_some_and(Source::waits)
+        self.source.as_ref().is_some_and(SnapshotSource::waits)
     }
 
     /// Returns the next action, which moves at most `bytes_max` bytes.
@@ -209,7 +209,7 @@ impl Job {
         let output = self.file.complete(result).map_err(|error| error.to_string())?;
         match step {
             FileStep::Write(_) if self.source.is_none() => {
-                self.file.commit(Content::Unsynced, Some(self.written))
+                self.file.commit(ContentState::Unsynced, Some(self.written))
             }
             FileStep::ReadBack(_) => self.verify(output)?,
             _ => {}

@@ -19,12 +19,12 @@ pub(super) fn piece_bytes(load: &WalLoad, now: Monotonic) -> usize {
 
 /// The pauses of one sequence of pieces.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct SnapshotPace {
     /// Bytes that the WAL had written at the end of the last piece.
     written: u64,
 }
 
-impl Pace {
+impl SnapshotPace {
     /// Returns the pause after a piece whose duration was `took`.
     pub(super) fn pause(&mut self, load: &WalLoad, took: Duration) -> Duration {
         let has_met_the_wal = std::mem::replace(&mut self.written, load.bytes()) != load.bytes();
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn only_a_piece_that_has_met_a_write_is_followed_by_a_pause() {
-        let (mut pace, mut load) = (Pace::default(), WalLoad::default());
+        let (mut pace, mut load) = (SnapshotPace::default(), WalLoad::default());
         let mut step = |ms, wal_bytes, took| {
             let now = Monotonic(0).after(Duration::from_millis(ms));
             load.observe(now, wal_bytes);

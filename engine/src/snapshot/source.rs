@@ -3,10 +3,12 @@
 //! An apply thread reads the state machine's snapshot and computes the checksums, so a slow snapshot does not delay the
 //! shard. It works one piece ahead of the shard.
 
-use super::format::{CHUNK_BYTES, CHUNK_PAYLOAD_MAX, Header, Part, Totals, Writer, payload_of};
+use super::format::{
+    CHUNK_BYTES, CHUNK_PAYLOAD_MAX, ChunkKind, SnapshotHeader, SnapshotTotals, SnapshotWriter, payload_of,
+};
 use crate::model::state_machine::Snapshot;
-use crate::replica::{Captured, SnapshotInput};
-use crate::services::{Lane, Task};
+use crate::replica::{CapturedState, SnapshotInput};
+use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use std::io::{self, Cursor, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,39 +16,42 @@ use tidelog_io::BufferPool;
 
 /// Whole parts of a snapshot file.
 #[derive(Clone, Debug)]
-pub(super) struct Made {
+pub(super) struct EncodedParts {
     /// The offsets of the first byte, and after the last one.
     pub(super) at: u64,
     pub(super) end: u64,
     pub(super) data: Vec<Bytes>,
     /// The totals of the file, if it ends with this piece.
-    pub(super) totals: Option<Totals>,
+    pub(super) totals: Option<SnapshotTotals>,
 }
 
 /// A snapshot that is being encoded.
-pub(super) struct Source {
+pub(super) struct SnapshotSource {
     lane: Lane,
-    stage: Stage,
+    stage: SourceStage,
 }
 
-enum Stage {
+enum SourceStage {
     /// The state machine makes its snapshot. The others are the header, the salt and the base.
-    Capturing(Task<Captured>, Header, u64, Vec<u8>),
-    Making(Task<io::Result<(Encoder, Made)>>),
+    Capturing(CallHandle<CapturedState>, SnapshotHeader, u64, Vec<u8>),
+    Making(CallHandle<io::Result<(Encoder, EncodedParts)>>),
     Over,
 }
 
-impl Source {
-    pub(super) fn new(header: Header, salt: u64, begun: SnapshotInput) -> Source {
-        Source { lane: begun.lane, stage: Stage::Capturing(begun.state, header, salt, begun.base) }
+impl SnapshotSource {
+    pub(super) fn new(header: SnapshotHeader, salt: u64, begun: SnapshotInput) -> SnapshotSource {
+        SnapshotSource {
+            lane: begun.lane,
+            stage: SourceStage::Capturing(begun.state, header, salt, begun.base),
+        }
     }
 
     /// Whether [`Self::poll`] waits for an apply thread.
     pub(super) fn waits(&self) -> bool {
         match &self.stage {
-            Stage::Capturing(task, ..) => !task.is_done(),
-            Stage::Making(task) => !task.is_done(),
-            Stage::Over => false,
+            SourceStage::Capturing(task, ..) => !task.is_done(),
+            SourceStage::Making(task) => !task.is_done(),
+            SourceStage::Over => false,
         }
     }
 
@@ -54,25 +59,29 @@ impl Source {
     ///
     /// # Errors
     /// If the state machine gives no snapshot, or not all of it.
-    pub(super) fn poll(&mut self, buffers: BufferPool, bytes_max: usize) -> Result<Option<Made>, String> {
+    pub(super) fn poll(
+        &mut self,
+        buffers: BufferPool,
+        bytes_max: usize,
+    ) -> Result<Option<EncodedParts>, String> {
         let (encoder, made) = match &mut self.stage {
-            Stage::Capturing(state, header, salt, base) => {
+            SourceStage::Capturing(state, header, salt, base) => {
                 let Some(state) = state.take().transpose()? else { return Ok(None) };
-                let writer = Writer::new(*header).with(state.is_some(), *salt);
+                let writer = SnapshotWriter::new(*header).with(state.is_some(), *salt);
                 (Encoder { writer, base: Cursor::new(std::mem::take(base)), state }, None)
             }
-            Stage::Making(task) => match task.take() {
+            SourceStage::Making(task) => match task.take() {
                 Some(Ok((encoder, made))) => (encoder, Some(made)),
                 Some(Err(error)) => {
                     return Err(format!("the state machine's snapshot cannot be read: {error}"));
                 }
                 None => return Ok(None),
             },
-            Stage::Over => return Ok(None),
+            SourceStage::Over => return Ok(None),
         };
         self.stage = match &made {
-            Some(Made { totals: Some(_), .. }) => Stage::Over,
-            _ => Stage::Making(
+            Some(EncodedParts { totals: Some(_), .. }) => SourceStage::Over,
+            _ => SourceStage::Making(
                 self.lane.spawn("read", move |caller| encoder.next(&buffers, bytes_max, caller.ending())),
             ),
         };
@@ -80,11 +89,11 @@ impl Source {
     }
 }
 
-impl Drop for Source {
+impl Drop for SnapshotSource {
     /// The program's snapshot may block when it is dropped.
     fn drop(&mut self) {
-        if let stage @ (Stage::Capturing(..) | Stage::Making(_)) =
-            std::mem::replace(&mut self.stage, Stage::Over)
+        if let stage @ (SourceStage::Capturing(..) | SourceStage::Making(_)) =
+            std::mem::replace(&mut self.stage, SourceStage::Over)
         {
             self.lane.spawn("drop", move |_| drop(stage));
         }
@@ -92,7 +101,7 @@ impl Drop for Source {
 }
 
 struct Encoder {
-    writer: Writer,
+    writer: SnapshotWriter,
     base: Cursor<Vec<u8>>,
     /// `None` after its end.
     state: Option<Snapshot>,
@@ -104,16 +113,17 @@ impl Encoder {
         buffers: &BufferPool,
         bytes_max: usize,
         ending: &AtomicBool,
-    ) -> io::Result<(Encoder, Made)> {
+    ) -> io::Result<(Encoder, EncodedParts)> {
         let (at, mut totals) = (self.writer.at(), None);
         let mut data = Vec::from_iter((at == 0).then(|| self.writer.header(buffers)));
         while totals.is_none()
             && (data.is_empty() || self.writer.at() - at + CHUNK_BYTES as u64 <= bytes_max as u64)
         {
-            let mut buffer = Writer::buffer(buffers);
-            let (mut part, mut len) = (Part::Base, fill(&mut self.base, payload_of(&mut buffer), ending)?);
+            let mut buffer = SnapshotWriter::buffer(buffers);
+            let (mut part, mut len) =
+                (ChunkKind::Base, fill(&mut self.base, payload_of(&mut buffer), ending)?);
             if let Some(state) = self.state.as_mut().filter(|_| len == 0) {
-                (part, len) = (Part::State, fill(state, payload_of(&mut buffer), ending)?);
+                (part, len) = (ChunkKind::State, fill(state, payload_of(&mut buffer), ending)?);
                 self.state.take_if(|_| len < CHUNK_PAYLOAD_MAX);
             }
             if len == 0 {
@@ -124,7 +134,7 @@ impl Encoder {
             }
         }
         let end = self.writer.at();
-        Ok((self, Made { at, end, data, totals }))
+        Ok((self, EncodedParts { at, end, data, totals }))
     }
 }
 

@@ -4,10 +4,10 @@
 //! the last piece, so the transfer goes on after a broken channel. A peer that asks for any other place gets a new
 //! snapshot from its beginning.
 
-use super::format::Header;
+use super::format::SnapshotHeader;
 use super::give::{ROOM_MIN, WantedPiece};
 use super::pace::piece_bytes;
-use super::source::{Made, Source};
+use super::source::{EncodedParts, SnapshotSource};
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
@@ -24,21 +24,21 @@ const LATER: Duration = Duration::from_millis(2);
 
 /// The snapshots that a shard's state machines are making for peers.
 #[derive(Default)]
-pub(super) struct Streams(Vec<Stream>);
+pub(super) struct PeerStreams(Vec<PeerStream>);
 
-struct Stream {
+struct PeerStream {
     partition: PartitionId,
     to: Member,
     covered: Position,
-    source: Source,
+    source: SnapshotSource,
     /// The piece that the peer has not confirmed yet.
-    piece: Option<Made>,
+    piece: Option<EncodedParts>,
     /// The time at which that piece is to be sent, if the peer waits for it.
     send_at: Option<Monotonic>,
     asked: Monotonic,
 }
 
-impl Streams {
+impl PeerStreams {
     /// Handles a request for a piece of a snapshot that covers the entry `above`. Returns `false` if there is none.
     pub(super) fn ask(
         &mut self,
@@ -49,16 +49,16 @@ impl Streams {
     ) -> bool {
         let now = cx.clock.now;
         let earlier = self.0.extract_if(.., |it| (it.partition, it.to) == (partition, to)).next();
-        let stream = earlier.filter(|it| it.covered.index >= above).and_then(|it| it.go_on(covered, at)).or_else(|| {
+        let stream = earlier.filter(|it| it.covered.index >= above).and_then(|it| it.resume_stream(covered, at)).or_else(|| {
             let begun = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(above))??;
             tracing::info!(%partition, to = %to.node, covered = %begun.covered.index, "a snapshot for a peer begins");
-            let header = Header { partition, covered: begun.covered, cluster: cx.cluster };
-            let source = Source::new(header, cx.io.random(), begun);
-            Some(Stream { partition, to, covered: header.covered, source, piece: None, send_at: None, asked: now })
+            let header = SnapshotHeader { partition, covered: begun.covered, cluster: cx.cluster };
+            let source = SnapshotSource::new(header, cx.io.random(), begun);
+            Some(PeerStream { partition, to, covered: header.covered, source, piece: None, send_at: None, asked: now })
         });
         let Some(stream) = stream else { return false };
         replica.snapshots().note_fetcher(now, to.node, stream.covered.index);
-        self.0.push(Stream { send_at: Some(now), asked: now, ..stream });
+        self.0.push(PeerStream { send_at: Some(now), asked: now, ..stream });
         true
     }
 
@@ -89,9 +89,9 @@ impl Streams {
     }
 }
 
-impl Stream {
+impl PeerStream {
     /// Returns the stream if it can serve a peer that has `at` bytes of the snapshot that covers `covered`.
-    fn go_on(mut self, covered: Position, at: u64) -> Option<Stream> {
+    fn resume_stream(mut self, covered: Position, at: u64) -> Option<PeerStream> {
         let at = if covered == self.covered { at } else { 0 };
         match &self.piece {
             Some(piece) if piece.end == at && piece.totals.is_none() => self.piece = None,

@@ -13,9 +13,9 @@
 
 use super::driver::IoTags;
 use super::files::{self, BASE_BYTES_MAX};
-use super::format::{FormatError, Header, Part, Walk};
-use super::pace::{Pace, piece_bytes};
-use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
+use super::pace::{SnapshotPace, piece_bytes};
+use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
@@ -74,7 +74,7 @@ struct SentPiece {
 }
 
 /// A snapshot being fetched.
-struct Job {
+struct FetchJob {
     partition: PartitionId,
     dir: PathBuf,
     cluster: u32,
@@ -83,7 +83,7 @@ struct Job {
     /// The file of `source`.
     file: Option<AtomicFile>,
     /// Positioned after the last verified part.
-    walk: Walk,
+    walk: SnapshotVerifier,
     file_bytes: u64,
     base: Vec<u8>,
     came: Option<ReceivedPiece>,
@@ -102,7 +102,7 @@ struct Job {
 
 /// The progress of a snapshot that is being received, for the status.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct FetchProgress {
     pub(crate) from: NodeId,
     pub(crate) bytes: u64,
     pub(crate) file_bytes: u64,
@@ -114,12 +114,12 @@ pub(super) struct SnapshotReceiver {
     data_dir: DataDir,
     /// The replicas that need a snapshot, each with the earliest time of its next attempt.
     wanted: BTreeMap<PartitionId, Monotonic>,
-    job: Option<Job>,
+    job: Option<FetchJob>,
     /// The token and start time of the operation in flight.
     doing: Option<(u64, Monotonic)>,
     /// Its result and its duration.
     done: Option<(Result<Output, IoError>, Duration)>,
-    pace: Pace,
+    pace: SnapshotPace,
     resume: Monotonic,
 }
 
@@ -131,7 +131,7 @@ impl SnapshotReceiver {
             job: None,
             doing: None,
             done: None,
-            pace: Pace::default(),
+            pace: SnapshotPace::default(),
             resume: Monotonic(0),
         }
     }
@@ -154,10 +154,10 @@ impl SnapshotReceiver {
         !self.wanted.is_empty() || self.job.is_some() || self.done.is_some()
     }
 
-    pub(super) fn progress(&self, partition: PartitionId) -> Option<Progress> {
+    pub(super) fn progress(&self, partition: PartitionId) -> Option<FetchProgress> {
         let job = self.job.as_ref().filter(|job| job.partition == partition)?;
         let (from, _) = job.source?;
-        Some(Progress { from, bytes: job.walk.at(), file_bytes: job.file_bytes, began: job.began })
+        Some(FetchProgress { from, bytes: job.walk.at(), file_bytes: job.file_bytes, began: job.began })
     }
 
     /// Stores the result if `tag` belongs to the receiver's operation. Otherwise returns the result as `Err`.
@@ -190,7 +190,7 @@ impl SnapshotReceiver {
     }
 
     /// Handles a peer's answer.
-    pub(super) fn hear(
+    pub(super) fn handle_incoming(
         &mut self,
         cx: &Context<'_>,
         of: PartitionId,
@@ -311,13 +311,13 @@ impl SnapshotReceiver {
         self.wanted.remove(&id);
         let (dir, chores) = (self.data_dir.snapshots(id), self.data_dir.create_snapshots(id));
         self.resume = now;
-        self.job = Some(Job {
+        self.job = Some(FetchJob {
             partition: id,
             dir,
             cluster: cx.cluster,
             source: None,
             file: None,
-            walk: Walk::default(),
+            walk: SnapshotVerifier::default(),
             file_bytes: 0,
             base: Vec::new(),
             came: None,
@@ -333,7 +333,7 @@ impl SnapshotReceiver {
     }
 }
 
-impl Job {
+impl FetchJob {
     fn new_file(&self, (from, covered): (NodeId, Position)) -> AtomicFile {
         let temporary = self.dir.join(files::received_name(covered, from));
         AtomicFile::with_temporary(temporary, self.dir.join(files::name(covered)))
@@ -347,8 +347,8 @@ impl Job {
         self.file.iter_mut().flat_map(AtomicFile::discard).collect()
     }
 
-    fn expected(&self, covered: Position) -> Header {
-        Header { partition: self.partition, covered, cluster: self.cluster }
+    fn expected(&self, covered: Position) -> SnapshotHeader {
+        SnapshotHeader { partition: self.partition, covered, cluster: self.cluster }
     }
 
     /// Requests the next piece from the peer that sent this file, or from the next peer.
@@ -403,7 +403,7 @@ impl Job {
         if !self.waits_for_peer() || !(goes_on || at == 0 && is_other) {
             return Ok(());
         }
-        let mut walk = if goes_on { self.walk.clone() } else { Walk::default() };
+        let mut walk = if goes_on { self.walk.clone() } else { SnapshotVerifier::default() };
         let ends = walk.take_all(&bytes, self.expected(of.1), |_, _| {})?;
         if walk.is_stateless() {
             return Err(FormatError::Stateless);
@@ -513,12 +513,12 @@ impl Job {
                 _ => ReceiveStage::Ask,
             },
             (ReceiveStage::Commit, Output::Opened { .. }) => {
-                (self.walk, self.base) = (Walk::default(), Vec::new());
+                (self.walk, self.base) = (SnapshotVerifier::default(), Vec::new());
                 ReceiveStage::Commit
             }
             (ReceiveStage::Commit, Output::Read { buffer, bytes }) => {
                 let keep_base = |part, payload: &[u8]| {
-                    self.base.extend(payload.iter().take_while(|_| part == Part::Base))
+                    self.base.extend(payload.iter().take_while(|_| part == ChunkKind::Base))
                 };
                 match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), expected, keep_base) {
                     Err(error) => return Err(format!("read back: {error}")),
@@ -537,7 +537,7 @@ impl Job {
 
     fn commit(&mut self) -> ReceiveStage {
         if let Some(file) = &mut self.file {
-            file.commit(Content::Unsynced, Some(self.walk.at()));
+            file.commit(ContentState::Unsynced, Some(self.walk.at()));
         }
         ReceiveStage::Commit
     }

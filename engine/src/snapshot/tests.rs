@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_io::Wait;
-use tidelog_sim::{Moment, SimIo, World};
+use tidelog_sim::{CrashPoint, SimIo, World};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{AppendOptions, Index, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
@@ -33,7 +33,7 @@ const DIR: &str = "/data/node";
 
 /// All applied entries, and how many of them this process has applied.
 #[derive(Clone, Default)]
-struct Kept {
+struct AppliedEntries {
     entries: Vec<(u64, Vec<u8>)>,
     applied_now: u64,
     /// Zeros at the end of a snapshot, so that it has several pieces.
@@ -42,7 +42,7 @@ struct Kept {
 }
 
 #[derive(Clone, Default)]
-struct Machine(Arc<Mutex<Kept>>);
+struct Machine(Arc<Mutex<AppliedEntries>>);
 
 impl StateMachine for Machine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
@@ -77,7 +77,7 @@ impl StateMachine for Machine {
             rest = after;
         }
         assert!(entries.last().is_none_or(|(last, _)| *last <= at.position.index.0));
-        *self.0.lock().unwrap() = Kept { entries, ..Kept::default() };
+        *self.0.lock().unwrap() = AppliedEntries { entries, ..AppliedEntries::default() };
         Ok(())
     }
     fn runs_on_shard(&self) -> bool {
@@ -143,16 +143,16 @@ impl Process {
         if !io.is_alive() {
             return None;
         }
-        let mut life = match node {
+        let mut process = match node {
             Ok(node) => Process { io, node, inbox, machine, wait: Wait::No },
             Err(error) => return Some(Err(error)),
         };
-        while !life.node.shard().is_settled() {
-            if let Err(error) = life.try_turn()? {
+        while !process.node.shard().is_settled() {
+            if let Err(error) = process.try_turn()? {
                 return Some(Err(error));
             }
         }
-        Some(Ok(life))
+        Some(Ok(process))
     }
 
     /// Runs one turn. Returns `None` if the machine lost power.
@@ -278,9 +278,9 @@ fn payload(number: usize) -> Vec<u8> {
     bytes
 }
 
-fn append_all(life: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
+fn append_all(process: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
     for _ in 0..count {
-        let at = life.append(&payload(acked.len()))?;
+        let at = process.append(&payload(acked.len()))?;
         acked.push(at.0);
     }
     Some(())
@@ -304,8 +304,8 @@ fn refused(world: &World) -> String {
 }
 
 /// Checks what must hold after any restart: all acknowledged entries are there, once, in order.
-fn whole(life: &Process, acked: &[u64]) {
-    let kept = life.machine.0.lock().unwrap();
+fn whole(process: &Process, acked: &[u64]) {
+    let kept = process.machine.0.lock().unwrap();
     for (number, (at, entry)) in acked.iter().zip(&kept.entries).enumerate() {
         assert_eq!((*at, &payload(number)), (entry.0, &entry.1), "record {number}");
     }
@@ -316,10 +316,10 @@ fn whole(life: &Process, acked: &[u64]) {
 #[test]
 fn a_restart_begins_from_the_snapshot() {
     let world = World::new(1);
-    let mut life = opened(&world, keep());
+    let mut process = opened(&world, keep());
     let mut acked = Vec::new();
-    append_all(&mut life, &mut acked, 60).unwrap();
-    let session = match life
+    append_all(&mut process, &mut acked, 60).unwrap();
+    let session = match process
         .ask(Request::Write(Write::OpenSession {
             partition: P,
             key: SessionKey(7),
@@ -332,40 +332,40 @@ fn a_restart_begins_from_the_snapshot() {
     };
     let once = |session: SessionId, sequence| Some(SessionRef { session, sequence: Sequence(sequence) });
     let said = payload(acked.len());
-    let first = life.append_in(once(session, 1), &said).unwrap();
+    let first = process.append_in(once(session, 1), &said).unwrap();
     acked.push(first.0);
-    let covered = life.snapshot(&mut acked).unwrap();
+    let covered = process.snapshot(&mut acked).unwrap();
     assert!(covered >= first);
-    assert_eq!((life.covered(), life.low_water()), (covered.0, covered.0 + 1));
+    assert_eq!((process.covered(), process.low_water()), (covered.0, covered.0 + 1));
     let behind = acked.iter().filter(|at| **at > covered.0).count() as u64;
     assert!(behind > 0, "appends went on meanwhile");
     let kept = offset_at(&acked, covered.0 + 1);
-    assert_eq!(life.read(kept - 1).unwrap().unwrap_err(), truncated(kept));
-    assert!(life.read(kept).unwrap().is_ok());
+    assert_eq!(process.read(kept - 1).unwrap().unwrap_err(), truncated(kept));
+    assert!(process.read(kept).unwrap().is_ok());
     assert_eq!(snapshots(&world).len(), 1);
 
     world.crash(1);
-    drop(life);
-    let mut life = opened(&world, keep());
-    whole(&life, &acked);
-    assert_eq!((life.covered(), life.low_water()), (covered.0, covered.0 + 1));
+    drop(process);
+    let mut process = opened(&world, keep());
+    whole(&process, &acked);
+    assert_eq!((process.covered(), process.low_water()), (covered.0, covered.0 + 1));
     assert_eq!(
-        life.machine.0.lock().unwrap().applied_now,
+        process.machine.0.lock().unwrap().applied_now,
         behind,
         "what the snapshot holds is not applied again"
     );
-    assert_eq!(life.append_in(once(session, 1), &said).unwrap(), first, "a retry below the log's start");
-    let refused = life.ask(append(once(session, 1), b"another payload under the same sequence"));
+    assert_eq!(process.append_in(once(session, 1), &said).unwrap(), first, "a retry below the log's start");
+    let refused = process.ask(append(once(session, 1), b"another payload under the same sequence"));
     assert_eq!(refused.unwrap(), Err(RequestError::SequenceReused { offset: Offset(60) }));
-    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(kept));
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(kept));
 
     // A new snapshot replaces the first.
-    let next = life.snapshot(&mut acked).unwrap();
+    let next = process.snapshot(&mut acked).unwrap();
     assert!(next > covered);
-    life.run_for(Duration::from_millis(50)).unwrap();
-    assert_eq!(snapshots(&world), [files::name(life.node.shard().replica(P).unwrap().log().snapshot())]);
-    life.run_for(Duration::from_millis(50)).unwrap();
-    let same = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+    process.run_for(Duration::from_millis(50)).unwrap();
+    assert_eq!(snapshots(&world), [files::name(process.node.shard().replica(P).unwrap().log().snapshot())]);
+    process.run_for(Duration::from_millis(50)).unwrap();
+    let same = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
     assert!(matches!(same, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{same:?}");
 }
 
@@ -379,19 +379,19 @@ struct Script {
 }
 
 impl Script {
-    fn run(&mut self, world: &World, life: &mut Process) -> Option<()> {
-        append_all(life, &mut self.acked, 40)?;
-        self.covered = life.snapshot(&mut self.acked)?.0;
-        append_all(life, &mut self.acked, 20)?;
-        self.low_water = life.low_water();
+    fn run(&mut self, world: &World, process: &mut Process) -> Option<()> {
+        append_all(process, &mut self.acked, 40)?;
+        self.covered = process.snapshot(&mut self.acked)?.0;
+        append_all(process, &mut self.acked, 20)?;
+        self.low_water = process.low_water();
         self.boundaries.0 = world.disk_ops(1);
-        self.covered = life.snapshot(&mut self.acked)?.0;
+        self.covered = process.snapshot(&mut self.acked)?.0;
         for _ in 0..20 {
-            self.low_water = life.low_water();
-            let at = life.append(&payload(self.acked.len()))?;
+            self.low_water = process.low_water();
+            let at = process.append(&payload(self.acked.len()))?;
             self.acked.push(at.0);
         }
-        self.low_water = life.low_water();
+        self.low_water = process.low_water();
         self.boundaries.1 = world.disk_ops(1);
         Some(())
     }
@@ -400,48 +400,48 @@ impl Script {
 #[test]
 fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
     let world = World::new(5);
-    let mut life = opened(&world, keep());
+    let mut process = opened(&world, keep());
     let mut script = Script::default();
-    script.run(&world, &mut life).expect("it has power");
+    script.run(&world, &mut process).expect("it has power");
     let (from, to) = script.boundaries;
     assert!(to - from > 20, "{from}..{to}");
     let (mut old, mut new) = (0, 0);
     for boundary in from..=to {
-        for moment in [Moment::Before, Moment::Inside, Moment::After] {
+        for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             let world = World::new(5);
             world.crash_at(1, boundary, moment);
-            let mut life = opened(&world, keep());
+            let mut process = opened(&world, keep());
             let mut script = Script::default();
-            let ended = script.run(&world, &mut life);
+            let ended = script.run(&world, &mut process);
             assert!(ended.is_none() || boundary == to, "{boundary} {moment:?}");
             if ended.is_some() {
                 continue;
             }
-            drop(life);
+            drop(process);
             // Crash once more during the recovery, then recover fully.
             world.crash_at(1, boundary % 7, moment);
             let again = Process::open(&world, keep(), true);
-            if let Some(life) = again {
-                let mut life = life.expect("it opens");
-                while life.append(b"until the power goes").is_some() {}
+            if let Some(process) = again {
+                let mut process = process.expect("it opens");
+                while process.append(b"until the power goes").is_some() {}
                 continue; // these extra appends are outside this test's model
             }
-            let mut life = opened(&world, keep());
-            whole(&life, &script.acked);
+            let mut process = opened(&world, keep());
+            whole(&process, &script.acked);
             let what = format!("boundary {boundary} {moment:?}");
-            assert!(life.covered() >= script.covered, "{what}: an answered snapshot counts");
-            assert!(life.low_water() >= script.low_water, "{what}: low-water went back (invariant 2)");
-            let marked = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
+            assert!(process.covered() >= script.covered, "{what}: an answered snapshot counts");
+            assert!(process.low_water() >= script.low_water, "{what}: low-water went back (invariant 2)");
+            let marked = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
             assert_eq!(snapshots(&world), [marked], "{what}: what is not marked is removed");
-            if life.covered() > script.covered {
+            if process.covered() > script.covered {
                 new += 1
             } else {
                 old += 1
             }
             // The node keeps working from there.
             let mut acked: Vec<u64> =
-                life.machine.0.lock().unwrap().entries.iter().map(|(at, _)| *at).collect();
-            let covered = life.snapshot(&mut acked).expect("it has power");
+                process.machine.0.lock().unwrap().entries.iter().map(|(at, _)| *at).collect();
+            let covered = process.snapshot(&mut acked).expect("it has power");
             assert!(covered.0 > script.covered);
         }
     }
@@ -451,16 +451,16 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
 #[test]
 fn damage_to_the_marked_file_is_named_and_never_served() {
     let world = World::new(3);
-    let mut life = opened(&world, keep());
-    append_all(&mut life, &mut Vec::new(), 60).unwrap();
-    let covered = match life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
+    let mut process = opened(&world, keep());
+    append_all(&mut process, &mut Vec::new(), 60).unwrap();
+    let covered = match process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
         Ok(Reply::Admin(AdminReply::Snapshot { covered, .. })) => covered,
         other => panic!("{other:?}"),
     };
-    life.trim_all();
-    assert_eq!(life.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
+    process.trim_all();
+    assert_eq!(process.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
     world.crash(1);
-    drop(life);
+    drop(process);
     let path = DataDir::new(DIR).snapshots(P).join(files::name(covered));
     let bytes = world.read_raw(1, &path).expect("the file").len();
     assert!(bytes > 40 * PAGE_BYTES);
@@ -483,31 +483,31 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
 fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let world = World::new(4);
     let options = Options { retention_bytes: Some(50_000), ..options(keep()) };
-    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    match life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
+    let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
+    match process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
         Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
             assert!(why.contains("has no state machine"), "{why}")
         }
         other => panic!("{other:?}"),
     }
     let mut acked = Vec::new();
-    append_all(&mut life, &mut acked, 100).unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    let low = life.low_water();
+    append_all(&mut process, &mut acked, 100).unwrap();
+    process.run_for(Duration::from_secs(3)).unwrap();
+    let low = process.low_water();
     assert!((81..=91).contains(&low), "50 kB of 100 records of 3 kB: {low}");
-    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
-    assert!(life.read(offset_at(&acked, low)).unwrap().is_ok());
-    let last = life.append(b"x").unwrap();
-    life.run_for(Duration::from_secs(20)).unwrap();
-    let end = life.node.shard().replica(P).unwrap().marks().last;
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
+    assert!(process.read(offset_at(&acked, low)).unwrap().is_ok());
+    let last = process.append(b"x").unwrap();
+    process.run_for(Duration::from_secs(20)).unwrap();
+    let end = process.node.shard().replica(P).unwrap().marks().last;
     assert!(end.0 <= last.0 + 2, "an idle log makes no entries of its own: {last} {end}");
-    let low = life.low_water();
+    let low = process.low_water();
     world.crash(1);
-    drop(life);
-    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    assert_eq!(life.low_water(), low);
-    assert_eq!(life.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
-    assert!(life.read(offset_at(&acked, low)).unwrap().is_ok());
+    drop(process);
+    let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
+    assert_eq!(process.low_water(), low);
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
+    assert!(process.read(offset_at(&acked, low)).unwrap().is_ok());
 }
 
 #[test]
@@ -515,16 +515,16 @@ fn an_idle_log_expires_by_age() {
     let world = World::new(6);
     let age = Some(Duration::from_secs(60));
     let options = Options { retention_age: age, ..options(keep()) };
-    let mut life = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    append_all(&mut life, &mut Vec::new(), 10).unwrap();
-    life.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!(life.low_water(), 1, "not yet");
-    life.run_for(Duration::from_secs(15)).unwrap();
-    let low = life.low_water();
+    let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
+    append_all(&mut process, &mut Vec::new(), 10).unwrap();
+    process.run_for(Duration::from_secs(50)).unwrap();
+    assert_eq!(process.low_water(), 1, "not yet");
+    process.run_for(Duration::from_secs(15)).unwrap();
+    let low = process.low_water();
     assert!(low >= 11, "all of it, though nothing was appended since: {low}");
-    let end = life.node.shard().replica(P).unwrap().marks().last;
-    life.run_for(Duration::from_secs(300)).unwrap();
-    let later = life.node.shard().replica(P).unwrap().marks().last;
+    let end = process.node.shard().replica(P).unwrap().marks().last;
+    process.run_for(Duration::from_secs(300)).unwrap();
+    let later = process.node.shard().replica(P).unwrap().marks().last;
     assert_eq!(later, end, "a log start is not let go by another");
 }
 
@@ -533,19 +533,19 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
     let world = World::new(7);
     let keep = RetentionOptions { snapshot_every: 100_000, ..keep() };
     let options = Options { retention_bytes: Some(10_000), ..options(keep) };
-    let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options, true).unwrap().unwrap();
     let mut acked = Vec::new();
-    append_all(&mut life, &mut acked, 20).unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    assert!(life.node.shard().replica(P).unwrap().status().log_start.0 > 10);
-    assert_eq!(life.low_water(), 1, "without a snapshot a restart needs all of it");
-    let gone = life.read(1).unwrap().unwrap_err();
+    append_all(&mut process, &mut acked, 20).unwrap();
+    process.run_for(Duration::from_secs(3)).unwrap();
+    assert!(process.node.shard().replica(P).unwrap().status().log_start.0 > 10);
+    assert_eq!(process.low_water(), 1, "without a snapshot a restart needs all of it");
+    let gone = process.read(1).unwrap().unwrap_err();
     assert!(matches!(gone, RequestError::Truncated { .. }), "readers see the log start all the same: {gone}");
     // The applied bytes trigger a snapshot, without any request.
-    append_all(&mut life, &mut acked, 60).unwrap();
-    life.run_for(Duration::from_secs(3)).unwrap();
-    assert!(life.covered() > 20 && life.low_water() == life.covered() + 1, "{}", life.covered());
+    append_all(&mut process, &mut acked, 60).unwrap();
+    process.run_for(Duration::from_secs(3)).unwrap();
+    assert!(process.covered() > 20 && process.low_water() == process.covered() + 1, "{}", process.covered());
     world.crash(1);
-    drop(life);
+    drop(process);
     whole(&opened(&world, keep), &acked);
 }

@@ -20,7 +20,7 @@ fn a_message_is_seen_by_the_receiver_or_its_sender_sees_the_end() {
             let queue = Arc::clone(&queue);
             thread::spawn(move || {
                 queue.1.store(true, atomic::Ordering::Relaxed);
-                queue.0.is_shut_behind_it()
+                queue.0.is_shut_after_send()
             })
         };
         queue.0.shut();

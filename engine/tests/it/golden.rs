@@ -5,9 +5,9 @@
 #[path = "../../wal/tests/it/worked/mod.rs"]
 mod worked;
 
-use tidelog::internal::bootstrap::{Bootstrapped, Member};
-use tidelog::internal::identity::{Excluded, Found, Identity};
-use tidelog::internal::openings::Opening;
+use tidelog::internal::bootstrap::{BootstrapRecord, Member};
+use tidelog::internal::identity::{ExclusionReason, Identity, IdentityFile};
+use tidelog::internal::openings::WalOpening;
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 use worked::{crc, example, number, pinned};
 
@@ -21,14 +21,14 @@ fn identity() {
         incarnation: Incarnation(0x4d),
         shard_count: 1,
         key_hash: 0x1_0001,
-        bootstrapped: Some(Bootstrapped {
+        bootstrapped: Some(BootstrapRecord {
             cluster: ClusterId(5),
             members: vec![Member { node: NodeId(2), incarnation: Incarnation(0x4d) }],
         }),
         wal_epoch: 3,
-        openings: vec![Opening { epoch: 3, name: 6, taken: 0 }],
-        place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),
-        excluded: Some(Excluded::Older { by: NodeId(9) }),
+        openings: vec![WalOpening { epoch: 3, name: 6, taken: 0 }],
+        place: Some(tidelog_io::FileIdentity { inode: 0x2a, born_ns: Some(0x1234) }),
+        excluded: Some(ExclusionReason::Older { by: NodeId(9) }),
         joined: false,
         skip_eras: 4,
         feature_level: 1,
@@ -51,5 +51,5 @@ fn identity() {
         assert_eq!(numbers[27..], [0, 4, 1], "joined, eras, feature level");
         assert!(padding.iter().all(|byte| *byte == 0));
     }
-    assert_eq!(Found::decode(&file), Ok(Found { identity, flaw: None }));
+    assert_eq!(IdentityFile::decode(&file), Ok(IdentityFile { identity, flaw: None }));
 }

@@ -230,7 +230,7 @@ fn a_seal_ends_appends_and_waiting_tails_and_a_retry_keeps_its_answer() {
 
 #[test]
 fn a_deletion_ends_waiting_tails_and_removes_the_snapshots() {
-    let mut node = Node::create_with(LogOptions::until_trimmed(), Seen::default().factory());
+    let mut node = Node::create_with(LogOptions::until_trimmed(), OffsetRecorder::default().factory());
     node.fill(0..1);
     node.run(|log| log.snapshot());
     let dir = format!("/snap/{}/", node.log.id().get());
@@ -378,9 +378,9 @@ fn a_full_disk_takes_few_cursors_and_the_trim_that_frees_it() {
 
 /// Keeps the offset of each record, and whether it ends its batch. The result is the record.
 #[derive(Clone, Default)]
-struct Seen(Arc<Mutex<Vec<u64>>>);
+struct OffsetRecorder(Arc<Mutex<Vec<u64>>>);
 
-impl Seen {
+impl OffsetRecorder {
     fn factory(self) -> MachineFactory {
         Box::new(move |name: &PartitionName| {
             (name.log.as_str() == "wal").then(|| Box::new(self.clone()) as Box<dyn StateMachine>)
@@ -388,7 +388,7 @@ impl Seen {
     }
 }
 
-impl StateMachine for Seen {
+impl StateMachine for OffsetRecorder {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         for entry in batch {
             self.0
@@ -409,7 +409,7 @@ impl StateMachine for Seen {
 
 #[test]
 fn a_state_machine_gets_each_record_and_its_snapshot_removes_none() {
-    let seen = Seen::default();
+    let seen = OffsetRecorder::default();
     let mut node = Node::create_with(LogOptions::until_trimmed(), seen.clone().factory());
     let result = node.run(|log| log.append(Batch::from_iter((0..3).map(record)))).result;
     assert_eq!(result.unwrap(), record(2));

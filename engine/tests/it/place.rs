@@ -70,7 +70,7 @@ fn without_a_birth_the_inode_decides() {
     let mut taken = 0;
     for copies in 1..=16 {
         let world = World::new(1);
-        world.keep_births(NODE, false);
+        world.set_birth_times(NODE, false);
         start(&world, options()).unwrap();
         for _ in 0..copies {
             world.put_copy(NODE, &world.disk_image(NODE));

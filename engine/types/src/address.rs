@@ -21,10 +21,10 @@ const NAME_BYTES_MAX: usize = 253;
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Address(Form);
+pub struct Address(AddressForm);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Form {
+enum AddressForm {
     Socket(SocketAddr),
     Name(Arc<str>, u16),
 }
@@ -41,24 +41,24 @@ impl Address {
     /// The IP address with the port; none for a host name.
     pub fn socket(&self) -> Option<SocketAddr> {
         match &self.0 {
-            Form::Socket(socket) => Some(*socket),
-            Form::Name(..) => None,
+            AddressForm::Socket(socket) => Some(*socket),
+            AddressForm::Name(..) => None,
         }
     }
 
     /// The host name; none for an IP address.
     pub fn name(&self) -> Option<&str> {
         match &self.0 {
-            Form::Socket(_) => None,
-            Form::Name(name, _) => Some(name),
+            AddressForm::Socket(_) => None,
+            AddressForm::Name(name, _) => Some(name),
         }
     }
 
     /// The port. For listening, 0 stands for any free port.
     pub fn port(&self) -> u16 {
         match &self.0 {
-            Form::Socket(socket) => socket.port(),
-            Form::Name(_, port) => *port,
+            AddressForm::Socket(socket) => socket.port(),
+            AddressForm::Name(_, port) => *port,
         }
     }
 
@@ -67,8 +67,8 @@ impl Address {
     pub fn with_port(&self, port: u16) -> Address {
         let mut other = self.clone();
         match &mut other.0 {
-            Form::Socket(socket) => socket.set_port(port),
-            Form::Name(_, own) => *own = port,
+            AddressForm::Socket(socket) => socket.set_port(port),
+            AddressForm::Name(_, own) => *own = port,
         }
         other
     }
@@ -81,7 +81,7 @@ impl Address {
 
 impl From<SocketAddr> for Address {
     fn from(socket: SocketAddr) -> Address {
-        Address(Form::Socket(socket))
+        Address(AddressForm::Socket(socket))
     }
 }
 
@@ -90,7 +90,7 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Address, InvalidAddress> {
         if let Ok(socket) = text.parse() {
-            return Ok(Address(Form::Socket(socket)));
+            return Ok(Address(AddressForm::Socket(socket)));
         }
         let (name, port) = text.rsplit_once(':').ok_or(InvalidAddress)?;
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -103,7 +103,7 @@ impl FromStr for Address {
         let is_name = labels.clone().all(is_label) && labels.next().is_some_and(|last| !is_number(last));
         match port.parse() {
             Ok(number) if is_name && is_number(port) && name.len() <= NAME_BYTES_MAX => {
-                Ok(Address(Form::Name(name.to_ascii_lowercase().into(), number)))
+                Ok(Address(AddressForm::Name(name.to_ascii_lowercase().into(), number)))
             }
             _ => Err(InvalidAddress),
         }
@@ -127,8 +127,8 @@ impl From<Address> for String {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Form::Socket(socket) => write!(f, "{socket}"),
-            Form::Name(name, port) => write!(f, "{name}:{port}"),
+            AddressForm::Socket(socket) => write!(f, "{socket}"),
+            AddressForm::Name(name, port) => write!(f, "{name}:{port}"),
         }
     }
 }

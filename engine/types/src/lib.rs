@@ -45,4 +45,4 @@ pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
 pub use session_terms::{KeyKind, SessionTerms};
-pub use slots::Slots;
+pub use slots::PartitionSlots;

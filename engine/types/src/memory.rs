@@ -9,30 +9,30 @@ use std::collections::{BTreeMap, VecDeque};
 pub const QUEUE_KEPT: usize = 256;
 
 /// A type with a constant that stands for every value of it that was never changed.
-pub trait Unused: Default + 'static {
+pub trait ConstDefault: Default + 'static {
     /// The same value as the default one.
     const UNUSED: &'static Self;
 }
 
-impl<T: 'static> Unused for Vec<T> {
+impl<T: 'static> ConstDefault for Vec<T> {
     const UNUSED: &'static Self = &Vec::new();
 }
 
-impl<T: 'static> Unused for VecDeque<T> {
+impl<T: 'static> ConstDefault for VecDeque<T> {
     const UNUSED: &'static Self = &VecDeque::new();
 }
 
-impl<K: 'static, V: 'static> Unused for BTreeMap<K, V> {
+impl<K: 'static, V: 'static> ConstDefault for BTreeMap<K, V> {
     const UNUSED: &'static Self = &BTreeMap::new();
 }
 
 /// A part that few of its owners ever change. It takes one word until it is first borrowed mutably.
 #[derive(Clone, Default)]
-pub struct Rare<T>(Option<Box<T>>);
+pub struct LazyBox<T>(Option<Box<T>>);
 
-impl<T> Rare<T> {
+impl<T> LazyBox<T> {
     /// An unused part, for constants.
-    pub const NONE: Rare<T> = Rare(None);
+    pub const NONE: LazyBox<T> = LazyBox(None);
 
     /// Returns the part if it is allocated. Meant for changes that would leave an unused part as it is.
     pub fn used(&mut self) -> Option<&mut T> {
@@ -45,34 +45,34 @@ impl<T> Rare<T> {
     }
 }
 
-impl<T> From<T> for Rare<T> {
-    fn from(part: T) -> Rare<T> {
-        Rare(Some(Box::new(part)))
+impl<T> From<T> for LazyBox<T> {
+    fn from(part: T) -> LazyBox<T> {
+        LazyBox(Some(Box::new(part)))
     }
 }
 
-impl<T: Unused> Deref for Rare<T> {
+impl<T: ConstDefault> Deref for LazyBox<T> {
     type Target = T;
     fn deref(&self) -> &T {
         self.0.as_deref().unwrap_or(T::UNUSED)
     }
 }
 
-impl<T: Unused> DerefMut for Rare<T> {
+impl<T: ConstDefault> DerefMut for LazyBox<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl<T: Unused + PartialEq> PartialEq for Rare<T> {
+impl<T: ConstDefault + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl<T: Unused + Eq> Eq for Rare<T> {}
+impl<T: ConstDefault + Eq> Eq for LazyBox<T> {}
 
-impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
+impl<T: ConstDefault + core::fmt::Debug> core::fmt::Debug for LazyBox<T> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         T::fmt(self, f)
     }
@@ -80,7 +80,7 @@ impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
 
 /// The purpose of a visit to a replica, which decides what is worth prefetching.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Visit {
+pub enum VisitPurpose {
     /// Entries are appended to its log.
     Append,
     /// Entries have become durable or committed, or the turn ends.

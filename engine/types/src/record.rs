@@ -745,7 +745,8 @@ fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
 pub fn in_pieces<P: AsRef<[u8]>>(
     pieces: &[P],
 ) -> impl Iterator<Item = Result<(RecordHeader, &P, &[u8]), RecordError>> {
-    let mut cursor = pieces.split_first().map(|(piece, later)| Cursor { piece, rest: piece.as_ref(), later });
+    let mut cursor =
+        pieces.split_first().map(|(piece, later)| PieceCursor { piece, rest: piece.as_ref(), later });
     core::iter::from_fn(move || {
         let record = cursor.as_mut().and_then(|cursor| cursor.has_more().then(|| cursor.record()))?;
         Some(record.inspect_err(|_| cursor = None))
@@ -753,20 +754,20 @@ pub fn in_pieces<P: AsRef<[u8]>>(
 }
 
 /// A place in a list of pieces.
-struct Cursor<'a, P> {
+struct PieceCursor<'a, P> {
     piece: &'a P,
     /// The bytes of `piece` that were not taken yet.
     rest: &'a [u8],
     later: &'a [P],
 }
 
-impl<'a, P: AsRef<[u8]>> Cursor<'a, P> {
+impl<'a, P: AsRef<[u8]>> PieceCursor<'a, P> {
     /// Moves to a piece that has bytes left. Returns whether there is one.
     fn has_more(&mut self) -> bool {
         while self.rest.is_empty()
             && let Some((piece, later)) = self.later.split_first()
         {
-            *self = Cursor { piece, rest: piece.as_ref(), later };
+            *self = PieceCursor { piece, rest: piece.as_ref(), later };
         }
         !self.rest.is_empty()
     }

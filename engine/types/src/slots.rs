@@ -11,15 +11,15 @@ const DENSE_MAX: u64 = 4096;
 /// A map from partitions to values. Insert only the ids of partitions that exist, so that nobody outside can choose
 /// its keys.
 #[derive(Clone, Debug)]
-pub struct Slots<T> {
+pub struct PartitionSlots<T> {
     /// Slot 0 is that of the consistent core, and slot p + 1 that of partition p.
     dense: Vec<Option<T>>,
     sparse: FixedMap<PartitionId, T>,
 }
 
-impl<T> Default for Slots<T> {
-    fn default() -> Slots<T> {
-        Slots { dense: Vec::new(), sparse: FixedMap::default() }
+impl<T> Default for PartitionSlots<T> {
+    fn default() -> PartitionSlots<T> {
+        PartitionSlots { dense: Vec::new(), sparse: FixedMap::default() }
     }
 }
 
@@ -29,7 +29,7 @@ fn slot(id: PartitionId) -> usize {
     usize::try_from(id.0.wrapping_add(1)).unwrap_or(usize::MAX)
 }
 
-impl<T> Slots<T> {
+impl<T> PartitionSlots<T> {
     /// The value of a partition.
     #[inline]
     pub fn get(&self, id: PartitionId) -> Option<&T> {
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_table_does_not_grow_with_the_ids() {
-        let mut slots = Slots::default();
+        let mut slots = PartitionSlots::default();
         slots.insert(PartitionId::CORE, u64::MAX);
         for id in (0..20_000).chain(1 << 48..(1 << 48) + 100) {
             assert_eq!(

@@ -59,7 +59,7 @@ impl CommitDelay {
 
     /// Records that the records of writers have arrived.
     #[inline]
-    pub fn came(&mut self, now: Monotonic, writers: u64) {
+    pub fn note_arrival(&mut self, now: Monotonic, writers: u64) {
         if self.away == 0 {
             return;
         }
@@ -105,7 +105,7 @@ mod tests {
         for round in 0..count {
             let start = from + round * 1000;
             returning.answered(at(start), WRITE, 3);
-            [1, 2, last].into_iter().for_each(|after| returning.came(at(start + after), 1));
+            [1, 2, last].into_iter().for_each(|after| returning.note_arrival(at(start + after), 1));
         }
         from + count * 1000
     }
@@ -116,15 +116,15 @@ mod tests {
         let next = rounds(&mut returning, 0, u64::from(CONFIDENT) - 1, 20);
         returning.answered(at(next), WRITE, 1);
         assert_eq!(returning.wait(at(next), 1000), None, "not before they have shown it");
-        returning.came(at(next + 1), 1);
+        returning.note_arrival(at(next + 1), 1);
         let next = next + 1000;
         returning.answered(at(next), WRITE, 2);
         assert_eq!(returning.wait(at(next + 1), 1000), Some(at(next + 60)));
-        returning.came(at(next + 2), 1);
+        returning.note_arrival(at(next + 2), 1);
         assert_eq!(returning.wait(at(next + 59), 1000), Some(at(next + 60)), "one is still away");
         assert_eq!(returning.wait(at(next + 59), ENOUGH_BYTES), None, "a large batch waits for nobody");
         assert_eq!(returning.wait(at(next + 60), 1000), None, "but not for ever");
-        returning.came(at(next + 59), 1);
+        returning.note_arrival(at(next + 59), 1);
         assert_eq!(returning.wait(at(next + 59), 1000), None, "all are back");
     }
 
@@ -148,7 +148,7 @@ mod tests {
         let next = rounds(&mut returning, 0, 10, 5);
         returning.answered(at(next), WRITE, 3);
         for (writers, waits) in [(0, true), (2, true), (5, false)] {
-            returning.came(at(next + 1), writers);
+            returning.note_arrival(at(next + 1), writers);
             assert_eq!(returning.wait(at(next + 1), 1000).is_some(), waits);
         }
     }
@@ -159,7 +159,7 @@ mod tests {
         let next = rounds(&mut returning, 0, 10, 5);
         returning.answered(at(next), Duration::from_millis(20), 1);
         assert_eq!(returning.wait(at(next), 1000), Some(at(next).after(LONGEST)));
-        returning.came(at(next + 1), 1);
+        returning.note_arrival(at(next + 1), 1);
         returning.answered(at(next + 1000), Duration::from_micros(8), 1);
         assert_eq!(returning.wait(at(next + 1000), 1000), Some(at(next + 1008)));
     }

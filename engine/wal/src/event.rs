@@ -11,7 +11,7 @@ pub struct ReadId(pub u64);
 
 /// Consecutive records of one partition, as they lie on the disk and travel to peers.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct RecordRun {
     /// First index.
     pub first: Index,
     /// Last index.
@@ -27,7 +27,7 @@ pub struct Run {
     pub read_bytes: usize,
 }
 
-impl Run {
+impl RecordRun {
     /// The records with their bytes, each in one piece.
     pub(crate) fn whole_records(&self) -> Vec<(RecordHeader, Bytes)> {
         let bytes = Bytes::from(self.pieces.concat());
@@ -51,7 +51,7 @@ pub enum WalEvent {
         /// The caller's id for the read.
         read: ReadId,
         /// The records, including at least the first one requested, or the error.
-        result: Result<Run, ReadError>,
+        result: Result<RecordRun, ReadError>,
     },
     /// The WAL has failed, and nothing more will be reported durable. Call [`crate::Wal::close`], which waits for the
     /// operations in flight, then drop the WAL and reopen it.
@@ -86,7 +86,7 @@ pub enum WalEvent {
 
 /// The result of [`crate::Wal::close`].
 #[derive(Debug)]
-pub struct Closed {
+pub struct CloseOutcome {
     /// The events reported while closing.
     pub events: Vec<WalEvent>,
     /// Completions of other submitters that arrived meanwhile.
@@ -146,7 +146,7 @@ pub struct Stats {
 pub struct Sweep {
     /// The number of other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the WAL.
     pub others: usize,
-    /// Whether the caller's [`Run::read_bytes`] per second are limited.
+    /// Whether the caller's [`RecordRun::read_bytes`] per second are limited.
     pub paced: bool,
 }
 

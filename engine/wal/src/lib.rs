@@ -67,12 +67,12 @@
 //! *Damaged*: bytes that were durable and are not whole any more. *Suspect*: it cannot be told
 //! whether the bytes were ever durable. *Torn*: a write that never completed. *Invalid*: a batch that
 //! fails its checks and is not judged yet. Some public names are older and say *lost* or *bad* for
-//! damaged ([`Lost`], [`BadWhy`]).
+//! damaged ([`LostEntries`], [`BadWhy`]).
 //!
 //! # Example
 //!
 //! ```
-//! use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
+//! use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 //! use tidelog_io::{Io, Wait};
 //! use tidelog_types::{
 //!     EntryMeta, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
@@ -85,7 +85,7 @@
 //!     fn truncate(&mut self, _: PartitionId, _: Position) {}
 //!     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
 //!     fn high_water(&mut self, _: PartitionId, _: Index) {}
-//!     fn damaged(&mut self, _: PartitionId, lost: Lost) { panic!("{lost:?}") }
+//!     fn damaged(&mut self, _: PartitionId, lost: LostEntries) { panic!("{lost:?}") }
 //!     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
 //!     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 //! }
@@ -139,11 +139,11 @@ mod wal;
 
 pub use commit_delay::CommitDelay;
 pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};
-pub use event::{Closed, ReadId, Run, Stats, Sweep, WalEvent};
+pub use event::{CloseOutcome, ReadId, RecordRun, Stats, Sweep, WalEvent};
 pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
 pub use recovery::open::RecoveryReport;
-pub use scan::salvage::Lost;
+pub use scan::salvage::LostEntries;
 pub use segment::allocator::RESERVED_SEGMENTS;
 pub use state::replay::Replay;
-pub use wal::{ScrubStats, Slow, SlowCause, Wal};
+pub use wal::{ScrubStats, SlowBatchStats, SlowCause, Wal};

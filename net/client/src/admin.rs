@@ -26,7 +26,7 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-pub use members::{Drained, Removal, Waiting};
+pub use members::{ChangeProgress, DrainProgress, Removal};
 pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, Prospect, RecoveryPlan};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
@@ -87,7 +87,7 @@ impl RecoveryError {
 pub struct Admin {
     client: Client,
     time_max: Duration,
-    report: Arc<dyn Fn(&Waiting) + Send + Sync>,
+    report: Arc<dyn Fn(&ChangeProgress) + Send + Sync>,
 }
 
 impl core::fmt::Debug for Admin {
@@ -111,7 +111,7 @@ impl Admin {
 
     /// Sets the function that hears, about ten times a second, what a change of the nodes waits for.
     #[must_use]
-    pub fn reporting(self, report: impl Fn(&Waiting) + Send + Sync + 'static) -> Admin {
+    pub fn reporting(self, report: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
         Admin { report: Arc::new(report), ..self }
     }
 
@@ -164,7 +164,7 @@ impl Admin {
             let mut survey = Survey { answered, silent, ..survey };
             if let Some((node, doubtful)) = survey.question() {
                 for ids in doubtful.chunks(ITEMS_MAX) {
-                    let fates = core.fates_known_by(node, ids.to_vec()).await?;
+                    let fates = core.lifecycles_known_by(node, ids.to_vec()).await?;
                     survey.fates.extend(ids.iter().map(|id| id.get()).zip(fates));
                 }
             }

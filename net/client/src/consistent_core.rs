@@ -45,7 +45,7 @@ impl ConsistentCore {
     }
 
     /// The fates of up to 1,024 partitions in this node's copy of the catalog.
-    pub(crate) fn fates_known_by(
+    pub(crate) fn lifecycles_known_by(
         &self,
         node: NodeId,
         ids: Vec<PartitionId>,

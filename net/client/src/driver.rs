@@ -1,6 +1,6 @@
 //! [`Driver`]: a [`Client`] whose threads are replaced by calls, so that the simulator can run the handles.
 
-use crate::leases::{Keeper, PendingRenewal};
+use crate::leases::{LeaseRenewer, PendingRenewal};
 use crate::worker::Worker;
 use crate::{Client, ClientOptions};
 use core::task::{Context, Waker};
@@ -17,7 +17,7 @@ use tidelog_types::Monotonic;
 pub struct Driver {
     worker: Worker,
     client: Client,
-    keeper: Arc<Keeper>,
+    keeper: Arc<LeaseRenewer>,
     said: Vec<PendingRenewal>,
     /// The result of the last turn.
     next_turn: Option<Monotonic>,
@@ -30,7 +30,7 @@ impl Driver {
         let (commands, inbox) = unbounded();
         let client = Client::new(commands, io.waker(), None, clock.clone(), &options);
         // With a keeper already set, the client starts no keeper thread.
-        let keeper = Arc::new(Keeper::new(clock));
+        let keeper = Arc::new(LeaseRenewer::new(clock));
         *client.keeper() = Arc::downgrade(&keeper);
         Driver { worker: Worker::new(io, options, inbox), client, keeper, said: Vec::new(), next_turn: None }
     }
@@ -59,7 +59,7 @@ impl Driver {
         self.set_time(now);
         self.worker.send();
         self.worker.publish(&self.client.shared);
-        self.keeper.take_news(&mut self.said, &mut Context::from_waker(Waker::noop()));
+        self.keeper.poll_answers(&mut self.said, &mut Context::from_waker(Waker::noop()));
         let keep_after = self.keeper.turn(&self.client.consistent_core(), &mut self.said);
         let due = [
             self.worker.deadline(),

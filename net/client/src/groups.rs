@@ -3,7 +3,7 @@
 use crate::Pending;
 use crate::consistent_core::{ConsistentCore, ask, await_answer, mismatched};
 use crate::leases::{Lease, milliseconds};
-use crate::{Error, Held};
+use crate::{Error, ResourceHeld};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
@@ -83,7 +83,7 @@ impl ConsistentCore {
                     ended: false,
                     news: VecDeque::new(),
                 }),
-                Err(Held { .. }) => Err(mismatched()),
+                Err(ResourceHeld { .. }) => Err(mismatched()),
             }
         })
     }
@@ -139,12 +139,12 @@ impl Membership {
             }
             let query = Query::Group { name: self.group.clone(), seen: self.seen };
             match self.lease.while_held(await_answer(&self.core.client, query)).await {
-                Some(Ok(Some(Answer::Group(Some(group))))) => self.see(&group),
+                Some(Ok(Some(Answer::Group(Some(group))))) => self.apply_view(&group),
                 // The core has lost the group, and the lease with it.
                 Some(Ok(Some(Answer::Group(None)))) => self.ended = true,
                 None | Some(Ok(None)) => {}
                 Some(Ok(Some(_))) => return Err(mismatched()),
-                Some(Err(error)) if error.is_passing() || self.lease.left().is_zero() => {}
+                Some(Err(error)) if error.is_transient() || self.lease.left().is_zero() => {}
                 Some(Err(error)) => return Err(error),
             }
         }
@@ -161,7 +161,7 @@ impl Membership {
     }
 
     /// Turns a new state of the group into events.
-    fn see(&mut self, group: &GroupView) {
+    fn apply_view(&mut self, group: &GroupView) {
         self.seen = group.changed;
         for (number, now) in (0..).zip(&group.tasks) {
             if now.lease != self.lease.token() {
@@ -196,7 +196,7 @@ impl Membership {
         Pending::from_future(async move {
             loop {
                 match core.command(command.clone()).await {
-                    Err(error) if error.is_passing() && !left().is_zero() => {}
+                    Err(error) if error.is_transient() && !left().is_zero() => {}
                     done => return done.map(|_| ()),
                 }
             }

@@ -5,9 +5,9 @@
 //! many requests in flight.
 
 use crate::consistent_core::ConsistentCore;
-use crate::leases::Keeper;
+use crate::leases::LeaseRenewer;
 use crate::route::ABANDONED_ALL_MAX;
-use crate::worker::{Command, Shared, Worker};
+use crate::worker::{ClientShared, Worker, WorkerCommand};
 use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Target};
 use core::time::Duration;
 use crossbeam_channel::{Sender, bounded, unbounded};
@@ -68,7 +68,7 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<ClientShared>,
     /// The addresses that the options name.
     pub(crate) contacts: Arc<[Address]>,
     in_flight_max: usize,
@@ -123,14 +123,14 @@ impl Client {
     }
 
     pub(crate) fn new(
-        commands: Sender<Command>,
+        commands: Sender<WorkerCommand>,
         waker: Waker,
         thread: Option<JoinHandle<()>>,
         clock: Clock,
         options: &ClientOptions,
     ) -> Client {
         let (commands, cluster, keeper) = (Some(commands), OnceLock::new(), Mutex::default());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ClientShared {
             commands,
             waker,
             cluster,
@@ -150,7 +150,7 @@ impl Client {
     /// Drops this handle. If it is the last one, blocks until the requests in flight have ended, each within its time-out.
     /// Long polls, and reads that nobody waits for, end at once.
     pub fn close(mut self) {
-        Arc::get_mut(&mut self.shared).into_iter().for_each(Shared::join);
+        Arc::get_mut(&mut self.shared).into_iter().for_each(ClientShared::join);
     }
 
     /// Returns a handle whose requests have another time-out.
@@ -159,7 +159,7 @@ impl Client {
     }
 
     /// Locks the reference to this client's lease keeper.
-    pub(crate) fn keeper(&self) -> MutexGuard<'_, Weak<Keeper>> {
+    pub(crate) fn keeper(&self) -> MutexGuard<'_, Weak<LeaseRenewer>> {
         self.shared.keeper.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -224,12 +224,12 @@ impl Client {
 
     /// Returns the routing statistics so far.
     pub fn routing(&self) -> crate::Routing {
-        self.shared.ask(Command::Routing).unwrap_or_default()
+        self.shared.ask(WorkerCommand::Routing).unwrap_or_default()
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
-        self.shared.ask(Command::Nodes).unwrap_or_default()
+        self.shared.ask(WorkerCommand::Nodes).unwrap_or_default()
     }
 
     /// The consistent core of the cluster: its nodes, and where its partitions are.

@@ -32,7 +32,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// Another program holds the resource.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{holder:?} holds the resource")]
-pub struct Held {
+pub struct ResourceHeld {
     /// The name of that program.
     pub holder: String,
 }
@@ -51,13 +51,13 @@ struct LeaseState {
 }
 
 /// Returns the expiry time and the next renewal time of a lease, whose grant or renewal was requested at `sent`.
-fn lasts(sent: Monotonic, time: Duration) -> (Monotonic, Monotonic) {
+fn expiry_and_renewal(sent: Monotonic, time: Duration) -> (Monotonic, Monotonic) {
     (sent.after(time - time / DRIFT), sent.after(time / KEPT_AFTER))
 }
 
 /// Renews leases on its own thread, until there are none.
 #[derive(Debug, Default)]
-pub(crate) struct Keeper {
+pub(crate) struct LeaseRenewer {
     leases: Mutex<BTreeMap<u64, LeaseState>>,
     thread: OnceLock<Thread>,
     /// Tells the thread to check the leases again.
@@ -72,9 +72,9 @@ pub(crate) struct PendingRenewal {
     answer: Pending<Reply>,
 }
 
-impl Keeper {
-    pub(crate) fn new(clock: Clock) -> Keeper {
-        Keeper { clock, ..Keeper::default() }
+impl LeaseRenewer {
+    pub(crate) fn new(clock: Clock) -> LeaseRenewer {
+        LeaseRenewer { clock, ..LeaseRenewer::default() }
     }
 
     pub(crate) fn has_changed(&self) -> bool {
@@ -96,7 +96,7 @@ impl Keeper {
     }
 
     /// Runs the keeper's thread. It ends when there is no lease and no handle that could add one.
-    fn run(keeper: Arc<Keeper>, core: &ConsistentCore) {
+    fn run(keeper: Arc<LeaseRenewer>, core: &ConsistentCore) {
         let mut said: Vec<PendingRenewal> = Vec::new();
         keeper.thread.get_or_init(std::thread::current);
         loop {
@@ -112,7 +112,7 @@ impl Keeper {
                 }
             };
             wait_on_this_thread(Some(wait), |cx| {
-                if keeper.take_news(&mut said, cx) { Poll::Ready(()) } else { Poll::Pending }
+                if keeper.poll_answers(&mut said, cx) { Poll::Ready(()) } else { Poll::Pending }
             });
         }
     }
@@ -120,12 +120,12 @@ impl Keeper {
     /// Whether the thread may end. The caller holds the client's lock on the keeper, so no new handle can appear.
     ///
     /// A lease may have been granted and dropped since the last turn. It has no handle, and must still be revoked.
-    fn is_finished(self: &Arc<Keeper>) -> bool {
+    fn is_finished(self: &Arc<LeaseRenewer>) -> bool {
         Arc::strong_count(self) == 1 && self.lock().is_empty()
     }
 
     /// Handles the answers that have arrived. Returns whether there were any, or the leases have changed.
-    pub(crate) fn take_news(&self, said: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn poll_answers(&self, said: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
         let before = said.len();
         said.retain_mut(|said| {
             let answer = Pin::new(&mut said.answer).poll(cx);
@@ -182,7 +182,7 @@ impl Keeper {
             if lost.contains(id) {
                 leases.remove(id);
             } else if let Some(lease) = leases.get_mut(id) {
-                let (until, next) = lasts(said.sent, lease.time);
+                let (until, next) = expiry_and_renewal(said.sent, lease.time);
                 (lease.until, lease.next) = (lease.until.max(until), lease.next.max(next));
             }
         }
@@ -209,14 +209,14 @@ impl Keeper {
 #[derive(Debug)]
 pub struct Lease {
     core: ConsistentCore,
-    keeper: Arc<Keeper>,
+    keeper: Arc<LeaseRenewer>,
     fence: Fence,
 }
 
 impl ConsistentCore {
     /// Acquires a lease on a resource, unless another program holds it. The lease expires when this program has been
     /// silent for `time`, which is 1 second to 1 hour.
-    pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Pending<Result<Lease, Held>> {
+    pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Pending<Result<Lease, ResourceHeld>> {
         let (core, resource) = (self.clone(), resource.into());
         Pending::from_future(async move {
             let (holder, time_ms) = (core.client.shared.random_name(), milliseconds(time));
@@ -233,7 +233,7 @@ impl ConsistentCore {
                 match core.lease(resource.clone(), time).await {
                     Ok(Ok(lease)) => return Ok(lease),
                     Ok(Err(_)) => {}
-                    Err(error) if error.is_passing() && has_waited => {}
+                    Err(error) if error.is_transient() && has_waited => {}
                     Err(error) => return Err(error),
                 }
                 has_waited = true;
@@ -250,7 +250,7 @@ impl ConsistentCore {
                 match await_answer(&core.client, Query::Free(resource.clone())).await {
                     Ok(Some(_)) => return Ok(()),
                     Ok(None) => {}
-                    Err(error) if error.is_passing() => {}
+                    Err(error) if error.is_transient() => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -258,13 +258,17 @@ impl ConsistentCore {
     }
 
     /// Sends a command that grants a lease, and renews the lease from then on.
-    pub(crate) async fn hold(&self, command: Command, time: Duration) -> Result<Result<Lease, Held>, Error> {
+    pub(crate) async fn hold(
+        &self,
+        command: Command,
+        time: Duration,
+    ) -> Result<Result<Lease, ResourceHeld>, Error> {
         let sent = self.client.shared.clock.now();
         let fence = match self.granted(command).await? {
             Ok((resource, token)) => Fence { resource, token },
             Err(held) => return Ok(Err(held)),
         };
-        let (until, next) = lasts(sent, time);
+        let (until, next) = expiry_and_renewal(sent, time);
         let keeper = self.keeper()?;
         keeper
             .lock()
@@ -277,10 +281,10 @@ impl ConsistentCore {
     /// token.
     ///
     /// The same command gets the same lease, so it is sent again if its outcome is unknown.
-    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), Held>, Error> {
+    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), ResourceHeld>, Error> {
         match self.outcome(command).await? {
             Outcome::Granted { lease, resource } => Ok(Ok((resource, lease))),
-            Outcome::Held { holder } => Ok(Err(Held { holder })),
+            Outcome::Held { holder } => Ok(Err(ResourceHeld { holder })),
             _ => Err(mismatched()),
         }
     }
@@ -292,7 +296,7 @@ impl ConsistentCore {
         resource: impl Into<String>,
         holder: impl Into<String>,
         time: Duration,
-    ) -> Pending<Result<Fence, Held>> {
+    ) -> Pending<Result<Fence, ResourceHeld>> {
         let (resource, holder, time_ms) = (resource.into(), holder.into(), milliseconds(time));
         let core = self.clone();
         Pending::from_future(async move {
@@ -351,17 +355,17 @@ impl ConsistentCore {
     }
 
     /// Returns this client's lease keeper, and starts its thread if there is none.
-    fn keeper(&self) -> Result<Arc<Keeper>, Error> {
+    fn keeper(&self) -> Result<Arc<LeaseRenewer>, Error> {
         let mut known = self.client.keeper();
         if let Some(keeper) = known.upgrade() {
             return Ok(keeper);
         }
-        let keeper = Arc::new(Keeper::new(self.client.shared.clock.clone()));
+        let keeper = Arc::new(LeaseRenewer::new(self.client.shared.clock.clone()));
         let (own, core) = (Arc::clone(&keeper), self.clone());
         *known = Arc::downgrade(&keeper);
         std::thread::Builder::new()
             .name("tidelog-leases".into())
-            .spawn(move || Keeper::run(own, &core))
+            .spawn(move || LeaseRenewer::run(own, &core))
             .map_err(|error| Error::Unavailable {
                 why: format!("starting the thread that keeps leases: {error}"),
             })?;
@@ -445,7 +449,7 @@ mod tests {
     /// The thread ended after a turn without leases, although a lease had been granted and dropped since that turn.
     #[test]
     fn the_thread_stays_for_a_lease_that_was_dropped_before_its_first_turn() {
-        let keeper = Arc::new(Keeper::default());
+        let keeper = Arc::new(LeaseRenewer::default());
         assert!(keeper.is_finished());
         let (time, until, next) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
         keeper.lock().insert(7, LeaseState { time, until, next, ended: Vec::new(), released: true });

@@ -59,14 +59,14 @@ pub mod internal {
 /// The low level: the requests and replies of the protocol, and a client without a thread. It is for tools, and for
 /// programs that drive a back-end of `tidelog-io` themselves.
 pub mod wire {
-    pub use crate::core::{ClientCore, Done};
+    pub use crate::core::{ClientCore, FinishedRequest};
     pub use crate::request::ClientRequest;
     pub use tidelog_protocol::{
         Admin, AdminReply, Operation, Read, Records, Reply, Request, TakenOver, Until, WaitPolicy, Write,
     };
 }
 
-use wire::{ClientCore, ClientRequest, Done, Reply};
+use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
 
 pub use self::core::Routing;
 pub use admin::Admin;
@@ -74,7 +74,7 @@ pub use consistent_core::ConsistentCore;
 pub use groups::{HeldTask, Membership, TaskEvent};
 pub use handle::{Client, connect};
 pub use key_space::Conflict;
-pub use leases::{Held, Lease};
+pub use leases::{Lease, ResourceHeld};
 pub use options::ClientOptions;
 #[doc(inline)]
 pub use tidelog_api::public::*;

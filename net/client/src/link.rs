@@ -1,14 +1,14 @@
 //! A client's connection to one node.
 
-use crate::route::SiteId;
+use crate::route::AddressId;
 use core::time::Duration;
 use std::collections::VecDeque;
-use tidelog_connection::{Gather, Key, Pipe};
+use tidelog_connection::{Pipe, SendBuffer, SlabKey};
 use tidelog_types::Monotonic;
 
 /// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum State {
+pub(super) enum LinkState {
     /// The connection waits for its turn to connect.
     Idle,
     /// The connect is in flight.
@@ -22,16 +22,16 @@ pub(super) enum State {
 
 #[derive(Debug)]
 pub(super) struct Link {
-    pub(super) address: SiteId,
+    pub(super) address: AddressId,
     pub(super) lane: u32,
-    pub(super) state: State,
+    pub(super) state: LinkState,
     pub(super) since: Monotonic,
     pub(super) pipe: Option<Pipe>,
-    pub(super) gather: Gather,
+    pub(super) gather: SendBuffer,
     /// Requests that wait to be sent.
-    pub(super) queue: VecDeque<Key>,
+    pub(super) queue: VecDeque<SlabKey>,
     /// Reads that were sent, and whose cancellation waits to be sent.
-    pub(super) cancelled: Vec<Key>,
+    pub(super) cancelled: Vec<SlabKey>,
     /// Number of requests that were sent and not answered.
     pub(super) in_flight: usize,
     /// A lower bound of the send time of the oldest unanswered request. Earlier silence does not count against the
@@ -50,14 +50,14 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(address: SiteId, lane: u32, now: Monotonic) -> Link {
+    pub(super) fn new(address: AddressId, lane: u32, now: Monotonic) -> Link {
         Link {
             address,
             lane,
-            state: State::Idle,
+            state: LinkState::Idle,
             since: now,
             pipe: None,
-            gather: Gather::new(),
+            gather: SendBuffer::new(),
             queue: VecDeque::new(),
             cancelled: Vec::new(),
             in_flight: 0,
@@ -72,7 +72,7 @@ impl Link {
 
     /// Whether a request waits and can be sent.
     pub(super) fn is_ready(&self) -> bool {
-        self.state == State::Up
+        self.state == LinkState::Up
             && (!self.queue.is_empty() && self.in_flight < self.in_flight_max || !self.cancelled.is_empty())
             && self.pipe.as_ref().is_some_and(|p| !p.is_sending() && !p.is_closing())
     }

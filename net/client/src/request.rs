@@ -53,8 +53,8 @@ impl From<ClientRequest> for (Request, Via) {
     }
 }
 
-/// See [`ClientRequest::awaits_news`].
-pub(crate) fn awaits_news(request: &Request) -> bool {
+/// See [`ClientRequest::is_long_poll`].
+pub(crate) fn is_long_poll(request: &Request) -> bool {
     match request {
         Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) => {
             matches!(wait_policy.until, Until::FirstRecord | Until::Answered)
@@ -297,8 +297,8 @@ impl ClientRequest {
     }
 
     /// Whether this is a long poll, which waits for a record or a change that may never come.
-    pub(crate) fn awaits_news(&self) -> bool {
-        awaits_news(&self.request)
+    pub(crate) fn is_long_poll(&self) -> bool {
+        is_long_poll(&self.request)
     }
 
     /// Returns the size of the payload in bytes.

@@ -2,39 +2,39 @@
 
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_connection::{Key, jittered};
+use tidelog_connection::{SlabKey, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// The index of an address in [`Addresses`]. Requests and routes carry this number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct SiteId(usize);
+pub(super) struct AddressId(usize);
 
 /// The table of all addresses that the client has seen.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     by_id: Vec<Address>,
-    ids: BTreeMap<Address, SiteId>,
+    ids: BTreeMap<Address, AddressId>,
 }
 
 impl Addresses {
-    pub(super) fn id(&mut self, address: Address) -> SiteId {
+    pub(super) fn id(&mut self, address: Address) -> AddressId {
         *self.ids.entry(address).or_insert_with_key(|address| {
             self.by_id.push(address.clone());
-            SiteId(self.by_id.len() - 1)
+            AddressId(self.by_id.len() - 1)
         })
     }
 
     /// Resolves an address reported by the node at `by`. A single node that listens on all interfaces reports a
     /// wildcard, which stands for its own host.
-    pub(super) fn meant(&mut self, address: Address, by: SiteId) -> SiteId {
+    pub(super) fn resolve_wildcard(&mut self, address: Address, by: AddressId) -> AddressId {
         self.id(if address.is_wildcard() { self[by].with_port(address.port()) } else { address })
     }
 }
 
-impl core::ops::Index<SiteId> for Addresses {
+impl core::ops::Index<AddressId> for Addresses {
     type Output = Address;
 
-    fn index(&self, id: SiteId) -> &Address {
+    fn index(&self, id: AddressId) -> &Address {
         &self.by_id[id.0]
     }
 }
@@ -44,25 +44,25 @@ impl core::ops::Index<SiteId> for Addresses {
 pub(super) enum RouteKey {
     Leader(PartitionId),
     Node(NodeId),
-    Address(SiteId),
+    Address(AddressId),
 }
 
 /// The routing state of one destination.
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// The partition's leader, as far as known.
-    pub(super) leader: Option<SiteId>,
+    pub(super) leader: Option<AddressId>,
     /// Selects the known address that is asked while no leader is known.
     rotor: usize,
     /// Requests that have no connection yet, in the order in which they were submitted.
-    pub(super) waiting: BTreeMap<u64, Key>,
+    pub(super) waiting: BTreeMap<u64, SlabKey>,
     /// The end of the back-off of the waiting requests.
     pub(super) hold_until: Monotonic,
     attempts: u32,
     /// The time of the last request, or of the last news of the leader.
     pub(super) used_at: Monotonic,
     /// The append that was given to a connection last.
-    pub(super) newest_append: Option<Key>,
+    pub(super) newest_append: Option<SlabKey>,
     /// Set when the node that has `newest_append` turns out not to lead. Requests wait for its answer until this time,
     /// so that they do not overtake the appends that it has yet to refuse.
     pub(super) gathers_until: Monotonic,
@@ -97,18 +97,18 @@ impl Route {
     }
 
     /// Resets the back-off after a success.
-    pub(super) fn worked(&mut self) {
+    pub(super) fn note_success(&mut self) {
         self.attempts = 0;
     }
 
     /// The known addresses, beginning with the one to ask next.
-    pub(super) fn candidates<'a>(&self, known: &'a [SiteId]) -> impl Iterator<Item = SiteId> + use<'a> {
+    pub(super) fn candidates<'a>(&self, known: &'a [AddressId]) -> impl Iterator<Item = AddressId> + use<'a> {
         let (behind, from) = known.split_at(self.rotor % known.len().max(1));
         from.iter().chain(behind).copied()
     }
 
     /// Makes the address after `address` the next candidate, even if `address` could be retried earlier.
-    pub(super) fn next_behind(&mut self, address: SiteId, known: &[SiteId]) {
+    pub(super) fn rotate_past(&mut self, address: AddressId, known: &[AddressId]) {
         if let Some(at) = known.iter().position(|a| *a == address) {
             self.rotor = at + 1;
         }
@@ -116,7 +116,7 @@ impl Route {
 
     /// Records that `address` does not lead or does not answer. Repeated calls count once. The node that named it as
     /// the leader is not asked next, because it would name it again.
-    pub(super) fn not_there(&mut self, address: SiteId, known: &[SiteId]) {
+    pub(super) fn note_miss(&mut self, address: AddressId, known: &[AddressId]) {
         let named = self.leader == Some(address);
         if named {
             self.leader = None;
@@ -130,7 +130,7 @@ impl Route {
     }
 
     /// Records a redirect from `address` to `leader`.
-    pub(super) fn redirected(&mut self, address: SiteId, leader: SiteId) {
+    pub(super) fn redirected(&mut self, address: AddressId, leader: AddressId) {
         if self.leader.is_none_or(|known| known == address) {
             self.leader = Some(leader);
         }
@@ -139,7 +139,7 @@ impl Route {
 
 /// A known address, and its recent failures.
 #[derive(Debug, Default)]
-pub(super) struct Site {
+pub(super) struct AddressState {
     /// The client does not connect to it before this time.
     pub(super) retry_at: Monotonic,
     failures: u32,
@@ -164,7 +164,7 @@ const ABANDONED_MAX: usize = 16;
 /// The most abandoned connects to all addresses together. Each address has an equal share.
 pub(super) const ABANDONED_ALL_MAX: usize = 128;
 
-impl Site {
+impl AddressState {
     /// Whether the last connection to it failed, or it is in doubt.
     pub(super) fn is_silent(&self) -> bool {
         self.failures > 0 || self.doubted
@@ -176,7 +176,7 @@ impl Site {
         self.retry_at = now.after(jittered(whole, random));
     }
 
-    pub(super) fn worked(&mut self) {
+    pub(super) fn note_success(&mut self) {
         (self.retry_at, self.failures) = (Monotonic(0), 0);
     }
 
@@ -211,26 +211,26 @@ mod tests {
             assert!(wait >= last / 4 && wait <= back_off.1 && wait >= back_off.0 / 2);
             (now, last) = (until, wait);
         }
-        route.worked();
+        route.note_success();
         route.hold(now, back_off, Duration::ZERO, 0);
         assert!(route.hold_until.since(now) <= back_off.0);
     }
 
     #[test]
     fn late_redirects_do_not_undo_what_is_known() {
-        let at = SiteId;
+        let at = AddressId;
         let mut route = Route::default();
         route.redirected(at(1), at(2));
         assert_eq!(route.leader, Some(at(2)));
         route.redirected(at(3), at(1));
         let known = [at(1), at(2), at(3)];
-        route.not_there(at(1), &known);
+        route.note_miss(at(1), &known);
         assert_eq!(route.leader, Some(at(2)), "only the one that was asked as leader counts");
-        route.not_there(at(2), &known);
+        route.note_miss(at(2), &known);
         let next = route.candidates(&known).next();
         assert_eq!((route.leader, next), (None, Some(at(3))), "neither who named it nor itself");
         for _ in 0..5 {
-            route.not_there(at(3), &known);
+            route.note_miss(at(3), &known);
         }
         assert_eq!(route.candidates(&known).collect::<Vec<_>>(), [at(1), at(2), at(3)], "counts once");
         assert_eq!(route.candidates(&[]).count(), 0);

@@ -1,14 +1,14 @@
 //! The client's thread, and the commands that handles send to it.
 
-use crate::leases::Keeper;
-use crate::{ClientCore, ClientOptions, ClientRequest, Done, Error};
+use crate::leases::LeaseRenewer;
+use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
 use core::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
-use tidelog_connection::{Key, Slab};
+use tidelog_connection::{Slab, SlabKey};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::{Read, Request};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
@@ -17,7 +17,7 @@ use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
 #[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
-pub(crate) enum Command {
+pub(crate) enum WorkerCommand {
     Request(ClientRequest, Responder),
     /// A caller has dropped a read.
     Dropped,
@@ -29,14 +29,14 @@ pub(crate) enum Command {
 /// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
 /// done, except long polls and reads that nobody waits for.
 #[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) commands: Option<Sender<Command>>,
+pub(crate) struct ClientShared {
+    pub(crate) commands: Option<Sender<WorkerCommand>>,
     pub(crate) waker: Waker,
     /// The cluster's tag, cached on first use.
     pub(crate) cluster: OnceLock<u32>,
     pub(crate) thread: Option<JoinHandle<()>>,
     /// Keeps the leases, if there are any.
-    pub(crate) keeper: Mutex<Weak<Keeper>>,
+    pub(crate) keeper: Mutex<Weak<LeaseRenewer>>,
     pub(crate) clock: Clock,
     pub(crate) open_logs: OpenLogs,
 }
@@ -47,21 +47,21 @@ pub(crate) fn random_name(clock: &Clock) -> String {
     format!("h{:032x}", clock.unique())
 }
 
-impl Shared {
-    fn queue(&self, command: Command) {
+impl ClientShared {
+    fn queue(&self, command: WorkerCommand) {
         // The thread outlives every handle. If it panics, the command is dropped, and its waiter sees that.
         if let Some(commands) = &self.commands {
             drop(commands.send(command));
         }
     }
 
-    fn send(&self, command: Command) {
+    fn send(&self, command: WorkerCommand) {
         self.queue(command);
         self.waker.wake();
     }
 
     /// Asks the client's thread and blocks until it answers. None if there is no such thread, or if this is it.
-    pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> Command) -> Option<T> {
+    pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> WorkerCommand) -> Option<T> {
         self.thread.as_ref().filter(|thread| !is_current(thread))?;
         let (reply, answer) = bounded(1);
         self.send(command(reply));
@@ -91,24 +91,24 @@ fn is_current(thread: &JoinHandle<()>) -> bool {
     thread.thread().id() == std::thread::current().id()
 }
 
-impl Drop for Shared {
+impl Drop for ClientShared {
     fn drop(&mut self) {
         self.close();
     }
 }
 
-impl Backend for Shared {
+impl Backend for ClientShared {
     fn for_partition(self: Arc<Self>, _: PartitionId) -> Arc<dyn Backend> {
         self
     }
 
     fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        self.queue(Command::Request(ClientRequest::via(request, via), responder));
+        self.queue(WorkerCommand::Request(ClientRequest::via(request, via), responder));
         Some(&self.waker)
     }
 
     fn note_dropped(&self, _: PartitionId) {
-        self.send(Command::Dropped);
+        self.send(WorkerCommand::Dropped);
     }
 
     fn reads_locally(&self) -> bool {
@@ -116,7 +116,8 @@ impl Backend for Shared {
     }
 
     fn cluster_tag(&self) -> Option<u32> {
-        let asked = || self.ask(Command::Cluster).flatten().map(|tag| *self.cluster.get_or_init(|| tag));
+        let asked =
+            || self.ask(WorkerCommand::Cluster).flatten().map(|tag| *self.cluster.get_or_init(|| tag));
         self.cluster.get().copied().or_else(asked)
     }
 
@@ -130,15 +131,15 @@ impl Backend for Shared {
 }
 
 /// The destination of a request's result.
-struct Sink {
+struct ResultSink {
     responder: Responder,
     /// Whether the request is a long poll, for which the thread does not wait at its end.
-    awaits_news: bool,
+    is_long_poll: bool,
     /// Whether the request is a read or a query, which is cancelled when nobody waits for it.
     is_read: bool,
 }
 
-impl Sink {
+impl ResultSink {
     /// Whether the request has no effect, and nobody waits for its answer.
     fn is_dropped(&self) -> bool {
         self.is_read && !self.responder.is_awaited()
@@ -149,12 +150,12 @@ impl Sink {
 pub(crate) struct Worker {
     io: Box<dyn Io>,
     core: ClientCore,
-    inbox: Receiver<Command>,
-    sinks: Slab<Sink>,
+    inbox: Receiver<WorkerCommand>,
+    sinks: Slab<ResultSink>,
     /// The tasks to wake after the results of a turn are stored.
     woken: Vec<std::task::Waker>,
     completions: Vec<Completion>,
-    done: Vec<Done>,
+    done: Vec<FinishedRequest>,
     /// The time of the last search for long polls that were dropped.
     cancelled_at: Monotonic,
     /// Whether a read was dropped since then.
@@ -164,7 +165,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(io: Box<dyn Io>, options: ClientOptions, inbox: Receiver<Command>) -> Worker {
+    pub(crate) fn new(io: Box<dyn Io>, options: ClientOptions, inbox: Receiver<WorkerCommand>) -> Worker {
         Worker {
             io,
             core: ClientCore::new(options),
@@ -182,7 +183,7 @@ impl Worker {
     pub(crate) fn run(mut self) {
         loop {
             self.send();
-            if self.closed && self.sinks.iter().all(|(_, sink)| sink.awaits_news || sink.is_dropped()) {
+            if self.closed && self.sinks.iter().all(|(_, sink)| sink.is_long_poll || sink.is_dropped()) {
                 return;
             }
             self.receive(self.deadline().map_or(Wait::Forever, Wait::Until));
@@ -225,7 +226,7 @@ impl Worker {
     }
 
     /// Gives the handles the facts about the cluster for which they would otherwise ask the thread.
-    pub(crate) fn publish(&self, shared: &Shared) {
+    pub(crate) fn publish(&self, shared: &ClientShared) {
         if let Some(cluster) = self.core.cluster() {
             shared.cluster.get_or_init(|| cluster);
         }
@@ -234,11 +235,11 @@ impl Worker {
     fn take_commands(&mut self) {
         loop {
             match self.inbox.try_recv() {
-                Ok(Command::Request(request, responder)) => self.submit(request, responder),
-                Ok(Command::Dropped) => self.has_dropped = true,
-                Ok(Command::Cluster(reply)) => drop(reply.send(self.core.cluster())),
-                Ok(Command::Routing(reply)) => drop(reply.send(self.core.routing())),
-                Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes())),
+                Ok(WorkerCommand::Request(request, responder)) => self.submit(request, responder),
+                Ok(WorkerCommand::Dropped) => self.has_dropped = true,
+                Ok(WorkerCommand::Cluster(reply)) => drop(reply.send(self.core.cluster())),
+                Ok(WorkerCommand::Routing(reply)) => drop(reply.send(self.core.routing())),
+                Ok(WorkerCommand::Nodes(reply)) => drop(reply.send(self.core.nodes())),
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => {
                     self.closed = true;
@@ -250,14 +251,14 @@ impl Worker {
 
     /// Submits a request to the core.
     fn submit(&mut self, request: ClientRequest, responder: Responder) {
-        let awaits_news = request.awaits_news();
-        if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
+        let is_long_poll = request.is_long_poll();
+        if is_long_poll && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
             self.cancel_dropped();
         }
         let is_read = matches!(request.request, Request::Read(Read::Records { .. } | Read::Query { .. }));
-        let key = self.sinks.insert(Sink { responder, awaits_news, is_read });
+        let key = self.sinks.insert(ResultSink { responder, is_long_poll, is_read });
         if self.core.submit(self.io.as_mut(), request, key.0).is_err() {
-            self.done.push(Done { tag: key.0, result: Err(Error::Full) });
+            self.done.push(FinishedRequest { tag: key.0, result: Err(Error::Full) });
         }
     }
 
@@ -275,7 +276,7 @@ impl Worker {
         self.core.drain(&mut self.done);
         let at = self.io.clock().now;
         for done in self.done.drain(..) {
-            let sink = self.sinks.remove(Key(done.tag));
+            let sink = self.sinks.remove(SlabKey(done.tag));
             self.woken.extend(sink.and_then(|sink| sink.responder.finish_at(done.result, at)));
         }
         self.woken.drain(..).for_each(std::task::Waker::wake);

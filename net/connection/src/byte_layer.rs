@@ -15,14 +15,14 @@ pub fn begins_handshake(bytes: &[u8]) -> bool {
 
 /// The identity that the other end of a connection has proven.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proven {
+pub struct ProvenIdentity {
     /// The name in its certificate.
     pub principal: Principal,
     /// The key of its data directory, if both ends are running nodes.
     pub key: Option<DirectoryKey>,
 }
 
-impl Proven {
+impl ProvenIdentity {
     /// The node that the certificate names, if it names one.
     pub fn node(&self) -> Option<NodeId> {
         if let Principal::Node(node) = self.principal { Some(node) } else { None }
@@ -47,7 +47,7 @@ pub trait ByteLayer: Debug + Send {
     fn encode(&mut self, frames: &[Bytes]) -> Vec<u8>;
 
     /// The other end, once the handshake is complete.
-    fn proven(&self) -> Option<&Proven>;
+    fn proven(&self) -> Option<&ProvenIdentity>;
 
     /// Whether the other end has announced the end of its stream.
     fn has_ended(&self) -> bool {

@@ -10,7 +10,7 @@ const COPY_BYTES_MAX: usize = 4096;
 /// Frames for the next send of a connection. Heads and small frames share one buffer, which serves again
 /// when its send has ended. Payloads are not copied.
 #[derive(Debug, Default)]
-pub struct Gather {
+pub struct SendBuffer {
     small: BytesMut,
     /// Pieces, each with the offset in `small` at which it is inserted.
     pieces: Vec<(usize, Bytes)>,
@@ -19,10 +19,10 @@ pub struct Gather {
     bytes: usize,
 }
 
-impl Gather {
+impl SendBuffer {
     /// A send without frames.
-    pub fn new() -> Gather {
-        Gather::default()
+    pub fn new() -> SendBuffer {
+        SendBuffer::default()
     }
 
     /// Whether there is nothing to send.
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn pieces_lie_where_their_frames_want_them() {
-        let mut gather = Gather::new();
+        let mut gather = SendBuffer::new();
         let (a, b) = (Bytes::from(vec![1u8; 100]), Bytes::from(vec![2u8; 28]));
         gather.frame(FrameKind::Keepalive, [0; 5], &[]);
         gather.frame_with(FrameKind::Append, [0; 5], &[7; 64], [a, b]);

@@ -28,7 +28,7 @@ pub const GROWTH: usize = 4;
 
 /// The part of a frame that has not arrived completely.
 #[derive(Clone, Copy, Debug)]
-enum Awaits {
+enum AwaitedPart {
     Header,
     Meta(FrameHeader),
     Payload(FrameHeader),
@@ -39,7 +39,7 @@ enum Awaits {
 #[derive(Debug)]
 pub struct Inbound {
     pool: BufferPool,
-    awaits: Awaits,
+    awaits: AwaitedPart,
     /// The bytes from the awaited part on, or from the end of `aligned` on.
     bytes: BytesMut,
     /// The other buffer for small frames. It is empty, and its memory may still be in use.
@@ -75,7 +75,7 @@ impl Inbound {
     pub fn new(pool: BufferPool, size_min: usize, size_max: usize) -> Inbound {
         Inbound {
             pool,
-            awaits: Awaits::Header,
+            awaits: AwaitedPart::Header,
             bytes: BytesMut::new(),
             spare: BytesMut::new(),
             aligned: None,
@@ -109,9 +109,9 @@ impl Inbound {
     /// Whether a part of a frame has arrived, and not all of it.
     pub(crate) fn is_partial(&self) -> bool {
         match self.awaits {
-            Awaits::Header => !self.bytes.is_empty(),
-            Awaits::Meta(_) | Awaits::Payload(_) => true,
-            Awaits::Nothing(_) => false,
+            AwaitedPart::Header => !self.bytes.is_empty(),
+            AwaitedPart::Meta(_) | AwaitedPart::Payload(_) => true,
+            AwaitedPart::Nothing(_) => false,
         }
     }
 
@@ -120,10 +120,10 @@ impl Inbound {
     /// # Errors
     /// If the bytes are not a valid frame. The connection is then of no more use.
     pub fn frame(&mut self) -> Result<Option<FrameHeader>, WireError> {
-        if let Awaits::Header = self.awaits {
+        if let AwaitedPart::Header = self.awaits {
             let Some(header) = FrameHeader::decode(&self.bytes)? else { return Ok(None) };
             self.bytes.advance(HEADER_BYTES);
-            self.awaits = Awaits::Meta(header);
+            self.awaits = AwaitedPart::Meta(header);
             if is_large(&header) {
                 self.singly = (self.singly + SINGLY).min(SINGLY_MAX);
                 self.last_head = HEADER_BYTES + header.meta_padded();
@@ -131,25 +131,25 @@ impl Inbound {
                 self.singly = self.singly.saturating_sub(1);
             }
         }
-        if let Awaits::Meta(header) = self.awaits {
+        if let AwaitedPart::Meta(header) = self.awaits {
             let Some(meta) = self.bytes.get(..header.meta_padded()) else { return Ok(None) };
             if !meta.is_empty() {
                 header.check_meta(meta)?;
                 self.meta = self.bytes.split_to(header.meta_padded());
                 self.meta.truncate(header.meta_len as usize);
             }
-            self.awaits = Awaits::Payload(header);
+            self.awaits = AwaitedPart::Payload(header);
         }
-        if let Awaits::Payload(header) = self.awaits {
+        if let AwaitedPart::Payload(header) = self.awaits {
             if self.arrived() < self.awaited() {
                 return Ok(None);
             }
             if header.payload_len > 0 {
                 self.cut_payload(&header)?;
             }
-            self.awaits = Awaits::Nothing(header);
+            self.awaits = AwaitedPart::Nothing(header);
         }
-        Ok(if let Awaits::Nothing(header) = self.awaits { Some(header) } else { None })
+        Ok(if let AwaitedPart::Nothing(header) = self.awaits { Some(header) } else { None })
     }
 
     /// Takes a payload that has arrived out of the buffers.
@@ -181,14 +181,14 @@ impl Inbound {
 
     /// Advances to the next frame, if the current one is complete.
     pub fn advance(&mut self) {
-        if let Awaits::Nothing(_) = self.awaits {
+        if let AwaitedPart::Nothing(_) = self.awaits {
             self.frames += 1;
             self.forget_frame();
         }
     }
 
     fn forget_frame(&mut self) {
-        self.awaits = Awaits::Header;
+        self.awaits = AwaitedPart::Header;
         if !self.meta.is_empty() {
             self.meta = BytesMut::new();
         }
@@ -209,9 +209,9 @@ impl Inbound {
     /// The length of the awaited part, with its padding.
     fn awaited(&self) -> usize {
         match &self.awaits {
-            Awaits::Header | Awaits::Nothing(_) => HEADER_BYTES,
-            Awaits::Meta(header) => header.meta_padded(),
-            Awaits::Payload(header) => padded(header.payload_len as usize),
+            AwaitedPart::Header | AwaitedPart::Nothing(_) => HEADER_BYTES,
+            AwaitedPart::Meta(header) => header.meta_padded(),
+            AwaitedPart::Payload(header) => padded(header.payload_len as usize),
         }
     }
 
@@ -221,7 +221,7 @@ impl Inbound {
     }
 
     fn awaits_large(&self) -> bool {
-        matches!(&self.awaits, Awaits::Payload(header) if is_large(header))
+        matches!(&self.awaits, AwaitedPart::Payload(header) if is_large(header))
     }
 
     /// Size of the largest buffer that the next [`Self::lend`] gives.
@@ -231,7 +231,7 @@ impl Inbound {
         match &self.aligned {
             Some((buffer, _)) if buffer.len() > arrived => buffer.len(),
             _ if self.awaits_large() => bounded(self.largest),
-            _ if self.fits_on() => self.bytes.capacity(),
+            _ if self.fits_in_buffer() => self.bytes.capacity(),
             _ => bounded(0).max(self.size),
         }
     }
@@ -242,7 +242,7 @@ impl Inbound {
     }
 
     /// Whether the awaited part has begun, and can go on in its buffer: it fits, or the buffer has grown for it.
-    fn fits_on(&self) -> bool {
+    fn fits_in_buffer(&self) -> bool {
         let (len, capacity) = (self.bytes.len(), self.bytes.capacity());
         0 < len && len < capacity && (capacity >= self.awaited() || capacity > self.size)
     }
@@ -252,7 +252,7 @@ impl Inbound {
         self.lent = self.lends();
         let room = self.room();
         let aligned = self.awaits_large().then(|| self.align(self.lent));
-        if !self.fits_on() {
+        if !self.fits_in_buffer() {
             self.renew(if aligned.is_some() { self.size } else { self.lent });
         }
         RecvBuffer { aligned, bytes: take(&mut self.bytes), room }
@@ -262,11 +262,11 @@ impl Inbound {
     fn room(&self) -> usize {
         let end = match &self.awaits {
             _ if self.singly == 0 => return usize::MAX,
-            Awaits::Payload(header) if is_large(header) => return self.last_head,
-            Awaits::Meta(header) if is_large(header) => header.meta_padded(),
-            Awaits::Meta(header) => header.frame_bytes() - HEADER_BYTES + self.last_head,
-            Awaits::Payload(_) => self.awaited() + self.last_head,
-            Awaits::Header | Awaits::Nothing(_) => self.last_head,
+            AwaitedPart::Payload(header) if is_large(header) => return self.last_head,
+            AwaitedPart::Meta(header) if is_large(header) => header.meta_padded(),
+            AwaitedPart::Meta(header) => header.frame_bytes() - HEADER_BYTES + self.last_head,
+            AwaitedPart::Payload(_) => self.awaited() + self.last_head,
+            AwaitedPart::Header | AwaitedPart::Nothing(_) => self.last_head,
         };
         end.saturating_sub(self.bytes.len())
     }

@@ -1,7 +1,7 @@
 //! A framed connection over the I/O interface of `tidelog-io`. Nodes and clients both use it.
 //!
 //! A [`Pipe`] receives into the buffers of its [`Inbound`], which cuts frames out of them without copying
-//! payloads. [`Gather`] puts many frames into one send. An optional [`ByteLayer`] stands between the socket's bytes and
+//! payloads. [`SendBuffer`] puts many frames into one send. An optional [`ByteLayer`] stands between the socket's bytes and
 //! the frames.
 //!
 //! - **Guarantees.** At most one receive and one send are in flight on a connection. Bytes from the network never cause
@@ -13,10 +13,10 @@
 //! # Examples
 //! One send of two frames, and the frames as the other end receives them:
 //! ```
-//! use tidelog_connection::{Gather, Inbound};
+//! use tidelog_connection::{SendBuffer, Inbound};
 //! use tidelog_io::BufferPool;
 //! use tidelog_protocol::frame::FrameKind;
-//! let mut gather = Gather::new();
+//! let mut gather = SendBuffer::new();
 //! gather.frame(FrameKind::Keepalive, [0; 5], &[]);
 //! gather.frame(FrameKind::ClientHello, [0; 5], b"orders");
 //! let sent = gather.finish().concat();
@@ -40,8 +40,8 @@ mod pipe;
 mod slab;
 
 pub use back_off::jittered;
-pub use byte_layer::{ByteLayer, LayerFactory, NODE_PROTOCOL, Proven, begins_handshake};
-pub use gather::Gather;
+pub use byte_layer::{ByteLayer, LayerFactory, NODE_PROTOCOL, ProvenIdentity, begins_handshake};
+pub use gather::SendBuffer;
 pub use inbound::{GROWTH, Inbound};
 pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, io_tag, of_tag};
-pub use slab::{KEY_BITS, Key, KeyMap, Slab};
+pub use slab::{KEY_BITS, KeyMap, Slab, SlabKey};

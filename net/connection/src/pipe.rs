@@ -3,7 +3,7 @@
 //! At most one receive and one send are in flight. A pipe is gone ([`Pipe::is_gone`]) only when none of its
 //! operations is in flight, so its key is not used again too early.
 
-use crate::{ByteLayer, Inbound, KEY_BITS, Key, Proven};
+use crate::{ByteLayer, Inbound, KEY_BITS, ProvenIdentity, SlabKey};
 use bytes::{Bytes, BytesMut};
 use tidelog_io::{Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, Pieces, RecvBuffer};
 use tidelog_types::Monotonic;
@@ -34,12 +34,12 @@ pub enum NetOp {
 }
 
 /// Returns the I/O token for operation `op` on the slab entry `key`.
-pub fn io_tag(op: NetOp, key: Key) -> IoTag {
+pub fn io_tag(op: NetOp, key: SlabKey) -> IoTag {
     IoTag::net((op as u64) << KEY_BITS | key.0)
 }
 
 /// Splits a token into its operation and key. Returns `None` if it is not a network operation.
-pub fn of_tag(tag: IoTag) -> Option<(NetOp, Key)> {
+pub fn of_tag(tag: IoTag) -> Option<(NetOp, SlabKey)> {
     let op = match tag.value >> KEY_BITS {
         1 => NetOp::Recv,
         2 => NetOp::Send,
@@ -49,12 +49,12 @@ pub fn of_tag(tag: IoTag) -> Option<(NetOp, Key)> {
         6 => NetOp::Forget,
         _ => return None,
     };
-    Some((op, Key(tag.value & ((1 << KEY_BITS) - 1))))
+    Some((op, SlabKey(tag.value & ((1 << KEY_BITS) - 1))))
 }
 
 /// Closes a connection that has no pipe.
 pub fn close_stray(io: &mut dyn Io, conn: ConnId) {
-    io.submit(io_tag(NetOp::Forget, Key(0)), Op::Close { conn });
+    io.submit(io_tag(NetOp::Forget, SlabKey(0)), Op::Close { conn });
 }
 
 /// A connection.
@@ -62,9 +62,9 @@ pub fn close_stray(io: &mut dyn Io, conn: ConnId) {
 pub struct Pipe {
     /// The frames that have arrived.
     pub inbound: Inbound,
-    layered: Option<Box<Layered>>,
+    layered: Option<Box<LayerState>>,
     conn: ConnId,
-    key: Key,
+    key: SlabKey,
     receiving: bool,
     /// Whether the owner's last frames have not left yet.
     sending: bool,
@@ -80,7 +80,7 @@ pub struct Pipe {
 
 /// The state of a pipe that has a [`ByteLayer`].
 #[derive(Debug)]
-struct Layered {
+struct LayerState {
     layer: Box<dyn ByteLayer>,
     /// The owner's frames, while they wait for the handshake or for a send of the layer's own bytes.
     waiting: Pieces,
@@ -94,7 +94,7 @@ struct Layered {
 
 impl Pipe {
     /// A pipe for the connection `conn`. Completions of its operations carry `key`.
-    pub fn new(conn: ConnId, key: Key, inbound: Inbound, now: Monotonic) -> Pipe {
+    pub fn new(conn: ConnId, key: SlabKey, inbound: Inbound, now: Monotonic) -> Pipe {
         Pipe {
             inbound,
             layered: None,
@@ -111,7 +111,7 @@ impl Pipe {
     }
 
     /// Sets the key that its completions carry. Call it before the first operation.
-    pub fn name(&mut self, key: Key) {
+    pub fn name(&mut self, key: SlabKey) {
         self.key = key;
     }
 
@@ -119,7 +119,7 @@ impl Pipe {
     /// before the first receive or send.
     pub fn set_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) {
         let (waiting, spare) = Default::default();
-        self.layered = Some(Box::new(Layered { layer, waiting, writing: false, spare, failed: false }));
+        self.layered = Some(Box::new(LayerState { layer, waiting, writing: false, spare, failed: false }));
         self.send_layered(io);
     }
 
@@ -146,7 +146,7 @@ impl Pipe {
     }
 
     /// The identity that the other end has proven. A pipe with a layer has one before its first frame.
-    pub fn proven(&self) -> Option<&Proven> {
+    pub fn proven(&self) -> Option<&ProvenIdentity> {
         self.layered.as_ref()?.layer.proven()
     }
 
@@ -298,7 +298,7 @@ impl Pipe {
     }
 
     /// Restarts the silence timers after this process was suspended, since the other end did not cause that silence.
-    pub fn excuse(&mut self, now: Monotonic) {
+    pub fn reset_timeouts(&mut self, now: Monotonic) {
         self.last_received = now;
         if let Some((since, _)) = &mut self.partial {
             *since = now;

@@ -3,14 +3,14 @@
 /// The key of an entry: its slot (the low 24 bits) and the number of earlier uses of that slot (the next 24 bits). It
 /// fits into an I/O token together with the kind of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Key(pub u64);
+pub struct SlabKey(pub u64);
 
 const SLOT_BITS: u32 = 24;
 const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
-/// Bits of a [`Key`].
+/// Bits of a [`SlabKey`].
 pub const KEY_BITS: u32 = 2 * SLOT_BITS;
 
-impl Key {
+impl SlabKey {
     fn slot(self) -> usize {
         // The mask makes it fit.
         (self.0 & SLOT_MASK) as usize
@@ -18,12 +18,12 @@ impl Key {
 }
 
 #[derive(Debug)]
-struct Slot<T> {
+struct SlabSlot<T> {
     epoch: u64,
     value: Option<T>,
 }
 
-/// Entries by [`Key`]. Freed slots are used again, last freed first, under another key.
+/// Entries by [`SlabKey`]. Freed slots are used again, last freed first, under another key.
 ///
 /// # Examples
 /// ```
@@ -36,7 +36,7 @@ struct Slot<T> {
 /// ```
 #[derive(Debug)]
 pub struct Slab<T> {
-    slots: Vec<Slot<T>>,
+    slots: Vec<SlabSlot<T>>,
     free: Vec<usize>,
 }
 
@@ -66,31 +66,31 @@ impl<T> Slab<T> {
     ///
     /// # Panics
     /// If there are 2^24 entries. The bounds on connections and requests keep the number far below.
-    pub fn insert(&mut self, value: T) -> Key {
+    pub fn insert(&mut self, value: T) -> SlabKey {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot { epoch: 0, value: None });
+            self.slots.push(SlabSlot { epoch: 0, value: None });
             self.slots.len() - 1
         });
         assert!(slot as u64 <= SLOT_MASK, "bounds elsewhere keep a slab below 2^{SLOT_BITS} entries");
         let entry = &mut self.slots[slot];
         entry.value = Some(value);
-        Key(slot as u64 | entry.epoch << SLOT_BITS)
+        SlabKey(slot as u64 | entry.epoch << SLOT_BITS)
     }
 
     /// Returns the entry with this key, or `None` if it was removed.
-    pub fn get(&self, key: Key) -> Option<&T> {
+    pub fn get(&self, key: SlabKey) -> Option<&T> {
         let entry = self.slots.get(key.slot())?;
         if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_ref() } else { None }
     }
 
     /// Returns the entry with this key mutably, or `None` if it was removed.
-    pub fn get_mut(&mut self, key: Key) -> Option<&mut T> {
+    pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let entry = self.slots.get_mut(key.slot())?;
         if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_mut() } else { None }
     }
 
     /// Removes the entry with this key.
-    pub fn remove(&mut self, key: Key) -> Option<T> {
+    pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.get(key)?;
         let entry = self.slots.get_mut(key.slot())?;
         entry.epoch = (entry.epoch + 1) & SLOT_MASK;
@@ -99,14 +99,14 @@ impl<T> Slab<T> {
     }
 
     /// All entries in the order of their slots.
-    pub fn iter(&self) -> impl Iterator<Item = (Key, &T)> {
+    pub fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
         self.slots.iter().enumerate().filter_map(|(slot, entry)| {
-            entry.value.as_ref().map(|value| (Key(slot as u64 | entry.epoch << SLOT_BITS), value))
+            entry.value.as_ref().map(|value| (SlabKey(slot as u64 | entry.epoch << SLOT_BITS), value))
         })
     }
 
     /// Returns the keys of all entries in the order of their slots.
-    pub fn keys(&self) -> Vec<Key> {
+    pub fn keys(&self) -> Vec<SlabKey> {
         self.iter().map(|(key, _)| key).collect()
     }
 }
@@ -115,7 +115,7 @@ impl<T> Slab<T> {
 #[derive(Debug)]
 pub struct KeyMap<T> {
     /// The values are boxed, because the slots of the slab's other entries stay empty.
-    slots: Vec<Option<(Key, Box<T>)>>,
+    slots: Vec<Option<(SlabKey, Box<T>)>>,
     len: usize,
 }
 
@@ -140,7 +140,7 @@ impl<T> KeyMap<T> {
     ///
     /// # Panics
     /// If the key's slot has a value.
-    pub fn insert(&mut self, key: Key, value: T) {
+    pub fn insert(&mut self, key: SlabKey, value: T) {
         if self.slots.len() <= key.slot() {
             self.slots.resize_with(key.slot() + 1, || None);
         }
@@ -150,26 +150,26 @@ impl<T> KeyMap<T> {
     }
 
     /// Returns the value of a key.
-    pub fn get(&self, key: Key) -> Option<&T> {
+    pub fn get(&self, key: SlabKey) -> Option<&T> {
         let (own, value) = self.slots.get(key.slot())?.as_ref()?;
         (*own == key).then_some(&**value)
     }
 
     /// Returns the value of a key mutably.
-    pub fn get_mut(&mut self, key: Key) -> Option<&mut T> {
+    pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let (own, value) = self.slots.get_mut(key.slot())?.as_mut()?;
         (*own == key).then_some(&mut **value)
     }
 
     /// Removes the value of a key.
-    pub fn remove(&mut self, key: Key) -> Option<T> {
+    pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         let (_, value) = self.slots.get_mut(key.slot())?.take_if(|(own, _)| *own == key)?;
         self.len -= 1;
         Some(*value)
     }
 
     /// All keys and values in the order of their slots.
-    pub fn iter(&self) -> impl Iterator<Item = (Key, &T)> {
+    pub fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
         self.slots.iter().flatten().map(|(key, value)| (*key, &**value))
     }
 
@@ -179,7 +179,7 @@ impl<T> KeyMap<T> {
     }
 
     /// Returns all keys in the order of their slots.
-    pub fn keys(&self) -> Vec<Key> {
+    pub fn keys(&self) -> Vec<SlabKey> {
         self.iter().map(|(key, _)| key).collect()
     }
 }
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!((slab.get(a), slab.get(c)), (None, Some(&'c')));
         assert_eq!(slab.remove(a), None);
         assert_eq!(slab.keys(), [c, b]);
-        assert_eq!(slab.get(Key(u64::MAX)), None);
+        assert_eq!(slab.get(SlabKey(u64::MAX)), None);
     }
 
     #[test]

@@ -10,14 +10,14 @@ mod needs;
 use crate::audit;
 use crate::wire::RefusalCode;
 use core::time::Duration;
-use needs::{Requirement, Subject};
+use needs::{GrantSubject, Requirement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog::internal::roster::Roster;
-use tidelog_connection::Proven;
-use tidelog_metadata::{Account, Command, Grant, Map, PartitionLifecycle, Quota, Right};
-use tidelog_protocol::{Audited, Operation, Read, Request, RequestError, UnavailableReason, Write};
+use tidelog_connection::ProvenIdentity;
+use tidelog_metadata::{Account, Command, Grant, PartitionLifecycle, PartitionMap, Quota, Right};
+use tidelog_protocol::{AuditPolicy, Operation, Read, Request, RequestError, UnavailableReason, Write};
 use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 
 /// A client may be this far ahead of its rate. It then pauses until half of that is left.
@@ -31,16 +31,16 @@ const DETAILS_MAX: usize = 2048;
 /// The other end of a client connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    proven: Option<Proven>,
+    proven: Option<ProvenIdentity>,
     remote: SocketAddr,
     id: PrincipalId,
-    standing: Standing,
+    standing: CallerRights,
     logged: BTreeSet<String>,
 }
 
 /// The permissions of a caller, as of the gate's last review.
 #[derive(Debug)]
-enum Standing {
+enum CallerRights {
     /// No right and no quota restricts it: a member, a client in `security.admins`, or anybody without TLS.
     Trusted,
     /// The node's copy of the rights is older than one that it has heard of.
@@ -53,7 +53,7 @@ enum Standing {
 
 /// One client's use of this shard.
 #[derive(Debug, Default)]
-struct Usage {
+struct ClientUsage {
     connections: u64,
     /// The time at which its rate has covered the bytes so far.
     paid_at: Monotonic,
@@ -61,25 +61,25 @@ struct Usage {
 
 /// The judge of a shard's clients.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct AccessGate {
     admins: Vec<String>,
     /// The key of this node, whose program forwards requests as a client.
     pub(crate) own_key: Option<DirectoryKey>,
     roster: Roster,
-    map: Option<Arc<Map>>,
+    map: Option<Arc<PartitionMap>>,
     /// Whether the callers' standings may be outdated.
     has_news: bool,
-    usage: BTreeMap<PrincipalId, Usage>,
+    usage: BTreeMap<PrincipalId, ClientUsage>,
 }
 
-impl Gate {
-    pub(crate) fn new(admins: Vec<String>) -> Gate {
-        Gate { admins, ..Gate::default() }
+impl AccessGate {
+    pub(crate) fn new(admins: Vec<String>) -> AccessGate {
+        AccessGate { admins, ..AccessGate::default() }
     }
 
     // --- the node's knowledge ------------------------------------------------------------------------------
 
-    pub(crate) fn follow_map(&mut self, map: &Arc<Map>) {
+    pub(crate) fn follow_map(&mut self, map: &Arc<PartitionMap>) {
         let before = self.current_map().map(|map| map.access().version());
         self.map = Some(Arc::clone(map));
         self.has_news |= self.own_key.is_some() && before != Some(map.access().version());
@@ -91,11 +91,11 @@ impl Gate {
     }
 
     /// The node's copy of the map, however old it is.
-    pub(crate) fn map(&self) -> Option<&Map> {
+    pub(crate) fn map(&self) -> Option<&PartitionMap> {
         self.map.as_deref()
     }
 
-    fn current_map(&self) -> Option<&Map> {
+    fn current_map(&self) -> Option<&PartitionMap> {
         self.map.as_deref().filter(|map| map.version() >= self.roster.access_version)
     }
 
@@ -115,12 +115,12 @@ impl Gate {
 
     pub(crate) fn enter(
         &mut self,
-        proven: Option<Proven>,
+        proven: Option<ProvenIdentity>,
         remote: SocketAddr,
     ) -> Result<Caller, (RefusalCode, String)> {
-        let standing = self.standing(proven.as_ref()).map_err(|why| (RefusalCode::Denied, why))?;
+        let standing = self.rights_of(proven.as_ref()).map_err(|why| (RefusalCode::Denied, why))?;
         let id = match &proven {
-            Some(Proven { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
+            Some(ProvenIdentity { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
             _ => PrincipalId::NONE,
         };
         let caller = Caller { proven, remote, id, standing, logged: BTreeSet::new() };
@@ -135,11 +135,11 @@ impl Gate {
 
     /// Brings a caller's standing up to date.
     pub(crate) fn review(&self, caller: &mut Caller) -> Result<(), String> {
-        match (&caller.standing, self.standing(caller.proven.as_ref())?) {
+        match (&caller.standing, self.rights_of(caller.proven.as_ref())?) {
             // Its requests wait meanwhile, and the next review compares the rights.
-            (_, Standing::Unknown) => return Ok(()),
+            (_, CallerRights::Unknown) => return Ok(()),
             // Reads that wait would outlast their right.
-            (Standing::Client { account: old, .. }, Standing::Client { account, .. })
+            (CallerRights::Client { account: old, .. }, CallerRights::Client { account, .. })
                 if !old.grants.is_subset(&account.grants) =>
             {
                 return Err(format!("client {} has lost a right: connect again", account.name));
@@ -149,26 +149,26 @@ impl Gate {
         self.check_connections(caller, 0)
     }
 
-    fn standing(&self, proven: Option<&Proven>) -> Result<Standing, String> {
+    fn rights_of(&self, proven: Option<&ProvenIdentity>) -> Result<CallerRights, String> {
         let name = match proven {
-            None => return Ok(Standing::Trusted),
-            Some(&Proven { principal: Principal::Node(node), key }) => {
+            None => return Ok(CallerRights::Trusted),
+            Some(&ProvenIdentity { principal: Principal::Node(node), key }) => {
                 let is_member =
                     key.is_some() && (key == self.own_key || self.roster.directory(node, key).is_some());
-                return is_member.then_some(Standing::Trusted).ok_or_else(|| {
+                return is_member.then_some(CallerRights::Trusted).ok_or_else(|| {
                     format!("the certificate of node {node} counts only for the running member with that id: use that of a client")
                 });
             }
-            Some(Proven { principal: Principal::Client(name), .. }) => name,
+            Some(ProvenIdentity { principal: Principal::Client(name), .. }) => name,
         };
         let account = self.map.as_ref().and_then(|map| map.access().account(name));
         if account.is_some_and(|account| account.revoked) {
             return Err(format!("client {name} is revoked"));
         }
         Ok(match self.current_map() {
-            _ if self.admins.contains(name) => Standing::Trusted,
-            None => Standing::Unknown,
-            Some(map) => Standing::Client {
+            _ if self.admins.contains(name) => CallerRights::Trusted,
+            None => CallerRights::Unknown,
+            Some(map) => CallerRights::Client {
                 account: account
                     .cloned()
                     .unwrap_or_else(|| Arc::new(tidelog_types::filled!(Account { name: name.clone() }))),
@@ -178,7 +178,7 @@ impl Gate {
     }
 
     fn check_connections(&self, caller: &Caller, more: u64) -> Result<(), String> {
-        let map = self.map.as_ref().filter(|_| !matches!(caller.standing, Standing::Trusted));
+        let map = self.map.as_ref().filter(|_| !matches!(caller.standing, CallerRights::Trusted));
         let wanted = self.usage.get(&caller.id).map_or(0, |usage| usage.connections) + more;
         match map.and_then(|map| map.access().limit(caller.id, Quota::Connections)) {
             Some(limit) if wanted > limit => Err(Quota::Connections.reached(limit)),
@@ -196,7 +196,7 @@ impl Gate {
     /// Counts bytes against the caller's rate. Returns the time until which its connection must pause, if it must.
     #[inline]
     pub(crate) fn charge(&mut self, caller: &Caller, bytes: usize, now: Monotonic) -> Option<Monotonic> {
-        let Standing::Client { bytes_per_second: Some(rate), .. } = caller.standing else { return None };
+        let CallerRights::Client { bytes_per_second: Some(rate), .. } = caller.standing else { return None };
         let paid_at = &mut self.usage.get_mut(&caller.id)?.paid_at;
         *paid_at = now.max(*paid_at).after(Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate.max(1)));
         Some(paid_at.since(now)).filter(|debt| *debt > BURST).map(|debt| now.after(debt - BURST / 2))
@@ -221,14 +221,16 @@ impl Gate {
             _ if need.rights.is_empty() && caller.proven.is_some() => {
                 return Err(RequestError::Denied { why: format!("no client may {}", need.verb) });
             }
-            (Standing::Trusted, _) => true,
-            (Standing::Unknown, _) | (_, None) => return Err(not_yet("the newest rights of clients")),
-            (Standing::Client { account, .. }, _) if account.has(Right::Admin, None) => true,
-            (Standing::Client { account, .. }, Some(map)) => check(account, &need, map).map(|()| false)?,
+            (CallerRights::Trusted, _) => true,
+            (CallerRights::Unknown, _) | (_, None) => return Err(not_yet("the newest rights of clients")),
+            (CallerRights::Client { account, .. }, _) if account.has(Right::Admin, None) => true,
+            (CallerRights::Client { account, .. }, Some(map)) => {
+                check(account, &need, map).map(|()| false)?
+            }
         };
         match need.audited {
-            Audited::Never => {}
-            Audited::ForAdmins if !is_admin || caller.id == PrincipalId::NONE => {}
+            AuditPolicy::Never => {}
+            AuditPolicy::ForAdmins if !is_admin || caller.id == PrincipalId::NONE => {}
             _ => self.audit(caller, &need, request),
         }
         match request {
@@ -272,20 +274,20 @@ impl Gate {
         if caller.logged.len() >= LOGGED_MAX {
             caller.logged.clear();
         }
-        if need.audited != Audited::Once || caller.logged.insert(what.clone()) {
+        if need.audited != AuditPolicy::Once || caller.logged.insert(what.clone()) {
             audit::allowed(caller.proven.as_ref(), caller.remote, &what);
         }
     }
 }
 
 /// Checks the rights of a client that is no admin.
-fn check(account: &Account, need: &Requirement, map: &Map) -> Result<(), RequestError> {
+fn check(account: &Account, need: &Requirement, map: &PartitionMap) -> Result<(), RequestError> {
     // For a log that this node does not know, any grant is enough. The core checks commands again, and only those who
     // could open the log have its random id.
     let name = name_of(&need.subject, map);
     let is_allowed = need.rights.iter().any(|right| account.has(*right, name));
     let right = match need.subject {
-        Subject::Partition(id) if name.is_none() && is_allowed => match map.fate(id) {
+        GrantSubject::Partition(id) if name.is_none() && is_allowed => match map.lifecycle(id) {
             PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
             PartitionLifecycle::Live => Right::Admin, // the core's own log
             _ => return Err(not_yet("the log of this partition")),
@@ -294,11 +296,14 @@ fn check(account: &Account, need: &Requirement, map: &Map) -> Result<(), Request
         _ => need.rights[0],
     };
     // The name behind an id is told only to those who may know it.
-    let may_know =
-        matches!(need.subject, Subject::Name(_)) || needs::SEE_LOG.iter().any(|it| account.has(*it, name));
+    let may_know = matches!(need.subject, GrantSubject::Name(_))
+        || needs::SEE_LOG.iter().any(|it| account.has(*it, name));
     let grant = Grant { right, prefix: name.filter(|_| may_know).map_or("PREFIX".into(), quoted) };
-    let place =
-        if let Subject::Partition(id) = need.subject { format!(" (partition {id})") } else { String::new() };
+    let place = if let GrantSubject::Partition(id) = need.subject {
+        format!(" (partition {id})")
+    } else {
+        String::new()
+    };
     let others = if need.rights.len() > 1 { ", and the others that would do" } else { "" };
     let why = format!(
         "client {} may not {}{place}: it lacks the right {grant}{others}. An admin can give it with `tidelog acl grant`",
@@ -307,12 +312,12 @@ fn check(account: &Account, need: &Requirement, map: &Map) -> Result<(), Request
     Err(RequestError::Denied { why })
 }
 
-fn name_of<'a>(subject: &'a Subject, map: &'a Map) -> Option<&'a [u8]> {
+fn name_of<'a>(subject: &'a GrantSubject, map: &'a PartitionMap) -> Option<&'a [u8]> {
     let log = match subject {
-        Subject::Any => return None,
-        Subject::Name(name) => return Some(name),
-        Subject::Partition(id) => map.held(*id)?.log,
-        Subject::Log(id) => *id,
+        GrantSubject::Any => return None,
+        GrantSubject::Name(name) => return Some(name),
+        GrantSubject::Partition(id) => map.held(*id)?.log,
+        GrantSubject::Log(id) => *id,
     };
     Some(map.log(log)?.name.as_bytes())
 }

@@ -98,7 +98,7 @@ impl Budget {
 
     /// Whether a connection with `reads` bytes of reads may hold `bytes` more. One connection alone cannot
     /// use the whole share.
-    pub(crate) fn one_takes(&self, reads: usize, bytes: usize) -> bool {
+    pub(crate) fn admits_for_connection(&self, reads: usize, bytes: usize) -> bool {
         reads == 0 || reads + bytes <= self.bytes_max / 2 / READERS_MIN
     }
 

@@ -12,7 +12,7 @@ use crate::wire::{
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_connection::{Gather, Key, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab};
+use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer, Slab, SlabKey};
 use tidelog_io::Pieces;
 use tidelog_protocol::{Read, Reply, Request, RequestError, Response, UnavailableReason, Write};
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -54,14 +54,14 @@ pub(crate) struct ClientConnection {
     asked: Slab<PendingRequest>,
     /// Reads that wait for memory, in order. Later requests do not wait for them. Each is in `asked` with the
     /// least size of its answer.
-    aside: VecDeque<(Key, Request)>,
+    aside: VecDeque<(SlabKey, Request)>,
     /// The reads and queries that may wait, and so can be cancelled, by the client's numbers.
-    waiting: BTreeMap<u64, Key>,
+    waiting: BTreeMap<u64, SlabKey>,
     /// Small answers, encoded back to back, and the end of each.
     small: Vec<u8>,
     ends: VecDeque<usize>,
     large: VecDeque<LargeAnswer>,
-    gather: Gather,
+    gather: SendBuffer,
     /// Answers queued or being sent, and their bytes.
     answers: usize,
     answer_bytes: usize,
@@ -86,7 +86,7 @@ impl ClientConnection {
             small: Vec::new(),
             ends: VecDeque::new(),
             large: VecDeque::new(),
-            gather: Gather::new(),
+            gather: SendBuffer::new(),
             answers: 0,
             answer_bytes: 0,
             sending: 0,
@@ -200,7 +200,7 @@ impl ClientConnection {
 
     /// Whether a request in flight is a command of the consistent core.
     pub(crate) fn is_command(&self, request: u64) -> bool {
-        self.asked.get(Key(request)).is_some_and(|asked| asked.is_command)
+        self.asked.get(SlabKey(request)).is_some_and(|asked| asked.is_command)
     }
 
     /// Returns this node's number of the read that the client cancels, unless it is answered or cancelled.
@@ -209,7 +209,7 @@ impl ClientConnection {
     }
 
     /// Accepts a read that has to wait for memory.
-    pub(crate) fn put_aside(&mut self, call: ClientCall, now: Monotonic) {
+    pub(crate) fn defer_read(&mut self, call: ClientCall, now: Monotonic) {
         self.asked_bytes += ANSWER_BYTES;
         self.asked_at = now;
         let asked = PendingRequest {
@@ -225,12 +225,12 @@ impl ClientConnection {
     }
 
     /// Bytes that the first waiting read will count for.
-    pub(crate) fn first_aside(&self) -> Option<usize> {
+    pub(crate) fn first_deferred_bytes(&self) -> Option<usize> {
         self.aside.front().map(|(_, request)| ClientConnection::charge(request))
     }
 
     /// Takes the first waiting read, with its number on this node.
-    pub(crate) fn take_aside(&mut self) -> Option<(u64, Request)> {
+    pub(crate) fn take_deferred_read(&mut self) -> Option<(u64, Request)> {
         let (key, request) = self.aside.pop_front()?;
         let charge = ClientConnection::charge(&request);
         if let Some(asked) = self.asked.get_mut(key) {
@@ -248,7 +248,7 @@ impl ClientConnection {
     /// # Panics
     /// If the request is not in flight: each request is answered exactly once (R20).
     pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) -> Monotonic {
-        let asked = self.asked.remove(Key(request)).expect("each request is answered exactly once");
+        let asked = self.asked.remove(SlabKey(request)).expect("each request is answered exactly once");
         self.asked_bytes -= asked.charge;
         self.read_bytes -= if asked.reads { asked.charge } else { 0 };
         let number = asked.number;

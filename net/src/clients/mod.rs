@@ -3,25 +3,25 @@
 //! - **Guarantees.** The number of clients and their memory are bounded, for each client and in total. A client that
 //!   waits for memory is not read from, and clients resume in the order in which they began to wait. A client that
 //!   sends invalid frames loses its connection and nothing else.
-//! - **Not known here.** Peers, partitions, and the meaning of requests. The [`Gate`] judges their rights.
+//! - **Not known here.** Peers, partitions, and the meaning of requests. The [`AccessGate`] judges their rights.
 
 mod budget;
 mod connection;
 mod tally;
 
-use crate::access::{Caller, Gate};
-use crate::connections::{CLIENT_BUFFER, Connections, Context};
+use crate::access::{AccessGate, Caller};
+use crate::connections::{CLIENT_BUFFER, Connections, NetContext};
 use crate::options::Limits;
 use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
 use budget::{Budget, ClientMemory, Share, cost};
 use bytes::Bytes;
 use connection::ClientConnection;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tally::Tally;
+use tally::ClientCounters;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{ClientRef, Event, Queue};
-use tidelog_connection::{Key, KeyMap, Pipe};
+use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent};
+use tidelog_connection::{KeyMap, Pipe, SlabKey};
 use tidelog_io::Pieces;
 use tidelog_metadata::Outcome;
 use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope, Write};
@@ -33,27 +33,27 @@ pub(crate) struct ClientServer {
     limits: Limits,
     /// The port on which this shard listens.
     port: u16,
-    clients: KeyMap<Client>,
+    clients: KeyMap<ClientState>,
     budget: Budget,
     /// Clients whose reads wait for memory. They take turns, one read each.
-    waiting_reads: VecDeque<Key>,
+    waiting_reads: VecDeque<SlabKey>,
     /// Clients whose other requests wait for memory, in the order in which they began to wait.
-    waiting_others: VecDeque<Key>,
+    waiting_others: VecDeque<SlabKey>,
     /// Clients whose large request is arriving, oldest first. The first one may always proceed.
-    uploads: BTreeMap<u64, Key>,
+    uploads: BTreeMap<u64, SlabKey>,
     uploads_begun: u64,
-    pub(crate) tally: Tally,
-    pub(crate) gate: Gate,
+    pub(crate) tally: ClientCounters,
+    pub(crate) gate: AccessGate,
     /// Clients that are over their rate of bytes, by the end of their pause.
-    paused: BTreeSet<(Monotonic, Key)>,
+    paused: BTreeSet<(Monotonic, SlabKey)>,
 }
 
 /// A client's requests, and its place in the competition for memory.
 #[derive(Debug)]
-struct Client {
+struct ClientState {
     requests: ClientConnection,
     caller: Caller,
-    hold: Hold,
+    hold: PauseReason,
     /// Whether the client is in `waiting_reads`.
     reads_wait: bool,
     /// The bytes that the client is charged in the budget.
@@ -64,7 +64,7 @@ struct Client {
 
 /// The reason why the node does not read from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Hold {
+enum PauseReason {
     No,
     /// The connection has reached its own in-flight limit.
     Own,
@@ -76,7 +76,7 @@ enum Hold {
     Paused(Monotonic),
 }
 
-impl Client {
+impl ClientState {
     /// Counts the client's bytes in the total of all clients.
     fn charge(&mut self, budget: &mut Budget, pipe: &Pipe) {
         let buffer = pipe.inbound.holds();
@@ -87,14 +87,14 @@ impl Client {
 
     /// Whether a read has to wait: for the client's earlier reads, for its own memory, or for that of all clients.
     fn read_waits(&self, budget: &Budget, bytes: usize) -> bool {
-        self.requests.first_aside().is_some()
-            || !budget.one_takes(self.charged.reads, bytes)
+        self.requests.first_deferred_bytes().is_some()
+            || !budget.admits_for_connection(self.charged.reads, bytes)
             || !budget.takes(Share::Reads, bytes)
     }
 }
 
 impl ClientServer {
-    pub(crate) fn new(limits: Limits, gate: Gate) -> ClientServer {
+    pub(crate) fn new(limits: Limits, gate: AccessGate) -> ClientServer {
         ClientServer {
             budget: Budget::new(limits.client_bytes_max),
             limits,
@@ -104,7 +104,7 @@ impl ClientServer {
             waiting_others: VecDeque::new(),
             uploads: BTreeMap::new(),
             uploads_begun: 0,
-            tally: Tally::default(),
+            tally: ClientCounters::default(),
             gate,
             paused: BTreeSet::new(),
         }
@@ -120,10 +120,10 @@ impl ClientServer {
     }
 
     /// The fill levels of the connections and of the memory.
-    pub(crate) fn queues(&self) -> [Queue; 2] {
+    pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
-            Queue::new("client_connections", self.clients.len(), self.limits.client_connections_max),
-            Queue::new("client_bytes", self.budget.bytes(), self.limits.client_bytes_max),
+            QueueLevel::new("client_connections", self.clients.len(), self.limits.client_connections_max),
+            QueueLevel::new("client_bytes", self.budget.bytes(), self.limits.client_bytes_max),
         ]
     }
 
@@ -132,8 +132,8 @@ impl ClientServer {
     /// Takes over a connection whose client expects the cluster `expects`, and greets or refuses the client.
     pub(crate) fn adopt(
         &mut self,
-        cx: &mut Context<'_>,
-        key: Key,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
         expects: &str,
         own: &Hello,
         book: &AddressBook,
@@ -171,10 +171,10 @@ impl ClientServer {
         let requests = ClientConnection::new(cx.io.clock().now);
         // A new connection does not end a pause.
         let pause = self.gate.charge(&caller, 0, cx.io.clock().now);
-        let client = Client {
+        let client = ClientState {
             requests,
             caller,
-            hold: Hold::No,
+            hold: PauseReason::No,
             reads_wait: false,
             charged: ClientMemory::default(),
             upload: None,
@@ -206,10 +206,11 @@ impl ClientServer {
     }
 
     /// Closes the client that has been idle longest, to make room for a new one. Returns `false` if no client is idle.
-    fn evict_idle(&mut self, cx: &mut Context<'_>) -> bool {
+    fn evict_idle(&mut self, cx: &mut NetContext<'_>) -> bool {
         let now = cx.io.clock().now;
         let idle = self.clients.iter().filter_map(|(key, client)| {
-            let is_quiet = cx.connections.get(key)?.pipe.partial_since().is_none() && client.hold == Hold::No;
+            let is_quiet =
+                cx.connections.get(key)?.pipe.partial_since().is_none() && client.hold == PauseReason::No;
             client.requests.idle_since().filter(|_| is_quiet).map(|since| (since, key))
         });
         let Some((since, key)) = idle.min().filter(|(since, _)| now.since(*since) >= self.limits.idle_min)
@@ -225,36 +226,36 @@ impl ClientServer {
     }
 
     /// Ends a client's connection at once.
-    pub(crate) fn close(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         cx.connections.close(cx.io, key);
         self.remove(cx, key);
     }
 
     /// Releases the memory of a client whose connection has ended, and tells the shard.
-    fn remove(&mut self, cx: &mut Context<'_>, key: Key) {
+    fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(client) = self.clients.remove(key) else { return };
         self.budget.change(client.charged, ClientMemory::default());
         self.gate.leave(&client.caller);
-        if let Hold::Paused(until) = client.hold {
+        if let PauseReason::Paused(until) = client.hold {
             self.paused.remove(&(until, key));
         }
         if let Some(upload) = client.upload {
             self.uploads.remove(&upload);
         }
-        cx.events.push(Event::ClientGone { connection: key.0 });
+        cx.events.push(TransportEvent::ClientGone { connection: key.0 });
     }
 
     // --- rights and quotas -------------------------------------------------------------------------------
 
-    fn pause(&mut self, key: Key, until: Monotonic) {
+    fn pause(&mut self, key: SlabKey, until: Monotonic) {
         if let Some(client) = self.clients.get_mut(key) {
-            client.hold = Hold::Paused(until);
+            client.hold = PauseReason::Paused(until);
             self.paused.insert((until, key));
         }
     }
 
     /// Applies changed rights to the open connections, and resumes the clients whose pause is over.
-    pub(crate) fn enforce(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn enforce(&mut self, cx: &mut NetContext<'_>) {
         let mut until = cx.io.clock().now;
         if self.gate.has_news() {
             until = Monotonic(u64::MAX);
@@ -268,8 +269,8 @@ impl ClientServer {
                 }
             }
         }
-        for (_, key) in Vec::from_iter(self.paused.extract_if(..=(until, Key(u64::MAX)), |_| true)) {
-            self.clients.get_mut(key).into_iter().for_each(|client| client.hold = Hold::No);
+        for (_, key) in Vec::from_iter(self.paused.extract_if(..=(until, SlabKey(u64::MAX)), |_| true)) {
+            self.clients.get_mut(key).into_iter().for_each(|client| client.hold = PauseReason::No);
             self.read(cx, key);
         }
     }
@@ -282,14 +283,14 @@ impl ClientServer {
     // --- requests ----------------------------------------------------------------------------------------
 
     /// Takes the complete frames of a client as far as the limits allow, then receives more.
-    pub(crate) fn read(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         if let Err(error) = self.take_frames(cx, key) {
             cx.connections.refuse_invalid(cx.io, key, "client", &error);
             self.remove(cx, key);
         }
     }
 
-    fn take_frames(&mut self, cx: &mut Context<'_>, key: Key) -> Result<(), WireError> {
+    fn take_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
         let now = cx.io.clock().now;
         // No request is judged by outdated rights.
         let mut pause = self.gate.has_news().then_some(now);
@@ -303,7 +304,7 @@ impl ClientServer {
             if client.requests.in_flight() >= self.limits.requests_in_flight_max
                 || client.requests.in_flight_bytes() >= self.limits.request_bytes_in_flight_max
             {
-                client.hold = Hold::Own;
+                client.hold = PauseReason::Own;
                 client.charge(&mut self.budget, pipe);
                 break;
             }
@@ -319,7 +320,7 @@ impl ClientServer {
             let waits = match cost(&header) {
                 (Share::Reads, bytes) => client.read_waits(&self.budget, bytes),
                 (Share::Others, bytes) if !self.budget.takes(Share::Others, bytes) => {
-                    client.hold = Hold::Waits(bytes);
+                    client.hold = PauseReason::Waits(bytes);
                     self.waiting_others.push_back(key);
                     break;
                 }
@@ -337,7 +338,7 @@ impl ClientServer {
                 pipe.inbound.advance();
                 let read =
                     client.requests.cancel(number).map(|request| ClientRef { connection: key.0, request });
-                cx.events.extend(read.map(|client| Event::Cancelled { client }));
+                cx.events.extend(read.map(|client| TransportEvent::Cancelled { client }));
                 continue;
             }
             if !is_request(header.kind) {
@@ -352,7 +353,7 @@ impl ClientServer {
             }
             // The read is put aside and the connection goes on, so that later appends do not wait for the read.
             if waits {
-                client.requests.put_aside(call, now);
+                client.requests.defer_read(call, now);
                 self.queue_reader(cx, key);
                 continue;
             }
@@ -374,7 +375,7 @@ impl ClientServer {
                     continue;
                 }
             }
-            cx.events.push(Event::Request {
+            cx.events.push(TransportEvent::Request {
                 client: ClientRef { connection: key.0, request },
                 request: call.request,
             });
@@ -383,13 +384,13 @@ impl ClientServer {
     }
 
     /// Receives more, unless that takes a larger buffer and there is no memory for it.
-    fn receive(&mut self, cx: &mut Context<'_>, key: Key) {
+    fn receive(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         else {
             return;
         };
         connection.pipe.note_partial(cx.io.clock().now);
-        client.hold = Hold::No;
+        client.hold = PauseReason::No;
         let wants = connection.pipe.inbound.lends();
         if wants <= CLIENT_BUFFER.1 {
             if let Some(upload) = client.upload.take() {
@@ -403,7 +404,7 @@ impl ClientServer {
             });
             let first = self.uploads.first_key_value().is_some_and(|(first, _)| *first == number);
             if !first && !self.budget.takes_upload(client.charged.upload, wants) {
-                client.hold = Hold::Upload;
+                client.hold = PauseReason::Upload;
                 return;
             }
         }
@@ -415,7 +416,7 @@ impl ClientServer {
 
     /// Queues an answer, unless its client is gone.
     pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, mut response: Response) {
-        let key = Key(to.connection);
+        let key = SlabKey(to.connection);
         if connections.tls.is_some() {
             self.note_denial(connections, to, &mut response);
         }
@@ -435,7 +436,7 @@ impl ClientServer {
 
     /// Audits an answer that is a denial. That of the consistent core becomes an error like the others.
     fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
-        let key = Key(to.connection);
+        let key = SlabKey(to.connection);
         if let Ok(Reply::Appended { result: Some(result), .. }) = response
             && self.clients.get(key).is_some_and(|client| client.requests.is_command(to.request))
             && let Some(Outcome::Denied(why)) = Outcome::decode(result)
@@ -448,21 +449,21 @@ impl ClientServer {
     }
 
     /// Takes the frames of a client's next send.
-    pub(crate) fn take_outgoing(&mut self, key: Key) -> Pieces {
+    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Pieces {
         self.clients.get_mut(key).map_or_else(Pieces::new, |client| client.requests.take())
     }
 
     /// Releases the answers of a completed send, and resumes the client if it waited for that.
-    pub(crate) fn sent(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let bytes = client.requests.sent();
         let pause = self.gate.charge(&client.caller, bytes, cx.io.clock().now);
         if client.requests.has_answers() {
             cx.connections.mark(key);
         }
-        let resumes = client.hold == Hold::Own;
+        let resumes = client.hold == PauseReason::Own;
         if resumes {
-            client.hold = Hold::No;
+            client.hold = PauseReason::No;
         }
         self.queue_reader(cx, key);
         match pause {
@@ -476,30 +477,30 @@ impl ClientServer {
 
     /// Queues a client for the memory that its first waiting read needs. If the client's own share is used up, its
     /// next sent answer queues it.
-    fn queue_reader(&mut self, cx: &Context<'_>, key: Key) {
+    fn queue_reader(&mut self, cx: &NetContext<'_>, key: SlabKey) {
         let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get(key)) else {
             return;
         };
         client.charge(&mut self.budget, &connection.pipe);
         let able = client
             .requests
-            .first_aside()
-            .is_some_and(|bytes| self.budget.one_takes(client.charged.reads, bytes));
+            .first_deferred_bytes()
+            .is_some_and(|bytes| self.budget.admits_for_connection(client.charged.reads, bytes));
         if able && !std::mem::replace(&mut client.reads_wait, true) {
             self.waiting_reads.push_back(key);
         }
     }
 
     /// Resumes the clients that wait for memory, longest-waiting first.
-    pub(crate) fn resume_waiting(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn resume_waiting(&mut self, cx: &mut NetContext<'_>) {
         while let Some(key) = self.waiting_others.front().copied() {
             if let Some(client) = self.clients.get_mut(key)
-                && let Hold::Waits(bytes) = client.hold
+                && let PauseReason::Waits(bytes) = client.hold
             {
                 if !self.budget.takes(Share::Others, bytes) {
                     break;
                 }
-                client.hold = Hold::No;
+                client.hold = PauseReason::No;
                 self.waiting_others.pop_front();
                 self.read(cx, key);
             } else {
@@ -508,13 +509,16 @@ impl ClientServer {
         }
         while let Some(key) = self.waiting_reads.front().copied() {
             if let Some(client) = self.clients.get_mut(key) {
-                if client.requests.first_aside().is_some_and(|bytes| !self.budget.takes(Share::Reads, bytes))
+                if client
+                    .requests
+                    .first_deferred_bytes()
+                    .is_some_and(|bytes| !self.budget.takes(Share::Reads, bytes))
                 {
                     break;
                 }
-                if let Some((request, read)) = client.requests.take_aside() {
+                if let Some((request, read)) = client.requests.take_deferred_read() {
                     let from = ClientRef { connection: key.0, request };
-                    cx.events.push(Event::Request { client: from, request: read });
+                    cx.events.push(TransportEvent::Request { client: from, request: read });
                 }
                 client.reads_wait = false;
             }
@@ -532,15 +536,15 @@ impl ClientServer {
         }
     }
 
-    fn upload_waits(&self, key: Key) -> bool {
-        self.clients.get(key).is_some_and(|client| client.hold == Hold::Upload)
+    fn upload_waits(&self, key: SlabKey) -> bool {
+        self.clients.get(key).is_some_and(|client| client.hold == PauseReason::Upload)
     }
 
     /// Whether clients wait for memory.
-    fn is_pressed(&self) -> bool {
-        let first = |waiting: &VecDeque<Key>| waiting.front().and_then(|key| self.clients.get(*key));
+    fn has_memory_pressure(&self) -> bool {
+        let first = |waiting: &VecDeque<SlabKey>| waiting.front().and_then(|key| self.clients.get(*key));
         first(&self.waiting_reads).is_some_and(|client| client.reads_wait)
-            || first(&self.waiting_others).is_some_and(|client| client.hold != Hold::No)
+            || first(&self.waiting_others).is_some_and(|client| client.hold != PauseReason::No)
     }
 
     // --- time-outs ---------------------------------------------------------------------------------------
@@ -548,34 +552,34 @@ impl ClientServer {
     /// Returns the reason if a client's connection has to end. Otherwise sends a keepalive if one is due.
     pub(crate) fn check_timeouts(
         &self,
-        cx: &mut Context<'_>,
-        key: Key,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
         now: Monotonic,
     ) -> Option<&'static str> {
-        let Client { requests, hold, .. } = self.clients.get(key)?;
+        let ClientState { requests, hold, .. } = self.clients.get(key)?;
         let (pipe, limits) = (&cx.connections.get(key)?.pipe, &self.limits);
         let (silent, unsent) = (now.since(pipe.last_received), now.since(pipe.last_sent));
-        if *hold != Hold::No && !pipe.is_receiving() && pipe.is_abandoned(cx.io) {
+        if *hold != PauseReason::No && !pipe.is_receiving() && pipe.is_abandoned(cx.io) {
             return Some("the client went away while nothing could be received from it");
         }
         let half = pipe.partial_since().is_some_and(|since| now.since(since) >= limits.frame_timeout);
         // A connection that waits for memory has this time-out as well: the clients that hold the memory may be stuck,
         // too.
-        if half && (pipe.is_receiving() || *hold == Hold::Upload) {
+        if half && (pipe.is_receiving() || *hold == PauseReason::Upload) {
             return Some("half a frame");
         }
-        if silent >= limits.idle_timeout && requests.in_flight() == 0 && *hold == Hold::No {
+        if silent >= limits.idle_timeout && requests.in_flight() == 0 && *hold == PauseReason::No {
             return Some("idle");
         }
         if unsent >= limits.send_timeout && pipe.is_sending() {
             return Some("the client does not read its answers");
         }
-        if unsent >= limits.pressed_send_timeout && pipe.is_sending() && self.is_pressed() {
+        if unsent >= limits.pressed_send_timeout && pipe.is_sending() && self.has_memory_pressure() {
             return Some("the client does not read its answers, and the memory is needed for other clients");
         }
         // A client that waits for memory gets a keepalive too. The write also shows whether it is still there.
         if unsent >= limits.client_keepalive
-            && (requests.unanswered() > 0 || *hold != Hold::No)
+            && (requests.unanswered() > 0 || *hold != PauseReason::No)
             && !requests.has_answers()
             && !pipe.is_sending()
         {
@@ -618,14 +622,14 @@ mod tests {
     use tidelog_protocol::Admin;
     use tidelog_types::NodeId;
 
-    fn connect(rig: &mut Rig, server: &mut ClientServer) -> (Key, FrameKind) {
+    fn connect(rig: &mut Rig, server: &mut ClientServer) -> (SlabKey, FrameKind) {
         let key = rig.open();
         let book = AddressBook::new(NodeId(1), Vec::<(NodeId, Address)>::new());
         server.adopt(&mut rig.cx(), key, "", &Hello::default(), &book);
         (key, rig.complete_send(key))
     }
 
-    fn ask(rig: &mut Rig, server: &mut ClientServer, key: Key, requests: u64) {
+    fn ask(rig: &mut Rig, server: &mut ClientServer, key: SlabKey, requests: u64) {
         let mut frames = Vec::new();
         for number in 1..=requests {
             frames.extend(wire::encode_request(number, &Request::Admin(Admin::Raise)));
@@ -636,7 +640,8 @@ mod tests {
 
     /// Takes the requests that the shard has got.
     fn requests(rig: &mut Rig) -> Vec<ClientRef> {
-        let client = |event| if let Event::Request { client, .. } = event { Some(client) } else { None };
+        let client =
+            |event| if let TransportEvent::Request { client, .. } = event { Some(client) } else { None };
         rig.events.drain(..).filter_map(client).collect()
     }
 
@@ -682,6 +687,8 @@ mod tests {
         assert_eq!(connect(&mut rig, &mut server).1, FrameKind::Refused);
         rig.io.clock.now = Monotonic(0).after(limits.idle_min);
         assert_eq!(connect(&mut rig, &mut server).1, FrameKind::ServerHello);
-        assert!(matches!(rig.events.last(), Some(Event::ClientGone { connection }) if *connection == idle.0));
+        assert!(
+            matches!(rig.events.last(), Some(TransportEvent::ClientGone { connection }) if *connection == idle.0)
+        );
     }
 }

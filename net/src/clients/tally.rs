@@ -12,7 +12,7 @@ const ERRORS: [&str; 9] =
 
 /// The counters of one shard's clients.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct ClientCounters {
     requests: [u64; REQUESTS.len()],
     errors: [u64; ERRORS.len()],
     append_us: Histogram,
@@ -20,7 +20,7 @@ pub(crate) struct Tally {
     answered: Vec<(Monotonic, u64)>,
 }
 
-impl Tally {
+impl ClientCounters {
     #[inline]
     pub(super) fn asked(&mut self, kind: FrameKind) {
         let [append, read, query, session, operation, command, routes, status, others] = &mut self.requests;

@@ -14,7 +14,7 @@ use crate::wire::{
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
-use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
+use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer};
 use tidelog_io::Pieces;
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::QUEUE_KEPT;
@@ -24,16 +24,16 @@ const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
 /// An encoded message, preceded by the names of its replicas if it has any.
 #[derive(Debug)]
-struct Slots {
+struct EncodedMessage {
     both: [[u8; SLOT_BYTES]; 2],
     has_names: bool,
 }
 
-impl Slots {
-    fn of(message: &PeerMessage) -> Slots {
+impl EncodedMessage {
+    fn of(message: &PeerMessage) -> EncodedMessage {
         let names = encode_ends(message.partition, message.ends);
         let both = [names.unwrap_or([0; SLOT_BYTES]), encode_message(message.partition, &message.message)];
-        Slots { both, has_names: names.is_some() }
+        EncodedMessage { both, has_names: names.is_some() }
     }
 
     fn bytes(&self) -> &[u8] {
@@ -43,22 +43,22 @@ impl Slots {
 
 /// An item in the urgent lane.
 #[derive(Debug)]
-enum Urgent {
-    Message(Slots),
+enum UrgentItem {
+    Message(EncodedMessage),
     /// The place of the oldest queued shard heartbeat.
     ShardHeartbeat,
 }
 
 /// A message with records.
 #[derive(Debug)]
-struct Bulk {
+struct BulkMessage {
     kind: FrameKind,
-    slots: Slots,
+    slots: EncodedMessage,
     records: Pieces,
     record_bytes: usize,
 }
 
-impl Bulk {
+impl BulkMessage {
     /// The bytes of the message in a frame of its own.
     fn bytes(&self) -> usize {
         HEADER_BYTES + self.slots.bytes().len() + self.record_bytes
@@ -69,11 +69,11 @@ impl Bulk {
 #[derive(Debug)]
 pub(crate) struct Lanes {
     control: Vec<u8>,
-    urgent: VecDeque<Urgent>,
+    urgent: VecDeque<UrgentItem>,
     /// The shard heartbeats that have a place in `urgent`.
     shard_heartbeats: VecDeque<ShardHeartbeat>,
-    bulk: VecDeque<Bulk>,
-    gather: Gather,
+    bulk: VecDeque<BulkMessage>,
+    gather: SendBuffer,
     /// The messages of the frame that is being encoded.
     meta: Vec<u8>,
     /// Their records.
@@ -95,7 +95,7 @@ impl Lanes {
             urgent: VecDeque::new(),
             shard_heartbeats: VecDeque::new(),
             bulk: VecDeque::new(),
-            gather: Gather::new(),
+            gather: SendBuffer::new(),
             meta: Vec::new(),
             records: Vec::new(),
             bulk_bytes: 0,
@@ -117,13 +117,13 @@ impl Lanes {
 
     /// Queues a message. Returns `false` if its lane is full.
     pub(crate) fn push(&mut self, message: PeerMessage) -> bool {
-        let slots = Slots::of(&message);
+        let slots = EncodedMessage::of(&message);
         let records: usize = message.records.iter().map(Bytes::len).sum();
         assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
         if records == 0 {
             let room = self.urgent.len() - self.shard_heartbeats.len() < self.messages_max;
             if room {
-                self.urgent.push_back(Urgent::Message(slots));
+                self.urgent.push_back(UrgentItem::Message(slots));
             }
             return room;
         }
@@ -133,7 +133,7 @@ impl Lanes {
             }
             PeerBody::Raft(_) => FrameKind::Append,
         };
-        let bulk = Bulk { kind, slots, records: message.records, record_bytes: records };
+        let bulk = BulkMessage { kind, slots, records: message.records, record_bytes: records };
         // A single message larger than the budget may still go when nothing else is queued.
         let room = self.bulk.len() < self.messages_max
             && (self.bulk_bytes == 0 || self.bulk_bytes + bulk.bytes() <= self.bytes_max);
@@ -147,7 +147,7 @@ impl Lanes {
     /// Queues a shard heartbeat behind all messages so far.
     pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
         self.shard_heartbeats.push_back(shard_heartbeat);
-        self.urgent.push_back(Urgent::ShardHeartbeat);
+        self.urgent.push_back(UrgentItem::ShardHeartbeat);
     }
 
     /// Returns the number of queued shard heartbeats. The caller must bound it.
@@ -180,8 +180,8 @@ impl Lanes {
             meta.clear();
             let mut count = 0;
             while count < FRAME_MESSAGES_MAX
-                && let Some(Urgent::Message(slots)) =
-                    self.urgent.pop_front_if(|next| matches!(next, Urgent::Message(_)))
+                && let Some(UrgentItem::Message(slots)) =
+                    self.urgent.pop_front_if(|next| matches!(next, UrgentItem::Message(_)))
             {
                 meta.extend_from_slice(slots.bytes());
                 count += 1;
@@ -202,7 +202,7 @@ impl Lanes {
         }
         // The first message goes in any case.
         let mut bytes_free = SEND_BYTES_MAX.saturating_sub(gather.bytes());
-        bytes_free = bytes_free.max(self.bulk.front().map_or(0, Bulk::bytes));
+        bytes_free = bytes_free.max(self.bulk.front().map_or(0, BulkMessage::bytes));
         while self.take_frame(fields, &mut bytes_free) {}
         self.gather.finish()
     }
@@ -211,7 +211,7 @@ impl Lanes {
     fn take_frame(&mut self, fields: [u64; 5], bytes_free: &mut usize) -> bool {
         // The frame's head is one more piece.
         let (pieces, is_first) = (self.gather.pieces() + 1, self.gather.pieces() == 1);
-        let fits = |next: &Bulk, taken: &[Bytes], bytes_free: usize| {
+        let fits = |next: &BulkMessage, taken: &[Bytes], bytes_free: usize| {
             next.bytes() <= bytes_free && pieces + taken.len() + next.records.len() <= SEND_PIECES_MAX
         };
         let Some(mut last) = self.bulk.pop_front_if(|next| is_first || fits(next, &[], *bytes_free)) else {
@@ -256,7 +256,7 @@ impl Lanes {
 mod tests {
     use super::*;
     use crate::wire::{FrameHeader, decode_appends};
-    use tidelog_consensus::{Append, Free, Message};
+    use tidelog_consensus::{Append, FreeMessage, Message};
     use tidelog_types::{Generation, Index, PartitionId, Position};
 
     fn append(partition: u64, bytes: usize) -> PeerMessage {
@@ -271,7 +271,7 @@ mod tests {
         PeerMessage {
             partition: PartitionId(partition),
             ends: Default::default(),
-            message: PeerBody::Raft(Message::Free(Free::Append(append))),
+            message: PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
             records: [Bytes::from(vec![0u8; bytes])].into(),
         }
     }
@@ -280,7 +280,7 @@ mod tests {
         PeerMessage {
             partition: PartitionId(partition),
             ends: Default::default(),
-            message: PeerBody::Raft(Message::Free(Free::Heartbeat {
+            message: PeerBody::Raft(Message::Free(FreeMessage::Heartbeat {
                 generation: Generation(1),
                 high_water: Index(0),
                 round: 0,

@@ -11,22 +11,22 @@ mod peer;
 mod searches;
 mod trust;
 
-use crate::connections::{Connection, Connections, Context, Role};
+use crate::connections::{Connection, ConnectionRole, Connections, NetContext};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
 use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Refusal, RefusalCode, WireError};
 use core::time::Duration;
-use peer::{At, CHECKS_MAX, Channel, Peer};
-use searches::{AGAIN, AGAIN_CONNECTED, Search, Searches, not_found};
+use peer::{CHECKS_MAX, Channel, Peer, PeerEndpoint};
+use searches::{AGAIN, AGAIN_CONNECTED, SearchPurpose, Searches, not_found};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_joined_node};
+use tidelog::internal::bootstrap::{Hello, HelloRefused, HelloVerdict, judge, judge_joined_node};
 use tidelog::internal::openings::{Contradiction, PeerOpenings};
 use tidelog::internal::transport::{
-    Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
-    share_partition,
+    AddressUpdate, DiscoveredNode, ExpulsionReason, NotFound, PeerMessage, PeerShard, QueueLevel,
+    ShardHeartbeat, TransportEvent, owner, share_partition,
 };
-use tidelog_connection::{Key, KeyMap, NetOp, Proven, close_stray, io_tag};
+use tidelog_connection::{KeyMap, NetOp, ProvenIdentity, SlabKey, close_stray, io_tag};
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output, Pieces};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 use trust::Trust;
@@ -50,17 +50,17 @@ pub(crate) struct PeerNetwork {
     openings: PeerOpenings,
     /// The epoch of this node's WAL, and its last durable batch.
     durable: [u64; 2],
-    peers: BTreeMap<At, Peer>,
+    peers: BTreeMap<PeerEndpoint, Peer>,
     /// The state of each connection that the peer network owns.
     channels: KeyMap<Channel>,
     /// The connects to peers that are in flight, by attempt number.
-    dials: BTreeMap<u64, At>,
+    dials: BTreeMap<u64, PeerEndpoint>,
     searches: Searches,
     trust: Trust,
     /// The number of the last connect, to a peer or for a search.
     attempts: u64,
     /// Events that the shard gets with the next completion or tick.
-    deferred: Vec<Event>,
+    deferred: Vec<TransportEvent>,
 }
 
 impl PeerNetwork {
@@ -102,16 +102,16 @@ impl PeerNetwork {
     }
 
     /// The node of a connection for log messages, or `None` if the connection has another owner.
-    pub(crate) fn node_of(&self, key: Key) -> Option<NodeId> {
+    pub(crate) fn node_of(&self, key: SlabKey) -> Option<NodeId> {
         self.channels.get(key).map(|channel| channel.node().or(channel.expected).unwrap_or_default())
     }
 
     /// The fill levels of the table of peers and of the longest send queue.
-    pub(crate) fn queues(&self) -> [Queue; 2] {
+    pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         let unsent = self.channels.iter().map(|(_, channel)| channel.lanes.bulk_bytes()).max();
         [
-            Queue::new("peer_shards", self.peers.len(), PEERS_MAX),
-            Queue::new("unsent_peer_bytes", unsent.unwrap_or(0), self.options.limits.peer_bytes_max),
+            QueueLevel::new("peer_shards", self.peers.len(), PEERS_MAX),
+            QueueLevel::new("unsent_peer_bytes", unsent.unwrap_or(0), self.options.limits.peer_bytes_max),
         ]
     }
 
@@ -119,7 +119,7 @@ impl PeerNetwork {
         !self.deferred.is_empty()
     }
 
-    pub(crate) fn take_deferred(&mut self, events: &mut Vec<Event>) {
+    pub(crate) fn take_deferred(&mut self, events: &mut Vec<TransportEvent>) {
         events.append(&mut self.deferred);
     }
 
@@ -130,7 +130,7 @@ impl PeerNetwork {
     }
 
     /// The shard of a node that holds a partition.
-    fn holder(&self, node: NodeId, partition: PartitionId) -> At {
+    fn holder(&self, node: NodeId, partition: PartitionId) -> PeerEndpoint {
         (node, self.book.host(node).map_or(ShardId(0), |host| owner(partition, host.shards)))
     }
 
@@ -166,22 +166,22 @@ impl PeerNetwork {
     }
 
     /// The key of the connection that is kept to a peer.
-    fn key_of(&self, at: At) -> Option<Key> {
+    fn key_of(&self, at: PeerEndpoint) -> Option<SlabKey> {
         self.peers.get(&at)?.channel
     }
 
-    fn channel_to(&self, at: At) -> Option<&Channel> {
+    fn channel_to(&self, at: PeerEndpoint) -> Option<&Channel> {
         self.channels.get(self.key_of(at)?)
     }
 
     /// Takes the frames of a connection's next send.
-    pub(crate) fn take_outgoing(&mut self, key: Key) -> Pieces {
+    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Pieces {
         let Some(channel) = self.channels.get_mut(key) else { return Pieces::new() };
         channel.lanes.take(channel.established, self.durable)
     }
 
     /// Releases the messages of a completed send.
-    pub(crate) fn sent(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(channel) = self.channels.get_mut(key) else { return };
         channel.lanes.sent();
         if !channel.lanes.is_empty() {
@@ -190,7 +190,7 @@ impl PeerNetwork {
     }
 
     /// Takes the complete frames of a connection, then receives more.
-    pub(crate) fn read(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         if let Err(error) = self.take_frames(cx, key) {
             let node = self.channels.get(key).and_then(Channel::node);
             let sender = node.map_or("peer".into(), |node| format!("node {node}"));
@@ -199,7 +199,7 @@ impl PeerNetwork {
         }
     }
 
-    fn take_frames(&mut self, cx: &mut Context<'_>, key: Key) -> Result<(), WireError> {
+    fn take_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
         while let (Some(channel), Some(connection)) = (self.channels.get(key), cx.connections.get_mut(key)) {
             let inbound = &mut connection.pipe.inbound;
             let Some(header) = inbound.frame()? else {
@@ -223,9 +223,9 @@ impl PeerNetwork {
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
                         let mut deliver = |(partition, ends, message), records| {
-                            channel.speaks_as(partition, ends)?;
+                            channel.check_sender(partition, ends)?;
                             let message = PeerMessage { partition, ends, message, records };
-                            cx.events.push(Event::Peer { from, message });
+                            cx.events.push(TransportEvent::Peer { from, message });
                             Ok::<_, WireError>(())
                         };
                         let (payload, meta) = (inbound.payload(), inbound.meta());
@@ -247,20 +247,20 @@ impl PeerNetwork {
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
                         let heartbeat = wire::decode_shard_heartbeat(&header, inbound.meta())?;
-                        cx.events.push(Event::ShardHeartbeat { from, heartbeat });
+                        cx.events.push(TransportEvent::ShardHeartbeat { from, heartbeat });
                     }
                 }
                 FrameKind::Keepalive => {}
                 FrameKind::Hello => {
                     let hello = PeerHello::decode(&header, inbound.meta())?;
                     inbound.advance();
-                    self.heard_hello(cx, key, hello);
+                    self.on_hello(cx, key, hello);
                     continue;
                 }
                 FrameKind::Refused => {
                     let refusal = Refusal::decode(&header, inbound.meta())?;
                     inbound.advance();
-                    self.heard_refusal(cx, key, &refusal);
+                    self.on_refusal(cx, key, &refusal);
                     continue;
                 }
                 kind => return Err(WireError::Unexpected(kind)),
@@ -279,7 +279,7 @@ impl PeerNetwork {
             self.channels.values_mut().for_each(|channel| channel.outdated = true);
         }
         *own = hello;
-        self.judge_again(io, connections, true);
+        self.recheck_hellos(io, connections, true);
     }
 
     /// Ends every connection and allows no new one, because this node is excluded.
@@ -287,7 +287,7 @@ impl PeerNetwork {
         let Some(own) = &mut self.hello else { return };
         own.excluded = true;
         let reason = HelloRefused::Excluded { node: own.node }.to_string();
-        let cx = &mut Context { io, connections, events: &mut Vec::new() };
+        let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
         for key in self.channels.keys() {
             self.end_with(cx, key, RefusalCode::Identity, &reason);
         }
@@ -295,7 +295,7 @@ impl PeerNetwork {
     }
 
     /// Ends the channel to a peer that violated the protocol for a partition, and tells it why.
-    pub(crate) fn accuse(
+    pub(crate) fn report_violation(
         &mut self,
         io: &mut dyn Io,
         connections: &mut Connections,
@@ -305,7 +305,7 @@ impl PeerNetwork {
     ) {
         let at = self.holder(node, partition);
         let Some(key) = self.key_of(at) else { return };
-        let cx = &mut Context { io, connections, events: &mut Vec::new() };
+        let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
         self.end_with(
             cx,
             key,
@@ -330,21 +330,21 @@ impl PeerNetwork {
             channel.hello.iter().filter(|_| channel.present).for_each(|hello| _ = self.book.hears(hello));
         }
         let now = io.clock().now;
-        let mut wanted: BTreeMap<At, Vec<Address>> =
+        let mut wanted: BTreeMap<PeerEndpoint, Vec<Address>> =
             book.peers().flat_map(|node| self.shards_of(node)).collect();
-        wanted.keys().for_each(|at| _ = self.make_known(io, *at));
+        wanted.keys().for_each(|at| _ = self.ensure_peer(io, *at));
         self.peers.retain(|at, peer| {
-            peer.look_at(wanted.remove(at).unwrap_or_default(), now, io.random());
+            peer.set_addresses(wanted.remove(at).unwrap_or_default(), now, io.random());
             !peer.is_gone()
         });
-        self.judge_again(io, connections, says);
+        self.recheck_hellos(io, connections, says);
         self.dial(io, now);
     }
 
     /// Checks every peer's last hello against the current state. If `says` is set, also sends this node's hello again.
-    fn judge_again(&mut self, io: &mut dyn Io, connections: &mut Connections, says: bool) {
+    fn recheck_hellos(&mut self, io: &mut dyn Io, connections: &mut Connections, says: bool) {
         let now = io.clock().now;
-        let cx = &mut Context { io, connections, events: &mut Vec::new() };
+        let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
         for key in self.channels.keys() {
             let Some(own) = &self.hello else { return };
             let Some(channel) = self.channels.get_mut(key) else { continue };
@@ -352,11 +352,11 @@ impl PeerNetwork {
                 continue; // the other end may be a stranger
             }
             if says || !channel.established {
-                channel.say_hello(own, &self.book, now);
+                channel.send_hello(own, &self.book, now);
             }
             if let Some(theirs) = &channel.hello {
                 let node = theirs.node;
-                match judge_all(
+                match check_hello(
                     own,
                     &self.book,
                     &self.openings,
@@ -364,7 +364,7 @@ impl PeerNetwork {
                     (&self.trust, cx.connections.proven(key)),
                 ) {
                     Ok(_) if !channel.present => {}
-                    Ok(verdict) => self.judged(cx, key, node, &verdict),
+                    Ok(verdict) => self.apply_verdict(cx, key, node, &verdict),
                     // This verdict makes the peer exclude itself permanently, so only a fresh hello may lead to it.
                     Err(HelloRefused::Older { .. } | HelloRefused::Outdated { .. }) => self.close(cx, key),
                     Err(refused) => {
@@ -379,7 +379,7 @@ impl PeerNetwork {
     }
 
     /// Adds a peer unless it is known. Returns `false` if there are too many.
-    fn make_known(&mut self, io: &mut dyn Io, at: At) -> bool {
+    fn ensure_peer(&mut self, io: &mut dyn Io, at: PeerEndpoint) -> bool {
         if !self.peers.contains_key(&at) {
             if self.peers.len() >= PEERS_MAX {
                 return false;
@@ -393,7 +393,7 @@ impl PeerNetwork {
 
     /// The shards of a node that this one connects to, and their addresses. Shard 0 of each node connects to
     /// shard 0 of all others, and learns from its hello how many there are.
-    fn shards_of(&self, node: NodeId) -> Vec<(At, Vec<Address>)> {
+    fn shards_of(&self, node: NodeId) -> Vec<(PeerEndpoint, Vec<Address>)> {
         let Some(own) = &self.hello else { return Vec::new() };
         let first = (own.shard == 0).then(|| ((node, ShardId(0)), self.book.candidates(node)));
         let Some((host, base)) = self.book.host(node).zip(self.book.get(&node)) else {
@@ -409,7 +409,7 @@ impl PeerNetwork {
     }
 
     /// Records the number of a peer's shards and their ports from its hello.
-    fn note_host(&mut self, cx: &mut Context<'_>, hello: &Hello) {
+    fn note_host(&mut self, cx: &mut NetContext<'_>, hello: &Hello) {
         if self.book.hears(hello) {
             let book = self.book.clone();
             self.follow(cx.io, cx.connections, &book);
@@ -419,7 +419,7 @@ impl PeerNetwork {
     // --- dialling ----------------------------------------------------------------------------------------
 
     /// Whether the connection that will be kept to this peer exists.
-    fn is_connected(&self, at: At) -> bool {
+    fn is_connected(&self, at: PeerEndpoint) -> bool {
         self.channel_to(at).zip(self.hello.as_ref()).is_some_and(|(channel, own)| channel.suffices(own))
     }
 
@@ -433,7 +433,8 @@ impl PeerNetwork {
             return;
         }
         let patience = self.options.channel_timeout.max(CONNECT_PATIENCE_MIN);
-        let missing: Vec<At> = self.peers.keys().copied().filter(|at| !self.is_connected(*at)).collect();
+        let missing: Vec<PeerEndpoint> =
+            self.peers.keys().copied().filter(|at| !self.is_connected(*at)).collect();
         for at in missing {
             if self.peers.get(&at).is_some_and(|peer| peer.wants_dial(now)) {
                 self.connect(io, at, patience);
@@ -442,7 +443,7 @@ impl PeerNetwork {
     }
 
     /// Connects to a peer whose channel broke. If its host refuses the connection, the peer's process has ended.
-    fn check_process(&mut self, io: &mut dyn Io, at: At) {
+    fn check_process(&mut self, io: &mut dyn Io, at: PeerEndpoint) {
         if self.is_connected(at) || self.hello.as_ref().is_none_or(|own| own.excluded) {
             return;
         }
@@ -453,18 +454,23 @@ impl PeerNetwork {
         }
     }
 
-    fn connect(&mut self, io: &mut dyn Io, at: At, patience: Duration) {
+    fn connect(&mut self, io: &mut dyn Io, at: PeerEndpoint, patience: Duration) {
         if let Some(peer) = self.peers.get_mut(&at)
             && let Some(address) = peer.dial(self.attempts + 1, io.clock().now, patience)
         {
             self.attempts += 1;
             self.dials.insert(self.attempts, at);
-            io.submit(io_tag(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
+            io.submit(io_tag(NetOp::Connect, SlabKey(self.attempts)), Op::Connect { address });
         }
     }
 
     /// Handles a completed connect.
-    pub(crate) fn connected(&mut self, cx: &mut Context<'_>, attempt: u64, result: Result<Output, IoError>) {
+    pub(crate) fn connected(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        attempt: u64,
+        result: Result<Output, IoError>,
+    ) {
         if let Some(search) = self.searches.connected(attempt) {
             return self.reached(cx, attempt, search, result);
         }
@@ -483,9 +489,9 @@ impl PeerNetwork {
                 (channel.expected, channel.to_shard) = (Some(node), to_shard);
                 (channel.process, channel.address) = (process, address);
                 if let Some(own) = &self.hello {
-                    channel.say_hello(own, &self.book, cx.io.clock().now);
+                    channel.send_hello(own, &self.book, cx.io.clock().now);
                 }
-                let key = cx.connections.open(cx.io, conn, remote, Role::Peer);
+                let key = cx.connections.open(cx.io, conn, remote, ConnectionRole::Peer);
                 self.channels.insert(key, channel);
                 if let Some(peer) = self.peers.get_mut(&at) {
                     peer.greeting = Some(key);
@@ -503,7 +509,7 @@ impl PeerNetwork {
                     peer.checks = 0;
                     if let Some((ended, _)) = peer.last.take() {
                         tracing::info!(%node, "the process of the peer has ended: its host refuses connections");
-                        cx.events.push(Event::Ended(ended));
+                        cx.events.push(TransportEvent::Ended(ended));
                     }
                 }
             }
@@ -514,15 +520,15 @@ impl PeerNetwork {
     // --- hellos and refusals -----------------------------------------------------------------------------
 
     /// Takes over an accepted connection whose first frame was `hello`.
-    pub(crate) fn adopt(&mut self, cx: &mut Context<'_>, key: Key, hello: PeerHello) {
+    pub(crate) fn adopt(&mut self, cx: &mut NetContext<'_>, key: SlabKey, hello: PeerHello) {
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_peer();
         self.channels.insert(key, Channel::new(hello.attempt, &self.options.limits));
-        self.heard_hello(cx, key, hello);
+        self.on_hello(cx, key, hello);
         self.read(cx, key);
     }
 
-    fn heard_hello(&mut self, cx: &mut Context<'_>, key: Key, heard: PeerHello) {
+    fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, heard: PeerHello) {
         let Some(own) = &self.hello else { return };
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
@@ -549,10 +555,10 @@ impl PeerNetwork {
                 && cx
                     .connections
                     .proven(key)
-                    .is_none_or(|proven| self.trust.believes(self.book.roster(), proven))
+                    .is_none_or(|proven| self.trust.is_member(self.book.roster(), proven))
             {
                 let lead = channel.address.clone().map(|address| (node, address));
-                self.note_leads(cx, lead.into_iter().collect());
+                self.note_address_hints(cx, lead.into_iter().collect());
             }
             return self.refuse(cx, key, other, RefusalCode::Identity, &reason);
         }
@@ -566,7 +572,7 @@ impl PeerNetwork {
             return self.refuse(cx, key, node, RefusalCode::WrongShard, &reason);
         }
         let at = (node, shard);
-        let verdict = match judge_all(
+        let verdict = match check_hello(
             own,
             &self.book,
             &self.openings,
@@ -602,7 +608,7 @@ impl PeerNetwork {
         // A peer that repeats its hello over an established channel has missed this node's hello.
         let missed = channel.established && now.since(channel.hello_at) >= self.options.channel_timeout;
         if missed {
-            channel.say_hello(own, &self.book, now);
+            channel.send_hello(own, &self.book, now);
             cx.connections.mark(key);
         }
         if first && !self.register(cx, key, at) {
@@ -617,21 +623,25 @@ impl PeerNetwork {
         let dialled = channel.expected.is_some();
         let present = channel.present;
         if !channel.greeted {
-            channel.say_hello(own, &self.book, now);
+            channel.send_hello(own, &self.book, now);
             cx.connections.mark(key);
         }
         // A hello that names no process of this node may be a replay, so it must not change durable state.
         if present {
             let is_believed =
-                cx.connections.proven(key).is_some() && (dialled || verdict == Verdict::Established);
+                cx.connections.proven(key).is_some() && (dialled || verdict == HelloVerdict::Established);
             if is_believed && heard.roster.replaces(self.book.roster()) {
-                cx.events.push(Event::Learned(Learned::Roster(heard.roster)));
+                cx.events.push(TransportEvent::Learned(AddressUpdate::Roster(heard.roster)));
             }
             self.note_host(cx, &heard.hello);
-            cx.events.push(Event::Hello { hello: Box::new(heard.hello), dialled, admitted: heard.admitted });
-            self.judged(cx, key, node, &verdict);
-            if verdict == Verdict::Established {
-                self.note_leads(cx, heard.known);
+            cx.events.push(TransportEvent::Hello {
+                hello: Box::new(heard.hello),
+                dialled,
+                admitted: heard.admitted,
+            });
+            self.apply_verdict(cx, key, node, &verdict);
+            if verdict == HelloVerdict::Established {
+                self.note_address_hints(cx, heard.known);
                 self.check_statement(cx, node);
             }
         }
@@ -639,9 +649,9 @@ impl PeerNetwork {
 
     /// Handles the first hello of a connection: makes it the only connection to the peer, or ends it. Returns whether
     /// the connection is kept.
-    fn register(&mut self, cx: &mut Context<'_>, key: Key, at: At) -> bool {
+    fn register(&mut self, cx: &mut NetContext<'_>, key: SlabKey, at: PeerEndpoint) -> bool {
         let node = at.0;
-        if !self.make_known(cx.io, at) {
+        if !self.ensure_peer(cx.io, at) {
             let reason = format!("node {} knows as many nodes as it can", self.options.node);
             self.refuse(cx, key, node, RefusalCode::TooMany, &reason);
             return false;
@@ -649,7 +659,7 @@ impl PeerNetwork {
         let Some(old_key) = self.peers.get(&at).map(|p| p.channel) else { return false };
         let Some(own) = self.hello.as_ref() else { return false };
         let now = cx.io.clock().now;
-        let with_silence = |key: Key| {
+        let with_silence = |key: SlabKey| {
             Some((self.channels.get(key)?, now.since(cx.connections.get(key)?.pipe.last_received)))
         };
         if let (Some(old_key), Some((new, _))) = (old_key, with_silence(key)) {
@@ -686,10 +696,10 @@ impl PeerNetwork {
     }
 
     /// Applies the verdict on a live peer's hello, on its arrival or after this node's state has changed.
-    fn judged(&mut self, cx: &mut Context<'_>, key: Key, node: NodeId, verdict: &Verdict) {
+    fn apply_verdict(&mut self, cx: &mut NetContext<'_>, key: SlabKey, node: NodeId, verdict: &HelloVerdict) {
         let Some(connection) = cx.connections.get(key) else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
-        if *verdict != Verdict::Established {
+        if *verdict != HelloVerdict::Established {
             return;
         }
         if let Some(hello) = &channel.hello
@@ -697,7 +707,7 @@ impl PeerNetwork {
             && (!hello.joined || self.book.admits(node, hello.incarnation))
             && self.openings.note(((node, ShardId(hello.shard)), hello.incarnation), &hello.openings)
         {
-            cx.events.push(Event::Remember(self.openings.clone()));
+            cx.events.push(TransportEvent::Remember(self.openings.clone()));
         }
         if !std::mem::replace(&mut channel.established, true) {
             let (remote, tls) = (connection.remote(), connection.pipe.is_layered());
@@ -706,13 +716,14 @@ impl PeerNetwork {
             let process = channel.hello.as_ref().map_or(0, |hello| hello.process);
             let before =
                 self.peers.get_mut(&(node, shard.shard)).and_then(|peer| peer.last.replace((shard, process)));
-            cx.events
-                .extend(before.filter(|(_, before)| *before != process).map(|(peer, _)| Event::Ended(peer)));
-            cx.events.push(Event::Up(shard));
+            cx.events.extend(
+                before.filter(|(_, before)| *before != process).map(|(peer, _)| TransportEvent::Ended(peer)),
+            );
+            cx.events.push(TransportEvent::Up(shard));
         }
     }
 
-    fn heard_refusal(&mut self, cx: &mut Context<'_>, key: Key, refusal: &Refusal) {
+    fn on_refusal(&mut self, cx: &mut NetContext<'_>, key: SlabKey, refusal: &Refusal) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get(key) else { return };
         let at = channel.at();
@@ -723,8 +734,9 @@ impl PeerNetwork {
             |(node, address)| channel.to_shard != ShardId(0) || self.book.vouches_for(node, address);
         let dialled = channel.expected.zip(channel.address.as_ref()).is_some_and(is_vouched);
         // Only a member's word may lead to the exclusion of this node.
-        let is_member =
-            |proven: &Proven| proven.node() == node && self.trust.believes(self.book.roster(), proven);
+        let is_member = |proven: &ProvenIdentity| {
+            proven.node() == node && self.trust.is_member(self.book.roster(), proven)
+        };
         let dialled = dialled && cx.connections.proven(key).is_none_or(is_member);
         // The peer may have learned of the newer WAL opening over another connection, and compared the earlier hello
         // with it. The next connection carries the current hello.
@@ -751,8 +763,8 @@ impl PeerNetwork {
             }
         }
         let verdict = match refusal.code {
-            Some(RefusalCode::Replaced) => Some(Expelled::Replaced),
-            Some(RefusalCode::Older) => Some(Expelled::Older),
+            Some(RefusalCode::Replaced) => Some(ExpulsionReason::Replaced),
+            Some(RefusalCode::Older) => Some(ExpulsionReason::Older),
             _ => None,
         };
         if let Some(node) = node
@@ -763,7 +775,7 @@ impl PeerNetwork {
                 ))
         {
             let reason = format!("it refuses this node: {}", refusal.reason);
-            cx.events.push(Event::Refused { node, reason, verdict: verdict.filter(|_| dialled) });
+            cx.events.push(TransportEvent::Refused { node, reason, verdict: verdict.filter(|_| dialled) });
         }
         let about = node.map_or(remote.to_string(), |n| format!("node {n}"));
         if cx.connections.is_new_warning(about.clone(), &refusal.reason) {
@@ -772,7 +784,14 @@ impl PeerNetwork {
     }
 
     /// Refuses a peer.
-    fn refuse(&mut self, cx: &mut Context<'_>, key: Key, about: NodeId, code: RefusalCode, reason: &str) {
+    fn refuse(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        about: NodeId,
+        code: RefusalCode,
+        reason: &str,
+    ) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let expected = self.channels.get(key).and_then(|channel| Some((channel.expected?, channel.to_shard)));
         if cx.connections.is_new_warning(format!("node {about}"), reason) {
@@ -784,7 +803,7 @@ impl PeerNetwork {
         self.end_with(cx, key, code, reason);
         if matches!(code, RefusalCode::Identity | RefusalCode::Replaced | RefusalCode::Older) {
             let reason = format!("this node refuses it: {reason}");
-            cx.events.push(Event::Refused { node: about, reason, verdict: None });
+            cx.events.push(TransportEvent::Refused { node: about, reason, verdict: None });
         }
         let (now, random) = (cx.io.clock().now, cx.io.random());
         if let Some(peer) = expected.and_then(|at| self.peers.get_mut(&at)) {
@@ -795,19 +814,19 @@ impl PeerNetwork {
     // --- the end of a connection -------------------------------------------------------------------------
 
     /// Ends a connection at once.
-    pub(crate) fn close(&mut self, cx: &mut Context<'_>, key: Key) {
+    pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let jitter = cx.connections.close(cx.io, key);
         self.remove(cx, key, jitter);
     }
 
     /// Ends a connection and sends the reason.
-    fn end_with(&mut self, cx: &mut Context<'_>, key: Key, code: RefusalCode, reason: &str) {
+    fn end_with(&mut self, cx: &mut NetContext<'_>, key: SlabKey, code: RefusalCode, reason: &str) {
         let jitter = cx.connections.refuse(cx.io, key, code, reason);
         self.remove(cx, key, jitter);
     }
 
     /// Handles a connection that the other end closed, or that broke.
-    pub(crate) fn lost(&mut self, cx: &mut Context<'_>, key: Key, error: Option<&IoError>) {
+    pub(crate) fn lost(&mut self, cx: &mut NetContext<'_>, key: SlabKey, error: Option<&IoError>) {
         let Some(channel) = self.channels.get(key) else { return };
         let (at, established) = (channel.at(), channel.established);
         if let Some(error) = error.filter(|_| cx.connections.get(key).is_some_and(|it| it.pipe.has_failed()))
@@ -819,7 +838,7 @@ impl PeerNetwork {
             if cx.connections.is_new_warning(format!("node {node}"), &reason) {
                 tracing::warn!(%node, reason, "no connection to a peer");
             }
-            cx.events.push(Event::Refused { node, reason, verdict: None });
+            cx.events.push(TransportEvent::Refused { node, reason, verdict: None });
         }
         if let (Some(at), true) = (at, established) {
             let node = at.0;
@@ -836,7 +855,7 @@ impl PeerNetwork {
     }
 
     /// Drops the state of a connection that has ended, schedules the next connect, and tells the shard.
-    fn remove(&mut self, cx: &mut Context<'_>, key: Key, jitter: Option<u64>) {
+    fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey, jitter: Option<u64>) {
         let (Some(channel), Some(random)) = (self.channels.remove(key), jitter) else { return };
         if let Some((search, address)) = channel.search.zip(channel.address.as_ref()) {
             return not_found(cx, search, address, "the connection ended before the node said who it is");
@@ -857,7 +876,7 @@ impl PeerNetwork {
                 peer.failed(now, random);
             }
             if let Some(peer) = channel.peer().filter(|_| channel.present) {
-                cx.events.push(Event::Down(peer));
+                cx.events.push(TransportEvent::Down(peer));
             }
         }
     }
@@ -867,8 +886,8 @@ impl PeerNetwork {
     /// Returns the reason if a connection has to end. Otherwise sends a hello or a keepalive if one is due.
     pub(crate) fn check_timeouts(
         &mut self,
-        cx: &mut Context<'_>,
-        key: Key,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
         now: Monotonic,
     ) -> Option<&'static str> {
         let (channel, connection) = (self.channels.get_mut(key)?, cx.connections.get(key)?);
@@ -889,7 +908,7 @@ impl PeerNetwork {
             && now.since(channel.hello_at) >= timeout
             && let Some(own) = &self.hello
         {
-            channel.say_hello(own, &self.book, now);
+            channel.send_hello(own, &self.book, now);
             cx.connections.mark(key);
         } else if now.since(pipe.last_sent) >= self.options.heartbeat
             && channel.hello.is_some()
@@ -902,13 +921,13 @@ impl PeerNetwork {
     }
 
     /// Dials the missing peers, asks the seeds, and checks the addresses that the peers state.
-    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut NetContext<'_>) {
         // Peers are removed here rather than when a connection ends, because another connection may be about to replace
         // it.
         self.peers.retain(|_, peer| !peer.is_gone());
         let now = cx.io.clock().now;
         if self.trust.tick(self.book.roster(), now) {
-            self.judge_again(cx.io, cx.connections, false);
+            self.recheck_hellos(cx.io, cx.connections, false);
         }
         self.dial(cx.io, now);
         self.ask_seeds(cx.io);
@@ -921,19 +940,19 @@ impl PeerNetwork {
 
     // --- searches ----------------------------------------------------------------------------------------
 
-    fn search(&mut self, io: &mut dyn Io, search: Search, address: Address) {
+    fn search(&mut self, io: &mut dyn Io, search: SearchPurpose, address: Address) {
         self.attempts += 1;
         self.searches.begin(self.attempts, search, address.clone());
-        io.submit(io_tag(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
+        io.submit(io_tag(NetOp::Connect, SlabKey(self.attempts)), Op::Connect { address });
     }
 
     /// Looks for a node that is to be admitted.
     pub(crate) fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address, stated: bool) {
         if !self.searches.has_room_for_admission() {
             let found = Err(NotFound { again: true, why: "too many nodes are being looked for".into() });
-            return self.deferred.push(Event::Sought { node, found });
+            return self.deferred.push(TransportEvent::Sought { node, found });
         }
-        self.search(io, Search::Admission { node, stated }, address);
+        self.search(io, SearchPurpose::Admission { node, stated }, address);
     }
 
     /// Asks the seeds for the other nodes, as long as any peer is not connected.
@@ -949,8 +968,8 @@ impl PeerNetwork {
         }
         let again = if up > 0 { AGAIN_CONNECTED } else { AGAIN };
         for (place, seed) in self.options.seeds.clone().into_iter().enumerate() {
-            if self.searches.is_due(Search::Seed(place), io.clock().now, again) {
-                self.search(io, Search::Seed(place), seed);
+            if self.searches.is_due(SearchPurpose::Seed(place), io.clock().now, again) {
+                self.search(io, SearchPurpose::Seed(place), seed);
             }
         }
     }
@@ -963,11 +982,11 @@ impl PeerNetwork {
 
     /// Compares the hello on a node's channel with the address book. Only that hello counts, so a second process under
     /// the node's id changes nothing while the channel is up.
-    fn check_statement(&mut self, cx: &mut Context<'_>, node: NodeId) {
+    fn check_statement(&mut self, cx: &mut NetContext<'_>, node: NodeId) {
         let Some(channel) = self.channel_of(node) else { return };
         let own = self.hello.as_ref().and_then(|own| own.statement.as_ref());
         if own.is_some_and(|own| own.number < channel.holds) {
-            cx.events.push(Event::Learned(Learned::Held(channel.holds)));
+            cx.events.push(TransportEvent::Learned(AddressUpdate::Held(channel.holds)));
         }
         let Some(hello) = &channel.hello else { return };
         if hello.statement.as_ref() == self.book.statement(node, hello.incarnation) {
@@ -976,26 +995,26 @@ impl PeerNetwork {
         let Some(stated) = hello.stated().filter(|stated| self.book.news(stated).is_some()) else { return };
         let address = &stated.statement.address;
         if channel.address.as_ref() == Some(address) || self.book.get(&node) == Some(address) {
-            cx.events.push(Event::Learned(Learned::Statement(stated)));
-        } else if self.searches.is_due(Search::DialBack(node), cx.io.clock().now, AGAIN) {
-            self.search(cx.io, Search::DialBack(node), stated.statement.address);
+            cx.events.push(TransportEvent::Learned(AddressUpdate::Statement(stated)));
+        } else if self.searches.is_due(SearchPurpose::DialBack(node), cx.io.clock().now, AGAIN) {
+            self.search(cx.io, SearchPurpose::DialBack(node), stated.statement.address);
         }
     }
 
     /// Reports the addresses in `named` that are new to this node.
-    fn note_leads(&self, cx: &mut Context<'_>, mut named: Vec<(NodeId, Address)>) {
-        named.retain(|(node, address)| self.book.is_lead(*node, address));
+    fn note_address_hints(&self, cx: &mut NetContext<'_>, mut named: Vec<(NodeId, Address)>) {
+        named.retain(|(node, address)| self.book.is_new_hint(*node, address));
         if !named.is_empty() {
-            cx.events.push(Event::Learned(Learned::Leads(named)));
+            cx.events.push(TransportEvent::Learned(AddressUpdate::Leads(named)));
         }
     }
 
     /// Handles the result of a search's connect.
     fn reached(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut NetContext<'_>,
         attempt: u64,
-        (search, address): (Search, Address),
+        (search, address): (SearchPurpose, Address),
         result: Result<Output, IoError>,
     ) {
         match result {
@@ -1005,7 +1024,7 @@ impl PeerNetwork {
                 self.introduction(attempt, false)
                     .into_iter()
                     .for_each(|hello| hello.put(channel.lanes.control()));
-                let key = cx.connections.open(cx.io, conn, remote, Role::Peer);
+                let key = cx.connections.open(cx.io, conn, remote, ConnectionRole::Peer);
                 self.channels.insert(key, channel);
                 cx.connections.mark(key);
             }
@@ -1025,7 +1044,7 @@ impl PeerNetwork {
     }
 
     /// Answers a probe with this node's introduction, and ends the connection.
-    fn answer_search(&mut self, cx: &mut Context<'_>, key: Key) {
+    fn answer_search(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let mut answer = Vec::new();
         self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut answer));
         let jitter = cx.connections.linger(cx.io, key, answer);
@@ -1033,18 +1052,18 @@ impl PeerNetwork {
     }
 
     /// Ends the connection of a search. `answer` is the introduction, or the reason why none came.
-    fn end_search(&mut self, cx: &mut Context<'_>, key: Key, answer: Result<PeerHello, String>) {
+    fn end_search(&mut self, cx: &mut NetContext<'_>, key: SlabKey, answer: Result<PeerHello, String>) {
         let Some(channel) = self.channels.get_mut(key) else { return };
         let Some((search, address)) = channel.search.take().zip(channel.address.take()) else { return };
         let proven = cx.connections.proven(key).cloned();
-        let stranger = proven.filter(|proven| !self.trust.believes(self.book.roster(), proven));
+        let stranger = proven.filter(|proven| !self.trust.is_member(self.book.roster(), proven));
         self.close(cx, key);
         let PeerHello { hello, mut known, .. } = match answer {
             Ok(answer) => answer,
             Err(why) => return not_found(cx, search, &address, &why),
         };
         match search {
-            Search::Admission { node, stated } => {
+            SearchPurpose::Admission { node, stated } => {
                 let is_former =
                     !hello.joined && hello.node == node && !self.book.roster().members.contains_key(&node);
                 stranger
@@ -1056,24 +1075,24 @@ impl PeerNetwork {
             _ if stranger.is_some() => {
                 not_found(cx, search, &address, "the node that answers there is no member");
             }
-            Search::DialBack(node) => {
+            SearchPurpose::DialBack(node) => {
                 let Some(theirs) = self.channel_of(node).and_then(|channel| channel.hello.as_ref()) else {
                     return;
                 };
                 let is_same = (hello.node, hello.shard, &hello.cluster_name, &hello.statement)
                     == (node, 0, &theirs.cluster_name, &theirs.statement);
                 match theirs.stated().filter(|stated| is_same && stated.statement.address == address) {
-                    Some(stated) => cx.events.push(Event::Learned(Learned::Statement(stated))),
+                    Some(stated) => cx.events.push(TransportEvent::Learned(AddressUpdate::Statement(stated))),
                     None => not_found(cx, search, &address, "another process answers there"),
                 }
             }
-            Search::Seed(_) => {
+            SearchPurpose::Seed(_) => {
                 // A node of another cluster is dialled all the same: its refusal tells the operator what is wrong.
                 if self.hello.as_ref().is_none_or(|own| own.cluster_name != hello.cluster_name) {
                     known.clear();
                 }
                 known.extend((hello.shard == 0).then_some((hello.node, address)));
-                self.note_leads(cx, known);
+                self.note_address_hints(cx, known);
             }
         }
     }
@@ -1081,7 +1100,7 @@ impl PeerNetwork {
     /// Handles the introduction that a search for a node to admit has received from `address`.
     fn found(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut NetContext<'_>,
         (node, stated): (NodeId, bool),
         address: &Address,
         hello: &Hello,
@@ -1091,7 +1110,7 @@ impl PeerNetwork {
             _ if node != hello.node => Err(format!("node {} answers there, not node {node}", hello.node)),
             (Err(refused), _) => Err(refused.to_string()),
             (Ok(waits), Some(statement)) if statement.address == *address && hello.shard == 0 => {
-                Ok(Introduced { waits, statement })
+                Ok(DiscoveredNode { waits, statement })
             }
             (Ok(_), Some(statement)) if !stated && statement.is_dialable() => {
                 return self.seek(cx.io, node, statement.address, true);
@@ -1100,7 +1119,10 @@ impl PeerNetwork {
                 Err(format!("node {node} states no address at which it answers: set its node.advertise"))
             }
         };
-        cx.events.push(Event::Sought { node, found: found.map_err(|why| NotFound { again: false, why }) });
+        cx.events.push(TransportEvent::Sought {
+            node,
+            found: found.map_err(|why| NotFound { again: false, why }),
+        });
     }
 }
 
@@ -1115,13 +1137,13 @@ fn code_of(refused: &HelloRefused) -> RefusalCode {
 }
 
 /// Checks a peer's hello against the cluster's identity, the roster, and the peer's remembered WAL openings.
-fn judge_all(
+fn check_hello(
     own: &Hello,
     book: &AddressBook,
     openings: &PeerOpenings,
     peer: &Hello,
-    (trust, proven): (&Trust, Option<&Proven>),
-) -> Result<Verdict, HelloRefused> {
+    (trust, proven): (&Trust, Option<&ProvenIdentity>),
+) -> Result<HelloVerdict, HelloRefused> {
     let verdict = judge(own, book, peer)?;
     proven.map_or(Ok(()), |proven| trust.judge(book.roster(), proven, peer))?;
     openings.judge(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.openings).map_err(|why| {
@@ -1139,14 +1161,14 @@ mod tests {
     use crate::rig::{Rig, connected};
 
     /// Starts node 1 of two, and completes its connect to node 2.
-    fn dialled() -> (Rig, PeerNetwork, Key) {
+    fn dialled() -> (Rig, PeerNetwork, SlabKey) {
         let nodes = [1, 2].map(|node| (NodeId(node), format!("db{node}:1").parse::<Address>().unwrap()));
         let mut peers =
             PeerNetwork::new(NetOptions::new(NodeId(1), nodes.to_vec(), Duration::from_millis(50)));
         let mut rig = Rig::new();
         let hello = Hello { node: NodeId(1), shard_count: 1, ..Hello::default() };
         peers.start(&mut rig.io, &mut rig.connections, hello);
-        rig.take(NetOp::Connect, Key(1)).expect("the node with the lower id dials at once");
+        rig.take(NetOp::Connect, SlabKey(1)).expect("the node with the lower id dials at once");
         peers.connected(&mut rig.cx(), 1, Ok(connected()));
         let key = rig.connections.keys()[0];
         rig.connections.flush(&mut rig.io, |key, _| peers.take_outgoing(key));
@@ -1157,7 +1179,7 @@ mod tests {
     fn dials_again(rig: &mut Rig, peers: &mut PeerNetwork, after: Duration) -> bool {
         rig.io.clock.now = rig.io.clock.now.after(after);
         peers.tick(&mut rig.cx());
-        rig.take(NetOp::Connect, Key(2)).is_some()
+        rig.take(NetOp::Connect, SlabKey(2)).is_some()
     }
 
     #[test]
@@ -1167,7 +1189,7 @@ mod tests {
         wire::put_frame(&mut frame, FrameKind::Messages, [0; 5], &[0; wire::SLOT_BYTES]);
         rig.receive(key, &frame);
         peers.read(&mut rig.cx(), key);
-        assert_eq!((rig.connections.role(key), rig.events.len()), (Some(Role::Closed), 0));
+        assert_eq!((rig.connections.role(key), rig.events.len()), (Some(ConnectionRole::Closed), 0));
         assert!(!dials_again(&mut rig, &mut peers, Duration::ZERO));
         assert!(dials_again(&mut rig, &mut peers, Duration::from_secs(1)));
     }

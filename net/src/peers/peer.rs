@@ -2,7 +2,7 @@
 //! another node that may hold a partition in common with this one.
 
 use super::lanes::Lanes;
-use super::searches::Search;
+use super::searches::SearchPurpose;
 use crate::options::Limits;
 use crate::wire::{PeerHello, WireError};
 use core::time::Duration;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{PeerShard, ReplicaPair};
-use tidelog_connection::{Key, jittered};
+use tidelog_connection::{SlabKey, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
 /// Most connects in flight to the first address of a peer. One that gets no answer must not delay the next one. Each
@@ -27,7 +27,7 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(3);
 const DOUBLINGS_MAX: u32 = 6;
 
 /// The endpoint of a connection: a shard of a node.
-pub(crate) type At = (NodeId, ShardId);
+pub(crate) type PeerEndpoint = (NodeId, ShardId);
 
 /// A shard of another node.
 #[derive(Debug)]
@@ -40,9 +40,9 @@ pub(crate) struct Peer {
     /// This process's number for the peer.
     pub(crate) process: u64,
     /// The connection that is kept to the peer, over which its hello arrived.
-    pub(crate) channel: Option<Key>,
+    pub(crate) channel: Option<SlabKey>,
     /// The connection that this node made and that the peer has not answered yet.
-    pub(crate) greeting: Option<Key>,
+    pub(crate) greeting: Option<SlabKey>,
     /// The peer process of the latest channel, unless it is known to have ended.
     pub(crate) last: Option<(PeerShard, u64)>,
     /// The number of immediate connects left after a channel broke. They check whether the process in `last` has ended.
@@ -83,10 +83,10 @@ impl Peer {
 
     /// Whether the peer has a known address, and few enough connects are in flight.
     pub(crate) fn can_dial(&self) -> bool {
-        self.greeting.is_none() && self.dials.len() < ALL_DIALS_MAX && self.next_place().is_some()
+        self.greeting.is_none() && self.dials.len() < ALL_DIALS_MAX && self.next_address_index().is_some()
     }
 
-    fn next_place(&self) -> Option<usize> {
+    fn next_address_index(&self) -> Option<usize> {
         let mut places = (0..self.addresses.len()).map(|step| (self.turn + step) % self.addresses.len());
         places.find(|place| {
             let under_way = self.dials.values().filter(|to| **to == self.addresses[*place]).count();
@@ -95,7 +95,7 @@ impl Peer {
     }
 
     /// Replaces the peer's addresses. A new address is tried soon.
-    pub(crate) fn look_at(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
+    pub(crate) fn set_addresses(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
         if let Some(new) = addresses.iter().position(|address| !self.addresses.contains(address)) {
             self.turn = new;
             // The first address of a peer is dialled at once.
@@ -116,7 +116,7 @@ impl Peer {
 
     /// Records a new connect and returns its address. Another connect follows if it takes longer than `patience`.
     pub(crate) fn dial(&mut self, attempt: u64, now: Monotonic, patience: Duration) -> Option<Address> {
-        let place = self.next_place()?;
+        let place = self.next_address_index()?;
         (self.turn, self.dial_at) = (place + 1, now.after(patience));
         self.dials.insert(attempt, self.addresses[place].clone());
         Some(self.addresses[place].clone())
@@ -160,7 +160,7 @@ pub(crate) struct Channel {
     /// The address that this node connected to.
     pub(crate) address: Option<Address>,
     /// Set if the connection only probes which node listens at `address`.
-    pub(crate) search: Option<Search>,
+    pub(crate) search: Option<SearchPurpose>,
     /// The number of this node's statement that the peer holds.
     pub(crate) holds: u64,
     /// The peer's last hello.
@@ -203,7 +203,7 @@ impl Channel {
     }
 
     /// Queues this node's hello.
-    pub(crate) fn say_hello(&mut self, own: &Hello, book: &AddressBook, now: Monotonic) {
+    pub(crate) fn send_hello(&mut self, own: &Hello, book: &AddressBook, now: Monotonic) {
         self.hello_at = now;
         let to_shard = self.to_shard.get();
         let (to_shard, to_process) = self.hello.as_ref().map_or((to_shard, 0), |h| (h.shard, h.process));
@@ -226,14 +226,14 @@ impl Channel {
     }
 
     /// The shard at the other end, or the one that this node connected to.
-    pub(crate) fn at(&self) -> Option<At> {
+    pub(crate) fn at(&self) -> Option<PeerEndpoint> {
         let expected = || self.expected.map(|node| (node, self.to_shard));
         self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(expected)
     }
 
     /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of the
     /// consistent core.
-    pub(crate) fn speaks_as(&self, partition: PartitionId, ends: ReplicaPair) -> Result<(), WireError> {
+    pub(crate) fn check_sender(&self, partition: PartitionId, ends: ReplicaPair) -> Result<(), WireError> {
         let joined = self.hello.as_ref().is_some_and(|hello| hello.joined);
         match joined && ends.from == Position::ZERO && partition == PartitionId::CORE {
             true => Err(WireError::Field("sending replica")),
@@ -261,7 +261,7 @@ impl Channel {
         }
         match (self.expected.is_some(), old.expected.is_some()) {
             (mine, theirs) if mine == theirs => self.attempt > old.attempt,
-            (mine, _) => mine == own_dial_stays(own, new_hello),
+            (mine, _) => mine == keeps_own_connection(own, new_hello),
         }
     }
 
@@ -270,14 +270,14 @@ impl Channel {
     /// own connection would be the one kept.
     pub(crate) fn suffices(&self, own: &Hello) -> bool {
         let Some(peer) = &self.hello else { return true };
-        own.bootstrapped.is_some() || self.expected.is_some() || !own_dial_stays(own, peer)
+        own.bootstrapped.is_some() || self.expected.is_some() || !keeps_own_connection(own, peer)
     }
 }
 
 /// Whether this node's connection is kept when two nodes have connected to each other. If only one of them is
 /// bootstrapped, the other needs its own connection, to adopt the cluster over it. Otherwise the node with the lower id
 /// keeps its own.
-fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
+fn keeps_own_connection(own: &Hello, peer: &Hello) -> bool {
     match (own.bootstrapped.is_some(), peer.bootstrapped.is_some()) {
         (own_bootstrapped, peer_bootstrapped) if own_bootstrapped != peer_bootstrapped => peer_bootstrapped,
         _ => own.node < peer.node,
@@ -287,7 +287,7 @@ fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::internal::bootstrap::Bootstrapped;
+    use tidelog::internal::bootstrap::BootstrapRecord;
     use tidelog_types::{ClusterId, Incarnation};
 
     const ET: Duration = Duration::from_millis(500);
@@ -304,7 +304,7 @@ mod tests {
             payload_bytes_max: 1,
             feature_level: 1,
             heartbeat_ms: 50,
-            bootstrapped: bootstrapped.then(|| Bootstrapped { cluster: ClusterId(1), members: vec![] }),
+            bootstrapped: bootstrapped.then(|| BootstrapRecord { cluster: ClusterId(1), members: vec![] }),
             ..Hello::default()
         }
     }
@@ -391,10 +391,10 @@ mod tests {
     fn a_silent_address_does_not_keep_a_new_one_waiting() {
         let (now, at) = (Monotonic(0), |port: u16| format!("db:{port}").parse::<Address>().unwrap());
         let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
-        peer.look_at(vec![at(1), at(2)], now, 0);
+        peer.set_addresses(vec![at(1), at(2)], now, 0);
         let ports: Vec<u16> = (0..9).map_while(|attempt| Some(peer.dial(attempt, now, ET)?.port())).collect();
         assert_eq!(ports, [1, 2, 1, 1, 1]);
-        peer.look_at(vec![at(1), at(2), at(3)], now, 0);
+        peer.set_addresses(vec![at(1), at(2), at(3)], now, 0);
         assert!(peer.wants_dial(now.after(Duration::from_millis(50))));
         assert_eq!(peer.dial(9, now, ET), Some(at(3)));
     }
@@ -403,7 +403,7 @@ mod tests {
     fn back_off_is_bounded_and_jittered() {
         let now = Monotonic(0);
         let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
-        peer.look_at(vec!["db:1".parse().unwrap()], now, 0);
+        peer.set_addresses(vec!["db:1".parse().unwrap()], now, 0);
         assert!(peer.wants_dial(now));
         for i in 0..20 {
             peer.dial(i, now, Duration::from_secs(1));

@@ -3,7 +3,7 @@
 use core::time::Duration;
 use tidelog::internal::bootstrap::{Hello, HelloRefused};
 use tidelog::internal::roster::Roster;
-use tidelog_connection::Proven;
+use tidelog_connection::ProvenIdentity;
 use tidelog_types::{Monotonic, NodeId};
 
 /// The time for which an invitation holds. A refused node dials again within seconds.
@@ -15,7 +15,7 @@ pub(super) struct Trust {
     /// The node of `security.vouch_for`.
     vouched: Option<NodeId>,
     /// A former member that is being added again. The core admits it only when it is connected.
-    invited: Option<(Proven, Monotonic)>,
+    invited: Option<(ProvenIdentity, Monotonic)>,
 }
 
 impl Trust {
@@ -23,19 +23,20 @@ impl Trust {
         Trust { vouched, invited: None }
     }
 
-    pub(super) fn invite(&mut self, proven: Proven, now: Monotonic) {
+    pub(super) fn invite(&mut self, proven: ProvenIdentity, now: Monotonic) {
         self.invited = Some((proven, now.after(INVITED_FOR)));
     }
 
     /// Ends an invitation that is used or too old. Returns whether it did.
     pub(super) fn tick(&mut self, roster: &Roster, now: Monotonic) -> bool {
-        let is_used =
-            |proven: &Proven| proven.node().and_then(|node| roster.directory(node, proven.key)).is_some();
+        let is_used = |proven: &ProvenIdentity| {
+            proven.node().and_then(|node| roster.directory(node, proven.key)).is_some()
+        };
         self.invited.take_if(|(proven, until)| now >= *until || is_used(proven)).is_some()
     }
 
     /// Whether the other end is a member. A node that has no roster yet has only the certificate to go by.
-    pub(super) fn believes(&self, roster: &Roster, proven: &Proven) -> bool {
+    pub(super) fn is_member(&self, roster: &Roster, proven: &ProvenIdentity) -> bool {
         proven.node().filter(|_| proven.key.is_some()).is_some_and(|node| {
             roster.members.is_empty()
                 || self.vouched == Some(node)
@@ -45,10 +46,15 @@ impl Trust {
     }
 
     /// Checks a hello whose node is that of the certificate.
-    pub(super) fn judge(&self, roster: &Roster, proven: &Proven, hello: &Hello) -> Result<(), HelloRefused> {
+    pub(super) fn judge(
+        &self,
+        roster: &Roster,
+        proven: &ProvenIdentity,
+        hello: &Hello,
+    ) -> Result<(), HelloRefused> {
         let is_own_directory =
             roster.directory(hello.node, proven.key).is_none_or(|it| it == hello.incarnation);
-        if self.believes(roster, proven) && (is_own_directory || self.vouched == Some(hello.node)) {
+        if self.is_member(roster, proven) && (is_own_directory || self.vouched == Some(hello.node)) {
             Ok(())
         } else {
             Err(HelloRefused::NoMember { node: hello.node })

@@ -2,7 +2,7 @@
 
 use tidelog::config::SHARDS_MAX;
 use tidelog::internal::address_book::KNOWN_MAX;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello};
+use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
 use tidelog::internal::openings::OPENINGS_MAX;
 use tidelog::internal::roster::Roster;
 use tidelog_protocol::frame::{FrameHeader, FrameKind, WireError, put_frame};
@@ -64,7 +64,7 @@ impl PeerHello {
 
     fn validate(&self) -> Result<(), WireError> {
         let h = &self.hello;
-        require(h.bootstrapped.as_ref().is_none_or(Bootstrapped::is_valid), "cluster id or members")?;
+        require(h.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid), "cluster id or members")?;
         require(h.openings.len() <= OPENINGS_MAX, "number of openings")?;
         require(h.openings.is_sorted_by_key(|opening| opening.epoch), "order of openings")?;
         require(h.shard < h.shard_count.max(1) && h.shard_count <= SHARDS_MAX, "number of shards")?;

@@ -9,7 +9,9 @@
 
 use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, ReplicaPair, SnapshotMessage};
-use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
+use tidelog_consensus::{
+    Append, AssertingMessage, DiskHealth, DiskState, FreeMessage, Message, RepairMessage,
+};
 use tidelog_protocol::frame::{Reader, WireError};
 use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
 
@@ -32,35 +34,47 @@ const READ_INDEX: u8 = 24;
 const READ_INDEX_REPLY: u8 = 25;
 
 /// A message's code, its flag, its generation and its words.
-type Fields = (u8, bool, Generation, [u64; 5]);
+type MessageFields = (u8, bool, Generation, [u64; 5]);
 
 /// Encodes a message into its 64 bytes. The records of an append or a repair travel separately.
 #[inline(always)] // the bytes are built where they are queued
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
     let fields = match message {
         PeerBody::Raft(raft) => match raft {
-            Message::Free(Free::Append(a)) => (
+            Message::Free(FreeMessage::Append(a)) => (
                 APPEND,
                 a.frees,
                 a.generation,
                 [a.prev.index.0, a.prev.generation.0, a.count, a.high_water.0, a.round],
             ),
-            Message::Free(Free::Heartbeat { generation, high_water, round }) => {
+            Message::Free(FreeMessage::Heartbeat { generation, high_water, round }) => {
                 (HEARTBEAT, false, *generation, [high_water.0, *round, 0, 0, 0])
             }
-            Message::Free(Free::ReadIndex { life, number }) => {
-                (READ_INDEX, false, Generation::ZERO, [*life, *number, 0, 0, 0])
+            Message::Free(FreeMessage::ReadIndex { run_id, number }) => {
+                (READ_INDEX, false, Generation::ZERO, [*run_id, *number, 0, 0, 0])
             }
-            Message::Free(Free::ReadIndexReply { generation, life, number, index }) => {
-                (READ_INDEX_REPLY, false, *generation, [*life, *number, index.0, 0, 0])
+            Message::Free(FreeMessage::ReadIndexReply { generation, run_id, number, index }) => {
+                (READ_INDEX_REPLY, false, *generation, [*run_id, *number, index.0, 0, 0])
             }
-            Message::Asserting(Asserting::AppendReply { generation, matched, round }) => {
+            Message::Asserting(AssertingMessage::AppendReply { generation, matched, round }) => {
                 (APPEND_REPLY, false, *generation, [matched.0, *round, 0, 0, 0])
             }
-            Message::Asserting(Asserting::AppendRefused { generation, prev, hint, round, damaged }) => {
+            Message::Asserting(AssertingMessage::AppendRefused {
+                generation,
+                prev,
+                hint,
+                round,
+                damaged,
+            }) => {
                 (APPEND_REFUSED, *damaged, *generation, [prev.0, hint.index.0, hint.generation.0, *round, 0])
             }
-            Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk }) => {
+            Message::Asserting(AssertingMessage::HeartbeatReply {
+                generation,
+                round,
+                matched,
+                wall,
+                disk,
+            }) => {
                 let words = [*round, matched.0, wall.0, disk.oldest_ms, health_code(disk.health)];
                 (HEARTBEAT_REPLY, false, *generation, words)
             }
@@ -79,7 +93,7 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
 /// Takes the message by value: a reference would make the sender of every other message keep a copy in memory.
 #[cold]
 #[inline(never)]
-fn rare_fields(message: PeerBody) -> Fields {
+fn rare_fields(message: PeerBody) -> MessageFields {
     let mut body = [[0; 8]; (SLOT_BYTES - BODY_AT) / 8];
     postcard::to_slice(&message, body.as_flattened_mut()).expect("a rare message has at most four numbers");
     let [first, words @ ..] = body.map(u64::from_le_bytes);
@@ -109,7 +123,7 @@ pub fn encode_ends(partition: PartitionId, ends: ReplicaPair) -> Option<[u8; SLO
     (ends != ReplicaPair::default()).then(|| encode(partition, (ENDS, false, from.generation, words)))
 }
 
-fn encode(partition: PartitionId, (code, granted, generation, words): Fields) -> [u8; SLOT_BYTES] {
+fn encode(partition: PartitionId, (code, granted, generation, words): MessageFields) -> [u8; SLOT_BYTES] {
     let mut slot = [0u8; SLOT_BYTES];
     let mut put = |at: usize, bytes: &[u8]| slot[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &[code, u8::from(granted)]);
@@ -121,19 +135,19 @@ fn encode(partition: PartitionId, (code, granted, generation, words): Fields) ->
     slot
 }
 
-pub(super) const fn health_code(health: Health) -> u64 {
+pub(super) const fn health_code(health: DiskHealth) -> u64 {
     match health {
-        Health::Steady => 0,
-        Health::Behind => 1,
-        Health::Stalled => 2,
+        DiskHealth::Steady => 0,
+        DiskHealth::Behind => 1,
+        DiskHealth::Stalled => 2,
     }
 }
 
-pub(super) fn health_of(code: u64) -> Result<Health, WireError> {
+pub(super) fn health_of(code: u64) -> Result<DiskHealth, WireError> {
     match code {
-        0 => Ok(Health::Steady),
-        1 => Ok(Health::Behind),
-        2 => Ok(Health::Stalled),
+        0 => Ok(DiskHealth::Steady),
+        1 => Ok(DiskHealth::Behind),
+        2 => Ok(DiskHealth::Stalled),
         _ => Err(WireError::Field("health of a disk")),
     }
 }
@@ -142,7 +156,7 @@ pub(super) fn health_of(code: u64) -> Result<Health, WireError> {
 pub type AddressedMessage = (PartitionId, ReplicaPair, PeerBody);
 
 /// The content of one 64-byte slot.
-enum Slot {
+enum MessageSlot {
     /// A message and its share.
     Message(PeerBody, usize),
     ReplicaPair(ReplicaPair),
@@ -152,11 +166,13 @@ enum Slot {
 fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
     let mut next = || decode_slot(slots.split_off(..SLOT_BYTES).ok_or(WireError::Short)?);
     match next()? {
-        (partition, Slot::Message(message, share)) => {
+        (partition, MessageSlot::Message(message, share)) => {
             Ok(((partition, ReplicaPair::default(), message), share))
         }
-        (partition, Slot::ReplicaPair(ends)) => match next()? {
-            (of, Slot::Message(message, share)) if of == partition => Ok(((partition, ends, message), share)),
+        (partition, MessageSlot::ReplicaPair(ends)) => match next()? {
+            (of, MessageSlot::Message(message, share)) if of == partition => {
+                Ok(((partition, ends, message), share))
+            }
             _ => Err(WireError::Field("message behind its replicas")),
         },
     }
@@ -170,7 +186,7 @@ fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     }
 }
 
-fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
+fn decode_slot(slot: &[u8]) -> Result<(PartitionId, MessageSlot), WireError> {
     let mut r = Reader::new(slot);
     let code = r.u8()?;
     let granted = match r.u8()? {
@@ -191,7 +207,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
         if share != 0 || e != 0 || d != 0 && to == Position::ZERO || ends == ReplicaPair::default() {
             return Err(WireError::Field("replicas of a message"));
         }
-        return Ok((partition, Slot::ReplicaPair(ends)));
+        return Ok((partition, MessageSlot::ReplicaPair(ends)));
     }
     let (message, unused) = match code {
         RARE => (decode_rare(partition, slot)?, 0),
@@ -208,40 +224,56 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     if unused != 0 {
         return Err(WireError::Field("unused words of a message"));
     }
-    Ok((partition, Slot::Message(message, share)))
+    Ok((partition, MessageSlot::Message(message, share)))
 }
 
 /// Decodes a Raft message with a fixed layout. Also returns the bitwise OR of the words that it does not use.
-fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, u64), WireError> {
+fn raft_message((code, granted, generation, words): MessageFields) -> Result<(Message, u64), WireError> {
     let [a, b, c, d, e] = words;
     Ok(match code {
         APPEND => {
             let prev = Position::new(Index(a), Generation(b));
             let append =
                 Append { generation, prev, count: c, high_water: Index(d), round: e, frees: granted };
-            (Message::Free(Free::Append(append)), 0)
+            (Message::Free(FreeMessage::Append(append)), 0)
         }
         HEARTBEAT => {
-            (Message::Free(Free::Heartbeat { generation, high_water: Index(a), round: b }), c | d | e)
+            (Message::Free(FreeMessage::Heartbeat { generation, high_water: Index(a), round: b }), c | d | e)
         }
         APPEND_REPLY => {
-            let reply = Asserting::AppendReply { generation, matched: Index(a), round: b };
+            let reply = AssertingMessage::AppendReply { generation, matched: Index(a), round: b };
             (Message::Asserting(reply), c | d | e)
         }
         APPEND_REFUSED => {
             let hint = Position::new(Index(b), Generation(c));
-            let refused =
-                Asserting::AppendRefused { generation, prev: Index(a), hint, round: d, damaged: granted };
+            let refused = AssertingMessage::AppendRefused {
+                generation,
+                prev: Index(a),
+                hint,
+                round: d,
+                damaged: granted,
+            };
             (Message::Asserting(refused), e)
         }
         HEARTBEAT_REPLY => {
-            let disk = Disk { oldest_ms: d, health: health_of(e)? };
+            let disk = DiskState { oldest_ms: d, health: health_of(e)? };
             let (matched, wall) = (Index(b), WallMs(c));
-            (Message::Asserting(Asserting::HeartbeatReply { generation, round: a, matched, wall, disk }), 0)
+            (
+                Message::Asserting(AssertingMessage::HeartbeatReply {
+                    generation,
+                    round: a,
+                    matched,
+                    wall,
+                    disk,
+                }),
+                0,
+            )
         }
-        READ_INDEX => (Message::Free(Free::ReadIndex { life: a, number: b }), generation.0 | c | d | e),
+        READ_INDEX => {
+            (Message::Free(FreeMessage::ReadIndex { run_id: a, number: b }), generation.0 | c | d | e)
+        }
         READ_INDEX_REPLY => {
-            let reply = Free::ReadIndexReply { generation, life: a, number: b, index: Index(c) };
+            let reply = FreeMessage::ReadIndexReply { generation, run_id: a, number: b, index: Index(c) };
             (Message::Free(reply), d | e)
         }
         _ => return Err(WireError::Field("type of a message")),
@@ -263,7 +295,7 @@ pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<AddressedMess
 pub fn decode_fetched(mut meta: &[u8]) -> Result<AddressedMessage, WireError> {
     match take_unshared(&mut meta)? {
         _ if !meta.is_empty() => Err(WireError::Short),
-        found @ (_, _, PeerBody::Repair(Repair::Fetched { .. } | Repair::Base)) => Ok(found),
+        found @ (_, _, PeerBody::Repair(RepairMessage::Fetched { .. } | RepairMessage::Base)) => Ok(found),
         found @ (_, _, PeerBody::Snapshot(SnapshotMessage::Piece { .. }) | PeerBody::Command) => Ok(found),
         _ => Err(WireError::Field("type of a fetched message")),
     }
@@ -280,7 +312,8 @@ pub fn decode_appends(
     let none = meta.is_empty().then_some(Err(WireError::Short));
     none.into_iter().chain(until_invalid(meta, move |slots| {
         let (told, share) = take_addressed(slots)?;
-        if !matches!(told.2, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. }))) {
+        if !matches!(told.2, PeerBody::Raft(Message::Free(FreeMessage::Append(_) | FreeMessage::Base { .. })))
+        {
             return Err(WireError::Field("type of an append's message"));
         }
         match slots.is_empty() {

@@ -3,7 +3,7 @@
 use super::message::{health_code, health_of};
 use core::time::Duration;
 use tidelog::internal::transport::{ENDED_MAX, MARKS_MAX, ShardHeartbeat};
-use tidelog_consensus::Disk;
+use tidelog_consensus::DiskState;
 use tidelog_protocol::frame::{FrameHeader, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
@@ -54,7 +54,7 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
 pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<ShardHeartbeat, WireError> {
     let [_, _, opening, number, answers] = header.fields;
     let mut r = Reader::new(meta);
-    let (wall, disk) = (WallMs(r.u64()?), Disk { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
+    let (wall, disk) = (WallMs(r.u64()?), DiskState { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
     let lease_promise = Duration::from_micros(r.u64()?);
     let ends = usize::try_from(r.u64()?).unwrap_or(usize::MAX);
     if ends > ENDED_MAX {

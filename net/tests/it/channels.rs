@@ -4,9 +4,9 @@ use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::openings::Opening;
+use tidelog::internal::openings::WalOpening;
 use tidelog::internal::transport::{PeerBody, Transport};
-use tidelog_consensus::{Free, Message};
+use tidelog_consensus::{FreeMessage, Message};
 use tidelog_net::internal::wire;
 use tidelog_sim::{NetFaults, Rate};
 use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
@@ -84,7 +84,7 @@ fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
 fn a_delayed_hello_accuses_nobody() {
     use crate::common::strangers::{STRANGER, refusal, said_to};
     let opened = |names: &[u64]| Hello {
-        openings: (1..).zip(names).map(|(epoch, &name)| Opening { epoch, name, taken: 0 }).collect(),
+        openings: (1..).zip(names).map(|(epoch, &name)| WalOpening { epoch, name, taken: 0 }).collect(),
         ..hello(2)
     };
     let mut cluster = Cluster::new(1);
@@ -114,7 +114,7 @@ fn openings_told_before_formation_are_remembered() {
             cluster.start(Hello { bootstrapped: None, ..hello(node) });
         }
         cluster.run(SECOND);
-        let opening = |name| vec![Opening { epoch: 1, name, taken: 0 }];
+        let opening = |name| vec![WalOpening { epoch: 1, name, taken: 0 }];
         for node in 1..=3 {
             // A node opens its WAL as soon as it is bootstrapped.
             cluster.node(node).own.openings = opening(node);
@@ -342,7 +342,7 @@ fn the_largest_append_passes() {
     assert!(cluster.send(1, 2, message));
     assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&2].heard.len() == 1));
     let heard = &cluster.nodes[&2].heard[0].1;
-    assert!(matches!(heard.message, PeerBody::Raft(Message::Free(Free::Append(_)))));
+    assert!(matches!(heard.message, PeerBody::Raft(Message::Free(FreeMessage::Append(_)))));
     assert_eq!(heard.records.len(), 1);
     assert!(heard.records[0] == want);
 }

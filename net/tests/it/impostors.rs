@@ -78,7 +78,7 @@ fn a_member_that_sends_an_impossible_message_is_told_so_and_loses_its_channel() 
     }
     assert_eq!(cluster.nodes[&1].up, [2, 3], "it is taken for node 3");
     let node = cluster.node(1);
-    node.net.accuse(&mut node.io, NodeId(3), PartitionId(0), "an append that confirms itself");
+    node.net.report_violation(&mut node.io, NodeId(3), PartitionId(0), "an append that confirms itself");
     node.net.flush(&mut node.io);
     cluster.world.wake(1);
     assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, 1)));

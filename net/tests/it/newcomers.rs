@@ -5,8 +5,8 @@ use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Learned, PeerMessage, ReplicaPair, Transport};
-use tidelog_metadata::{Command, Core, Stated, Statement};
+use tidelog::internal::transport::{AddressUpdate, PeerMessage, ReplicaPair, Transport};
+use tidelog_metadata::{Command, Core, DirectoryStatement, Statement};
 use tidelog_net::internal::NetOptions;
 use tidelog_net::internal::wire::{FrameKind, PeerHello, Refusal, RefusalCode};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
@@ -51,7 +51,8 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
     let adopted = |cluster: &mut Cluster| {
         cluster.run(2 * SECOND);
         let learned = std::mem::take(&mut cluster.node(1).learned);
-        let address = |it| if let Learned::Statement(it) = it { Some(it.statement.address) } else { None };
+        let address =
+            |it| if let AddressUpdate::Statement(it) = it { Some(it.statement.address) } else { None };
         learned.into_iter().filter_map(address).next_back().map(|address| address.to_string())
     };
     // Node 3 answers at the first name, and nobody at the second.
@@ -82,8 +83,12 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
 fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
     let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
     for incarnation in directories.iter().copied() {
-        let stated =
-            Stated { node: NodeId(4), incarnation, joined: true, statement: statement(cluster, 4, 1) };
+        let stated = DirectoryStatement {
+            node: NodeId(4),
+            incarnation,
+            joined: true,
+            statement: statement(cluster, 4, 1),
+        };
         core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
         replaces = Some(incarnation);
     }
@@ -167,7 +172,7 @@ fn strangers_are_no_newcomers() {
     let joined = Hello { joined: true, process: 5, ..hello(4) };
     let other_cluster = Hello {
         bootstrapped: joined.bootstrapped.clone().map(|bootstrapped| {
-            tidelog::internal::bootstrap::Bootstrapped { cluster: ClusterId(78), ..bootstrapped }
+            tidelog::internal::bootstrap::BootstrapRecord { cluster: ClusterId(78), ..bootstrapped }
         }),
         ..joined.clone()
     };
@@ -273,7 +278,8 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
     assert!(
         cluster.run_until(SECOND, |c| c.strangers[&1].conns.get(&first).is_some_and(|c| !c.1.is_empty()))
     );
-    cluster.node(2).own.openings = vec![tidelog::internal::openings::Opening { epoch: 1, name: 7, taken: 0 }];
+    cluster.node(2).own.openings =
+        vec![tidelog::internal::openings::WalOpening { epoch: 1, name: 7, taken: 0 }];
     cluster.bootstrap(2, &bootstrapped(&[1, 2, 3]));
     refuse(&mut cluster, 1, first);
     assert_eq!(cluster.nodes[&2].verdicts, []);
@@ -283,5 +289,5 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
     let n = cluster.stranger_mut(3).listen(other);
     assert!(cluster.run_until(10 * SECOND, |c| c.strangers[&3].conns.contains_key(&n)));
     refuse(&mut cluster, 3, n);
-    assert_eq!(cluster.nodes[&2].verdicts, [tidelog::internal::transport::Expelled::Older]);
+    assert_eq!(cluster.nodes[&2].verdicts, [tidelog::internal::transport::ExpulsionReason::Older]);
 }

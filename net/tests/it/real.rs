@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Event, Transport};
+use tidelog::internal::transport::{Transport, TransportEvent};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{Client, ClientOptions, Error, Target};
@@ -49,7 +49,7 @@ impl Server {
                 net.flush(io.as_mut());
                 let wait = net.deadline().map_or(Wait::Forever, Wait::Until);
                 for event in poll_transport(&mut net, io.as_mut(), wait) {
-                    if let Event::Request { client, request } = event {
+                    if let TransportEvent::Request { client, request } = event {
                         let response = match request {
                             Request::Write(Write::Append { batch, payload_crc, .. }) => {
                                 if crc32c::crc32c(batch.payload()) == payload_crc {

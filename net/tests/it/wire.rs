@@ -4,9 +4,11 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
+use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
 use tidelog::internal::transport::{PeerBody, ReplicaPair, ShardHeartbeat, SnapshotMessage, StateCopy};
-use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
+use tidelog_consensus::{
+    Append, AssertingMessage, DiskHealth, DiskState, FreeMessage, Message, RepairMessage,
+};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
 
@@ -54,7 +56,7 @@ fn the_documented_vote() {
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
     let last = Position::new(Index(40), Generation(8));
-    let vote = Asserting::Vote { generation: Generation(9), last, by_transfer: false };
+    let vote = AssertingMessage::Vote { generation: Generation(9), last, by_transfer: false };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
     assert_eq!(
         wire::encode_message(PartitionId(2), &PeerBody::Raft(Message::Asserting(vote.clone()))),
@@ -70,7 +72,7 @@ fn the_documented_fetch() {
     assert_eq!(bytes.len(), 128);
     assert_eq!((bytes[9], u64_at(&bytes, 64), u64_at(&bytes, 72)), (4, 1, 3), "kind, type, partition");
     assert_eq!(bytes[80..85], [1, 0, 6, 12, 15], "tags, generation, first and last index");
-    let fetch = Repair::Fetch { generation: Generation(6), first: Index(12), last: Index(15) };
+    let fetch = RepairMessage::Fetch { generation: Generation(6), first: Index(12), last: Index(15) };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
     assert_eq!(decoded, [(PartitionId(3), ReplicaPair::default(), PeerBody::Repair(fetch))]);
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
@@ -87,20 +89,23 @@ fn rare_messages_have_the_documented_bytes() {
     let (free, repair) = (|it| PeerBody::Raft(Message::Free(it)), PeerBody::Repair);
     let (generation, first, promised) = (Generation(20), Index(21), Generation(22));
     let (last, asked) = (Position::new(first, promised), tidelog_types::Monotonic(20));
-    let vote_reply = Asserting::VoteReply { generation, granted: true, wall: WallMs(23) };
+    let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
     let messages: [(PeerBody, &[u8]); 16] = [
-        (free(Free::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
-        (free(Free::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
-        (free(Free::Base { generation, round: 23 }), &[0, 0, 3, 20, 23]),
-        (free(Free::Lost { generation, confirmed: last }), &[0, 0, 4, 20, 21, 22]),
-        (free(Free::Removed { by: last }), &[0, 0, 6, 21, 22]),
-        (free(Free::TransferLeadership { generation, transfer: 23 }), &[0, 0, 9, 20, 23]),
-        (free(Free::TransferRefused { generation, transfer: 23 }), &[0, 0, 10, 20, 23]),
+        (free(FreeMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
+        (free(FreeMessage::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
+        (free(FreeMessage::Base { generation, round: 23 }), &[0, 0, 3, 20, 23]),
+        (free(FreeMessage::Lost { generation, confirmed: last }), &[0, 0, 4, 20, 21, 22]),
+        (free(FreeMessage::Removed { by: last }), &[0, 0, 6, 21, 22]),
+        (free(FreeMessage::TransferLeadership { generation, transfer: 23 }), &[0, 0, 9, 20, 23]),
+        (free(FreeMessage::TransferRefused { generation, transfer: 23 }), &[0, 0, 10, 20, 23]),
         (PeerBody::Raft(Message::Asserting(vote_reply)), &[0, 1, 1, 20, 1, 23]),
-        (repair(Repair::Fetched { generation, first, count: 23 }), &[1, 1, 20, 21, 23]),
-        (repair(Repair::FetchBase { removed: first }), &[1, 2, 21]),
-        (repair(Repair::Base), &[1, 3]),
-        (repair(Repair::Missing { generation, first, damaged: true, promised }), &[1, 4, 20, 21, 1, 22]),
+        (repair(RepairMessage::Fetched { generation, first, count: 23 }), &[1, 1, 20, 21, 23]),
+        (repair(RepairMessage::FetchBase { removed: first }), &[1, 2, 21]),
+        (repair(RepairMessage::Base), &[1, 3]),
+        (
+            repair(RepairMessage::Missing { generation, first, damaged: true, promised }),
+            &[1, 4, 20, 21, 1, 22],
+        ),
         (
             PeerBody::Snapshot(SnapshotMessage::Piece { covered: last, at: 23, file_bytes: 24 }),
             &[2, 1, 21, 22, 23, 24],
@@ -166,9 +171,9 @@ fn message() -> impl Strategy<Value = PeerBody> {
     (0..26, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
         |(kind, generation, last, [a, b, c, round], granted)| {
             PeerBody::Raft(match kind {
-                0 => Message::Free(Free::PreVote { generation, last }),
-                1 => Message::Free(Free::PreVoteReply { generation, granted }),
-                2 => Message::Free(Free::Append(Append {
+                0 => Message::Free(FreeMessage::PreVote { generation, last }),
+                1 => Message::Free(FreeMessage::PreVoteReply { generation, granted }),
+                2 => Message::Free(FreeMessage::Append(Append {
                     generation,
                     prev: last,
                     count: a,
@@ -176,35 +181,54 @@ fn message() -> impl Strategy<Value = PeerBody> {
                     round,
                     frees: granted,
                 })),
-                3 => Message::Free(Free::Heartbeat { generation, high_water: Index(a), round }),
-                4 => Message::Asserting(Asserting::Vote { generation, last, by_transfer: granted }),
-                5 => Message::Asserting(Asserting::VoteReply { generation, granted, wall: WallMs(c) }),
-                6 => Message::Asserting(Asserting::AppendReply { generation, matched: Index(a), round }),
-                7 => Message::Asserting(Asserting::AppendRefused {
+                3 => Message::Free(FreeMessage::Heartbeat { generation, high_water: Index(a), round }),
+                4 => Message::Asserting(AssertingMessage::Vote { generation, last, by_transfer: granted }),
+                5 => Message::Asserting(AssertingMessage::VoteReply { generation, granted, wall: WallMs(c) }),
+                6 => {
+                    Message::Asserting(AssertingMessage::AppendReply { generation, matched: Index(a), round })
+                }
+                7 => Message::Asserting(AssertingMessage::AppendRefused {
                     generation,
                     prev: Index(a),
                     hint: last,
                     round,
                     damaged: granted,
                 }),
-                8 => return PeerBody::Repair(Repair::Fetch { generation, first: Index(a), last: Index(b) }),
-                9 => return PeerBody::Repair(Repair::Fetched { generation, first: Index(a), count: b }),
-                12 => Message::Free(Free::Removed { by: Position::new(Index(a), generation) }),
-                11 => Message::Free(Free::TransferLeadership { generation, transfer: a }),
-                13 => Message::Free(Free::TransferRefused { generation, transfer: a }),
+                8 => {
+                    return PeerBody::Repair(RepairMessage::Fetch {
+                        generation,
+                        first: Index(a),
+                        last: Index(b),
+                    });
+                }
+                9 => {
+                    return PeerBody::Repair(RepairMessage::Fetched {
+                        generation,
+                        first: Index(a),
+                        count: b,
+                    });
+                }
+                12 => Message::Free(FreeMessage::Removed { by: Position::new(Index(a), generation) }),
+                11 => Message::Free(FreeMessage::TransferLeadership { generation, transfer: a }),
+                13 => Message::Free(FreeMessage::TransferRefused { generation, transfer: a }),
                 10 => {
-                    return PeerBody::Repair(Repair::Missing {
+                    return PeerBody::Repair(RepairMessage::Missing {
                         generation,
                         first: Index(a),
                         damaged: granted,
                         promised: last.generation,
                     });
                 }
-                21 => Message::Free(Free::ReadIndex { life: a, number: b }),
-                22 => Message::Free(Free::ReadIndexReply { generation, life: a, number: b, index: Index(c) }),
-                14 => Message::Free(Free::Base { generation, round }),
-                15 => return PeerBody::Repair(Repair::FetchBase { removed: Index(a) }),
-                16 => return PeerBody::Repair(Repair::Base),
+                21 => Message::Free(FreeMessage::ReadIndex { run_id: a, number: b }),
+                22 => Message::Free(FreeMessage::ReadIndexReply {
+                    generation,
+                    run_id: a,
+                    number: b,
+                    index: Index(c),
+                }),
+                14 => Message::Free(FreeMessage::Base { generation, round }),
+                15 => return PeerBody::Repair(RepairMessage::FetchBase { removed: Index(a) }),
+                16 => return PeerBody::Repair(RepairMessage::Base),
                 17 => {
                     let committed = Position::new(Index(a ^ b), generation);
                     let fetch = SnapshotMessage::Fetch { covered: last, at: a, above: Index(b), committed };
@@ -215,21 +239,21 @@ fn message() -> impl Strategy<Value = PeerBody> {
                     return PeerBody::Snapshot(piece);
                 }
                 19 => return PeerBody::Snapshot(SnapshotMessage::Lacking),
-                24 => Message::Free(Free::Lost { generation, confirmed: last }),
+                24 => Message::Free(FreeMessage::Lost { generation, confirmed: last }),
                 20 => return PeerBody::Command,
                 23 => {
                     use tidelog::internal::transport::StateCopy::{Incomplete, Plain, Stopped, Usable};
                     let copy = [Plain, Stopped, Incomplete, Usable(Index(c))].get(b as usize % 5).copied();
                     return PeerBody::Copy { asked: tidelog_types::Monotonic(a), copy };
                 }
-                _ => Message::Asserting(Asserting::HeartbeatReply {
+                _ => Message::Asserting(AssertingMessage::HeartbeatReply {
                     generation,
                     round,
                     matched: Index(b),
                     wall: WallMs(c),
-                    disk: Disk {
+                    disk: DiskState {
                         oldest_ms: a,
-                        health: if granted { Health::Stalled } else { Health::Behind },
+                        health: if granted { DiskHealth::Stalled } else { DiskHealth::Behind },
                     },
                 }),
             })
@@ -280,7 +304,7 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                     zone: "z".repeat(h[3] as usize % 65),
                     key: None,
                 }),
-                bootstrapped: bootstrapped.map(|(cluster, members)| Bootstrapped {
+                bootstrapped: bootstrapped.map(|(cluster, members)| BootstrapRecord {
                     cluster: ClusterId(cluster),
                     members: members
                         .into_iter()
@@ -321,11 +345,11 @@ proptest! {
         let decoded: Vec<_> = wire::decode_messages(&meta).collect::<Result<_, _>>().unwrap();
         for told @ (_, _, m) in &messages {
             let alone = wire::decode_appends(&slots(told), Bytes::new()).collect::<Result<Vec<_>, _>>();
-            let bulk = matches!(m, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. })));
+            let bulk = matches!(m, PeerBody::Raft(Message::Free(FreeMessage::Append(_) | FreeMessage::Base { .. })));
             prop_assert_eq!(alone.is_ok(), bulk);
             let alone = wire::decode_fetched(&slots(told));
             let bulk = match m {
-                PeerBody::Repair(repair) => matches!(repair, Repair::Fetched { .. } | Repair::Base),
+                PeerBody::Repair(repair) => matches!(repair, RepairMessage::Fetched { .. } | RepairMessage::Base),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Piece { .. }),
                 PeerBody::Command => true,
                 PeerBody::Raft(_) | PeerBody::Copy { .. } => false,
@@ -338,7 +362,7 @@ proptest! {
     /// Each append but the last has a share, and each gets some of the payload.
     #[test]
     fn appends_divide_their_payload_or_are_refused(shares in prop::collection::vec(0u32..4, 0..4), bytes in 1u8..8) {
-        let base = PeerBody::Raft(Message::Free(Free::Base { generation: Generation(1), round: 0 }));
+        let base = PeerBody::Raft(Message::Free(FreeMessage::Base { generation: Generation(1), round: 0 }));
         let meta = shares.iter().flat_map(|share| {
             let mut slot = wire::encode_message(PartitionId(1), &base);
             wire::set_share(&mut slot, *share);
@@ -388,7 +412,7 @@ proptest! {
     ) {
         let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
         let marks = marks.into_iter().map(|(p, g, i)| (PartitionId(p), Generation(g), Index(i))).collect();
-        let disk = Disk { oldest_ms: wall, health: Health::Behind };
+        let disk = DiskState { oldest_ms: wall, health: DiskHealth::Behind };
         let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, lease_promise: Duration::from_micros(micros) };
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
         let mut meta = Vec::new();

@@ -1,7 +1,7 @@
 //! A small certificate authority in one directory. Its keys are ECDSA on P-256: a handshake with P-384 takes many times as long.
 
 use crate::credentials::{Files, TlsError, read, read_secret, replace_file};
-use crate::name::Name;
+use crate::name::CertificateName;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, SanType,
@@ -71,9 +71,9 @@ impl Authority {
         hosts: &[String],
         valid: Range<Duration>,
     ) -> Result<Files, TlsError> {
-        let uri = Name { cluster: self.cluster.clone(), principal: principal.clone() }.to_string();
+        let uri = CertificateName { cluster: self.cluster.clone(), principal: principal.clone() }.to_string();
         let files = Authority::files(&self.dir, principal);
-        Name::among([&*uri].into_iter())
+        CertificateName::among([&*uri].into_iter())
             .map_err(|why| TlsError::at(&files.certificate)(format!("it {why}")))?;
         let sign = || {
             let (key, mut params) =

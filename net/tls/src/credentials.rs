@@ -1,7 +1,7 @@
 //! The files of a node or a client, and their reload.
 
 use crate::directory_secret::DirectorySecret;
-use crate::session::Endpoint;
+use crate::session::TlsEndpoint;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -58,7 +58,7 @@ pub struct Credentials {
     files: Files,
     /// The node that the certificate must be valid for.
     node: Option<NodeId>,
-    endpoint: Mutex<Arc<Endpoint>>,
+    endpoint: Mutex<Arc<TlsEndpoint>>,
     directory: OnceLock<Result<Arc<DirectorySecret>, TlsError>>,
 }
 
@@ -89,7 +89,7 @@ impl Credentials {
 
     fn start(files: Files, node: Option<NodeId>) -> Result<Arc<Credentials>, TlsError> {
         let pems = read_all(&files)?;
-        let endpoint = Mutex::new(Arc::new(Endpoint::new(&files, &pems, node)?));
+        let endpoint = Mutex::new(Arc::new(TlsEndpoint::new(&files, &pems, node)?));
         let credentials = Arc::new(Credentials { files, node, endpoint, directory: OnceLock::new() });
         let weak = Arc::downgrade(&credentials);
         let thread =
@@ -98,7 +98,7 @@ impl Credentials {
         Ok(credentials)
     }
 
-    fn endpoint(&self) -> Arc<Endpoint> {
+    fn endpoint(&self) -> Arc<TlsEndpoint> {
         Arc::clone(&self.endpoint.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -110,7 +110,7 @@ impl Credentials {
     fn reload(&self, in_use: &mut Pems) -> Result<(), TlsError> {
         let pems = read_all(&self.files)?;
         if pems != *in_use {
-            let (new, old) = (Endpoint::new(&self.files, &pems, self.node)?, self.endpoint());
+            let (new, old) = (TlsEndpoint::new(&self.files, &pems, self.node)?, self.endpoint());
             if new.name != old.name {
                 return Err(TlsError::at(&self.files.certificate)(format!(
                     "it names {}, not {}",

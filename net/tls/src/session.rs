@@ -5,7 +5,7 @@
 
 use crate::credentials::{Files, TlsError};
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
-use crate::name::Name;
+use crate::name::CertificateName;
 use bytes::Bytes;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
@@ -23,24 +23,24 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_connection::{ByteLayer, NODE_PROTOCOL, Proven};
+use tidelog_connection::{ByteLayer, NODE_PROTOCOL, ProvenIdentity};
 use tidelog_types::{NodeId, Principal, WallMs};
 
 /// The settings that follow from one state of the files.
-pub(crate) struct Endpoint {
-    pub(crate) name: Name,
+pub(crate) struct TlsEndpoint {
+    pub(crate) name: CertificateName,
     pub(crate) expiry: Option<WallMs>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
-impl Endpoint {
+impl TlsEndpoint {
     /// With `node`, the certificate must be valid now for both ends of that node's connections.
     pub(crate) fn new(
         files: &Files,
         [ca, chain, key]: &[Vec<u8>; 3],
         node: Option<NodeId>,
-    ) -> Result<Endpoint, TlsError> {
+    ) -> Result<TlsEndpoint, TlsError> {
         #[allow(
             deprecated,
             reason = "ring has no post-quantum key exchange, but builds without further tools"
@@ -53,7 +53,7 @@ impl Endpoint {
         let chain = certificates(&files.certificate, chain)?;
         let own_is = |what: String| TlsError::at(&files.certificate)(format!("the certificate {what}"));
         let name = name_in(&chain[0]).map_err(own_is)?;
-        let judge = Arc::new(Judge::new(&files.ca, ca, &name.cluster, &provider)?);
+        let judge = Arc::new(CertificateVerifier::new(&files.ca, ca, &name.cluster, &provider)?);
         let (own, rest, now) = (&chain[0], &chain[1..], UnixTime::now());
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
@@ -79,7 +79,7 @@ impl Endpoint {
                 .with_custom_certificate_verifier(judge)
                 .with_client_auth_cert(chain, key)?;
             client.resumption = rustls::client::Resumption::disabled();
-            Ok(Endpoint { name, expiry, server: Arc::new(server), client: Arc::new(client) })
+            Ok(TlsEndpoint { name, expiry, server: Arc::new(server), client: Arc::new(client) })
         };
         build().map_err(|error: Error| {
             TlsError::at(&files.key)(format!(
@@ -91,7 +91,7 @@ impl Endpoint {
 
     pub(crate) fn accept(&self, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         let tls = ServerConnection::new(Arc::clone(&self.server));
-        Session::boxed(tls.expect("the settings are valid").into(), secret)
+        TlsSession::boxed(tls.expect("the settings are valid").into(), secret)
     }
 
     pub(crate) fn dial(&self, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
@@ -101,7 +101,10 @@ impl Endpoint {
             Ipv4Addr::UNSPECIFIED.into(),
             protocols,
         );
-        Session::boxed(tls.expect("the settings are valid, and the kernel has random bytes").into(), secret)
+        TlsSession::boxed(
+            tls.expect("the settings are valid, and the kernel has random bytes").into(),
+            secret,
+        )
     }
 }
 
@@ -115,22 +118,29 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-fn name_in(certificate: &CertificateDer<'_>) -> Result<Name, String> {
+fn name_in(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> {
     let parsed = webpki::EndEntityCert::try_from(certificate);
-    Name::among(parsed.map_err(|error| format!("is not valid X.509 version 3 ({error})"))?.valid_uri_names())
+    CertificateName::among(
+        parsed.map_err(|error| format!("is not valid X.509 version 3 ({error})"))?.valid_uri_names(),
+    )
 }
 
 /// The judge of the other end's certificate: its chain, its time, its purpose and its name.
 #[derive(Debug)]
-struct Judge {
+struct CertificateVerifier {
     cluster: String,
     roots: Arc<RootCertStore>,
     of_clients: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Judge {
-    fn new(path: &Path, ca: &[u8], cluster: &str, provider: &Arc<CryptoProvider>) -> Result<Judge, TlsError> {
+impl CertificateVerifier {
+    fn new(
+        path: &Path,
+        ca: &[u8],
+        cluster: &str,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<CertificateVerifier, TlsError> {
         let mut roots = RootCertStore::empty();
         certificates(path, ca)?
             .into_iter()
@@ -139,7 +149,7 @@ impl Judge {
         let (roots, algorithms) = (Arc::new(roots), provider.signature_verification_algorithms);
         let of_clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider)).build();
-        Ok(Judge {
+        Ok(CertificateVerifier {
             cluster: cluster.into(),
             roots,
             of_clients: of_clients.map_err(TlsError::at(path))?,
@@ -149,10 +159,10 @@ impl Judge {
 
     fn check_name(&self, certificate: &CertificateDer<'_>, must_be_node: bool) -> Result<(), Error> {
         let why = match name_in(certificate) {
-            Ok(Name { cluster, .. }) if cluster != self.cluster => {
+            Ok(CertificateName { cluster, .. }) if cluster != self.cluster => {
                 format!("is for the cluster {cluster:?}, and this end's is for {:?}", self.cluster)
             }
-            Ok(Name { principal: client @ Principal::Client(_), .. }) if must_be_node => {
+            Ok(CertificateName { principal: client @ Principal::Client(_), .. }) if must_be_node => {
                 format!("names {client}, not a node")
             }
             Ok(_) => return Ok(()),
@@ -223,7 +233,7 @@ macro_rules! signatures {
     };
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -238,7 +248,7 @@ impl ServerCertVerifier for Judge {
     signatures!();
 }
 
-impl ClientCertVerifier for Judge {
+impl ClientCertVerifier for CertificateVerifier {
     fn verify_client_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -258,25 +268,25 @@ impl ClientCertVerifier for Judge {
 
 /// One end of a connection.
 #[derive(Debug)]
-struct Session {
+struct TlsSession {
     tls: Connection,
     secret: Option<Arc<DirectorySecret>>,
-    stage: Stage,
+    stage: TlsStage,
     has_ended: bool,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum TlsStage {
     Handshake,
     /// Both ends are nodes. These bytes of the other one's proof of its data directory have arrived.
     Proof(Principal, Vec<u8>),
-    Proven(Proven),
+    Proven(ProvenIdentity),
 }
 
-impl Session {
+impl TlsSession {
     fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         tls.set_buffer_limit(None); // the pipe has one bounded send at a time
-        Box::new(Session { tls, secret, stage: Stage::Handshake, has_ended: false })
+        Box::new(TlsSession { tls, secret, stage: TlsStage::Handshake, has_ended: false })
     }
 
     /// The value that this end, or the other one, signs with the key of its data directory.
@@ -287,17 +297,17 @@ impl Session {
         value.map_err(|error| explain(&error))
     }
 
-    fn end_handshake(&mut self) -> Result<Stage, String> {
+    fn end_handshake(&mut self) -> Result<TlsStage, String> {
         let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
-        let Name { principal, .. } =
+        let CertificateName { principal, .. } =
             name_in(certificate.ok_or_else(|| explain(&Error::NoCertificatesPresented))?)?;
         if self.tls.alpn_protocol() != Some(NODE_PROTOCOL) {
-            return Ok(Stage::Proven(Proven { principal, key: None }));
+            return Ok(TlsStage::Proven(ProvenIdentity { principal, key: None }));
         }
         let proof =
             self.secret.as_ref().ok_or("this port is not one for nodes")?.prove(&self.challenge(true)?);
         self.tls.writer().write_all(&proof).map_err(|error| error.to_string())?;
-        Ok(Stage::Proof(principal, Vec::new()))
+        Ok(TlsStage::Proof(principal, Vec::new()))
     }
 
     /// Takes the decrypted bytes.
@@ -306,27 +316,28 @@ impl Session {
             let mut reader = self.tls.reader();
             let Ok(mut bytes @ [_, ..]) = reader.fill_buf() else { return Ok(()) };
             match &mut self.stage {
-                Stage::Handshake => return Ok(()),
-                Stage::Proof(_, proof) => {
+                TlsStage::Handshake => return Ok(()),
+                TlsStage::Proof(_, proof) => {
                     bytes = &bytes[..bytes.len().min(PROOF_BYTES - proof.len())];
                     proof.extend_from_slice(bytes);
                 }
-                Stage::Proven(_) => frames(bytes),
+                TlsStage::Proven(_) => frames(bytes),
             }
             let taken = bytes.len();
             reader.consume(taken);
-            if let Stage::Proof(principal, proof) = &self.stage
+            if let TlsStage::Proof(principal, proof) = &self.stage
                 && proof.len() == PROOF_BYTES
             {
                 let key = directory_secret::verify(proof, &self.challenge(false)?);
                 let key = key.ok_or_else(|| format!("{principal} has not proven its data directory"))?;
-                self.stage = Stage::Proven(Proven { principal: principal.clone(), key: Some(key) });
+                self.stage =
+                    TlsStage::Proven(ProvenIdentity { principal: principal.clone(), key: Some(key) });
             }
         }
     }
 }
 
-impl ByteLayer for Session {
+impl ByteLayer for TlsSession {
     fn decode(&mut self, mut received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
         // rustls takes nothing after the other end's notice of a close.
         while !received.is_empty()
@@ -334,7 +345,7 @@ impl ByteLayer for Session {
         {
             self.has_ended =
                 self.tls.process_new_packets().map_err(|error| explain(&error))?.peer_has_closed();
-            if matches!(self.stage, Stage::Handshake) && !self.tls.is_handshaking() {
+            if matches!(self.stage, TlsStage::Handshake) && !self.tls.is_handshaking() {
                 self.stage = self.end_handshake()?;
             }
             self.drain(frames)?;
@@ -364,8 +375,8 @@ impl ByteLayer for Session {
         self.has_ended
     }
 
-    fn proven(&self) -> Option<&Proven> {
-        if let Stage::Proven(proven) = &self.stage { Some(proven) } else { None }
+    fn proven(&self) -> Option<&ProvenIdentity> {
+        if let TlsStage::Proven(proven) = &self.stage { Some(proven) } else { None }
     }
 }
 

@@ -5,9 +5,9 @@
 //! 3. Each partition gives its state machine's snapshot, then its end and its cursors, and then the missing records.
 //! 4. The manifest is written.
 
-use crate::holds::{self, Holds};
-use crate::manifest::{Chunk, File, Manifest, SavedLog, SavedPartition, State, Summary};
-use crate::remote::{Entry, Remote};
+use crate::holds::{self, BackupCursors};
+use crate::manifest::{BackupFile, Chunk, Manifest, SavedLog, SavedPartition, SavedState, Summary};
+use crate::remote::{RemotePartition, VerifiedEntry};
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -35,7 +35,7 @@ const ATTEMPTS_MAX: u32 = 8;
 
 /// The result of a backup.
 #[derive(Clone, Debug, Serialize)]
-pub struct Created {
+pub struct BackupOutcome {
     /// The new backup.
     #[serde(flatten)]
     pub summary: Summary,
@@ -57,9 +57,9 @@ pub async fn create(
     rate: Option<NonZeroU64>,
     skipped: &[String],
     progress: &dyn Progress,
-) -> Result<Created> {
+) -> Result<BackupOutcome> {
     let (holds, new_bytes, read_at) =
-        (Holds::new(store.destination()), Cell::new(0), Cell::new(Monotonic(0)));
+        (BackupCursors::new(store.destination()), Cell::new(0), Cell::new(Monotonic(0)));
     let backup = Backup { client, store, progress, holds, new_bytes, rate, read_at };
     let created = match select(pin!(backup.run(began_ms, skipped)), pin!(backup.holds.renew(client))).await {
         Either::Left((created, _)) => created,
@@ -72,7 +72,7 @@ struct Backup<'a> {
     client: &'a Client,
     store: &'a Store,
     progress: &'a dyn Progress,
-    holds: Holds,
+    holds: BackupCursors,
     new_bytes: Cell<u64>,
     rate: Option<NonZeroU64>,
     /// The time from which the rate allows the next read.
@@ -81,13 +81,13 @@ struct Backup<'a> {
 
 /// A partition whose missing records are held.
 struct HeldPartition {
-    remote: Remote,
+    remote: RemotePartition,
     dir: String,
     bounds: Bounds,
     /// The chunks in the store whose records the partition still has, by their first offsets.
     chunks: BTreeMap<Offset, Chunk>,
     /// The snapshot of the last backup, if no record has followed it.
-    state: Option<State>,
+    state: Option<SavedState>,
     /// An estimate of the bytes to copy.
     bytes: u64,
 }
@@ -113,7 +113,7 @@ impl HeldPartition {
 }
 
 impl Backup<'_> {
-    async fn run(&self, began_ms: u64, skipped: &[String]) -> Result<Created> {
+    async fn run(&self, began_ms: u64, skipped: &[String]) -> Result<BackupOutcome> {
         let last = self.store.numbers().await?.pop_last().unwrap_or(0);
         let before = self.store.manifest_if_whole(last).await?;
         let (core, taken) = self.read_core().await?;
@@ -140,8 +140,9 @@ impl Backup<'_> {
             ));
         }
 
-        let partitions =
-            served.iter().flat_map(|log| Remote::all_of(self.client, log).zip(0u32..).map(|it| (log.id, it)));
+        let partitions = served
+            .iter()
+            .flat_map(|log| RemotePartition::all_of(self.client, log).zip(0u32..).map(|it| (log.id, it)));
         let holding = partitions.map(async |(log, (remote, number))| {
             let dir = format!("{cluster}/{log}/{number}");
             unless_deleted(repeat(is_overtaken, || self.hold(&remote, &dir, before.get(&dir).copied())).await)
@@ -171,12 +172,12 @@ impl Backup<'_> {
             Manifest { number: last.saturating_add(1), cluster, cluster_name, began_ms, era, keys, logs };
         self.store.publish(&manifest).await?;
         let left_out = left_out.into_iter().map(|log| log.name.clone()).collect();
-        Ok(Created { summary: manifest.summary(), new_bytes: self.new_bytes.get(), left_out })
+        Ok(BackupOutcome { summary: manifest.summary(), new_bytes: self.new_bytes.get(), left_out })
     }
 
     /// Returns a state of the core that has every acknowledged command, and the header of its pieces.
     async fn read_core(&self) -> Result<(Core, RecordHeader)> {
-        let remote = Remote::core(self.client);
+        let remote = RemotePartition::core(self.client);
         let end = remote.read(Start::End, None, 1).await?.bounds.end;
         let pieces: Vec<_> = repeat(is_lost, || remote.snapshot(end).try_collect()).await?;
         let bytes = Vec::from_iter(pieces.iter().map(|(_, piece)| piece.payload())).concat();
@@ -200,10 +201,10 @@ impl Backup<'_> {
         String::new()
     }
 
-    async fn save_keys(&self, core: &Core, cluster: &str) -> Result<File> {
+    async fn save_keys(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
         let keys =
-            postcard::to_allocvec(&Vec::from_iter(core.lasting_keys())).expect("keys are lists of bytes");
-        let file = File::new(&format!("{cluster}/core/keys-{}", core.keys_version()), &keys);
+            postcard::to_allocvec(&Vec::from_iter(core.unleased_keys())).expect("keys are lists of bytes");
+        let file = BackupFile::new(&format!("{cluster}/core/keys-{}", core.keys_version()), &keys);
         if !self.store.files(&format!("{cluster}/core")).await?.contains(&file) {
             self.write(&file, keys.into()).await?;
         }
@@ -212,7 +213,7 @@ impl Backup<'_> {
 
     async fn hold(
         &self,
-        remote: &Remote,
+        remote: &RemotePartition,
         dir: &str,
         before: Option<&SavedPartition>,
     ) -> Result<HeldPartition> {
@@ -299,7 +300,7 @@ impl Backup<'_> {
             chunks,
             state,
         };
-        if saved.is_whole() { Ok(saved) } else { Err(remote.garbled()) }
+        if saved.is_whole() { Ok(saved) } else { Err(remote.bad_answer()) }
     }
 
     /// Reads the data entries that have the first of the `wanted` records.
@@ -317,45 +318,46 @@ impl Backup<'_> {
                 next < wanted.end && content.len() + bytes < CHUNK_BYTES && !answer.offsets.is_empty();
             sent = goes_on.then(|| read(next));
             for entry in remote.entries(answer) {
-                let Entry { header, bytes } = entry?;
+                let VerifiedEntry { header, bytes } = entry?;
                 match ends {
                     _ if header.kind != RecordKind::Data => continue,
                     Some((_, last)) if last.generation.era() != header.generation.era() => break 'chunk,
-                    Some((_, last)) if last.offsets().end != header.offset => return Err(remote.garbled()),
+                    Some((_, last)) if last.offsets().end != header.offset => return Err(remote.bad_answer()),
                     _ => ends.get_or_insert((header.offset, header)).1 = header,
                 }
                 content.extend_from_slice(&bytes);
             }
         }
         let (start, last) =
-            ends.filter(|(_, last)| last.offsets().end > wanted.start).ok_or_else(|| remote.garbled())?;
+            ends.filter(|(_, last)| last.offsets().end > wanted.start).ok_or_else(|| remote.bad_answer())?;
         Ok((Chunk::new(&held.dir, start, &last, &content), content.into()))
     }
 
     /// Returns `None` if the partition has no state machine, or has never had a record.
-    async fn save_state(&self, held: &HeldPartition) -> Result<Option<State>> {
+    async fn save_state(&self, held: &HeldPartition) -> Result<Option<SavedState>> {
         if held.bounds.end == Offset::ZERO {
             return Ok(None);
         }
-        let pieces =
-            held.remote.snapshot(held.bounds.end).map_ok(async |(number, Entry { header, bytes })| {
+        let pieces = held.remote.snapshot(held.bounds.end).map_ok(
+            async |(number, VerifiedEntry { header, bytes })| {
                 self.pace(bytes.len()).await;
-                let file = File::new(
+                let file = BackupFile::new(
                     &format!("{}/state-{}-{:016x}-{number}", held.dir, header.offset, header.index.0),
                     &bytes,
                 );
                 self.write(&file, bytes).await.map(|()| (header, file))
-            });
-        match pieces.try_buffered(WRITES_MAX).try_collect::<(Vec<RecordHeader>, Vec<File>)>().await {
+            },
+        );
+        match pieces.try_buffered(WRITES_MAX).try_collect::<(Vec<RecordHeader>, Vec<BackupFile>)>().await {
             Ok((headers, pieces)) => {
-                Ok(Some(State { end: headers[0].offset, time_ms: headers[0].timestamp.0, pieces }))
+                Ok(Some(SavedState { end: headers[0].offset, time_ms: headers[0].timestamp.0, pieces }))
             }
             Err(error) if is_invalid(&error, InvalidReason::NoStateMachine) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn write(&self, file: &File, content: Bytes) -> Result<()> {
+    async fn write(&self, file: &BackupFile, content: Bytes) -> Result<()> {
         self.store.put(file, content).await?;
         self.new_bytes.update(|bytes| bytes + file.bytes());
         self.progress.moved(file.bytes());
@@ -374,7 +376,7 @@ impl Backup<'_> {
 
 /// Whether the partition has the last entry of a chunk, and so the history that leads to it. A recovery or an older copy of a
 /// data directory may have given its offsets to new records, the latter even within one era.
-async fn has_chunk(remote: &Remote, chunk: &Chunk, bounds: Bounds) -> Result<bool> {
+async fn has_chunk(remote: &RemotePartition, chunk: &Chunk, bounds: Bounds) -> Result<bool> {
     let end = chunk.offsets.end;
     if end <= bounds.start || end > bounds.end {
         return Ok(false);
@@ -386,8 +388,8 @@ async fn has_chunk(remote: &Remote, chunk: &Chunk, bounds: Bounds) -> Result<boo
 
 /// Returns the longest chunk at each offset among those that are part of the partition, as those of `checked` are.
 async fn shared_chunks(
-    remote: &Remote,
-    files: &BTreeSet<File>,
+    remote: &RemotePartition,
+    files: &BTreeSet<BackupFile>,
     checked: Option<&SavedPartition>,
     bounds: Bounds,
 ) -> Result<BTreeMap<Offset, Chunk>> {
@@ -403,12 +405,12 @@ async fn shared_chunks(
 }
 
 async fn repeat<T, F: Future<Output = Result<T>>>(
-    may_pass: fn(&Error) -> bool,
+    is_retryable: fn(&Error) -> bool,
     attempt: impl Fn() -> F,
 ) -> Result<T> {
     for _ in 1..ATTEMPTS_MAX {
         match attempt().await {
-            Err(error) if may_pass(&error) => {}
+            Err(error) if is_retryable(&error) => {}
             ended => return ended,
         }
     }

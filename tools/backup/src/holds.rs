@@ -1,6 +1,6 @@
 //! The cursors that keep records until a backup has copied them. They expire, so a backup that is killed fills no disk.
 
-use crate::remote::Remote;
+use crate::remote::RemotePartition;
 use crate::{REQUESTS_MAX, Result, each};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,20 +15,20 @@ pub(crate) const PREFIX: &str = "tidelog-backup-";
 const EXPIRY: Duration = Duration::from_secs(300);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
-pub(crate) struct Holds {
+pub(crate) struct BackupCursors {
     /// Backups to one destination share it, so the next one takes over the cursors of one that was killed.
     name: CursorName,
-    held: RefCell<BTreeMap<PartitionId, (Remote, Offset)>>,
+    held: RefCell<BTreeMap<PartitionId, (RemotePartition, Offset)>>,
 }
 
-impl Holds {
-    pub(crate) fn new(destination: &str) -> Holds {
+impl BackupCursors {
+    pub(crate) fn new(destination: &str) -> BackupCursors {
         let name =
             format!("{PREFIX}{:08x}", checksum(destination.as_bytes())).parse().expect("the name is valid");
-        Holds { name, held: RefCell::default() }
+        BackupCursors { name, held: RefCell::default() }
     }
 
-    async fn set(&self, remote: &Remote, from: Offset) -> Result<()> {
+    async fn set(&self, remote: &RemotePartition, from: Offset) -> Result<()> {
         remote
             .operate(Operation::SetCursor {
                 name: self.name.pack(),
@@ -40,7 +40,7 @@ impl Holds {
     }
 
     /// Keeps the records from `from` on. A partition without room for a cursor is copied without one.
-    pub(crate) async fn hold(&self, remote: &Remote, from: Offset) -> Result<()> {
+    pub(crate) async fn hold(&self, remote: &RemotePartition, from: Offset) -> Result<()> {
         self.held.borrow_mut().insert(remote.id, (remote.clone(), from));
         match self.set(remote, from).await {
             Err(error) if matches!(error.refusal(), Some(RequestError::CursorsFull { .. })) => Ok(()),
@@ -66,7 +66,7 @@ impl Holds {
         }
     }
 
-    pub(crate) async fn release(&self, remote: &Remote) -> Result<()> {
+    pub(crate) async fn release(&self, remote: &RemotePartition) -> Result<()> {
         self.held.borrow_mut().remove(&remote.id);
         remote.operate(Operation::DeleteCursor { name: self.name, by: Authority::None }).await
     }

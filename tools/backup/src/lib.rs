@@ -25,13 +25,13 @@ mod restore;
 mod store;
 mod verify;
 
-pub use create::{Created, create};
+pub use create::{BackupOutcome, create};
 pub use error::Error;
 pub use manifest::Summary;
 pub use plan::Selection;
-pub use restore::{Restored, RestoredLog, restore};
+pub use restore::{RestoreOutcome, RestoredLog, restore};
 pub use store::{Store, block_on};
-pub use verify::{Verified, list, verify};
+pub use verify::{VerifyOutcome, list, verify};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 

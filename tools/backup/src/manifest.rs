@@ -16,7 +16,7 @@ pub(crate) struct Manifest {
     pub(crate) began_ms: u64,
     /// The era of the consistent core.
     pub(crate) era: Era,
-    pub(crate) keys: File,
+    pub(crate) keys: BackupFile,
     pub(crate) logs: Vec<SavedLog>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct SavedPartition {
     pub(crate) cursor_tokens: BTreeMap<CursorName, u64>,
     /// They follow each other without a gap, from the start or an earlier offset to the end.
     pub(crate) chunks: Vec<Chunk>,
-    pub(crate) state: Option<State>,
+    pub(crate) state: Option<SavedState>,
 }
 
 /// A file with consecutive data entries of one era.
@@ -53,26 +53,26 @@ pub(crate) struct Chunk {
     pub(crate) time_ms: u64,
     /// The checksum of the last entry's payload.
     last_crc: u64,
-    pub(crate) file: File,
+    pub(crate) file: BackupFile,
 }
 
 /// The snapshot of a state machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct SavedState {
     /// The offset after the records that it holds.
     pub(crate) end: Offset,
     /// None of these records is newer.
     pub(crate) time_ms: u64,
-    pub(crate) pieces: Vec<File>,
+    pub(crate) pieces: Vec<BackupFile>,
 }
 
 /// The path of a file, which ends with the file's length and checksum. A file of a given path thus never changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct File(pub(crate) String);
+pub(crate) struct BackupFile(pub(crate) String);
 
-impl File {
-    pub(crate) fn new(stem: &str, content: &[u8]) -> File {
-        File(format!("{stem}-{}-{:08x}", content.len(), checksum(content)))
+impl BackupFile {
+    pub(crate) fn new(stem: &str, content: &[u8]) -> BackupFile {
+        BackupFile(format!("{stem}-{}-{:08x}", content.len(), checksum(content)))
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -80,14 +80,15 @@ impl File {
     }
 
     pub(crate) fn has(&self, content: &[u8]) -> bool {
-        self.0.ends_with(&File::new("", content).0)
+        self.0.ends_with(&BackupFile::new("", content).0)
     }
 }
 
 impl Chunk {
     pub(crate) fn new(dir: &str, start: Offset, last: &RecordHeader, content: &[u8]) -> Chunk {
         let (end, era, time_ms, last_crc) = identity(last);
-        let file = File::new(&format!("{dir}/records-{start}-{end}-{era}-{time_ms}-{last_crc}"), content);
+        let file =
+            BackupFile::new(&format!("{dir}/records-{start}-{end}-{era}-{time_ms}-{last_crc}"), content);
         Chunk { offsets: Offsets { start, end }, era, time_ms, last_crc, file }
     }
 
@@ -96,7 +97,7 @@ impl Chunk {
     }
 
     /// Reads the name of a file. Returns `None` if it is no chunk's.
-    pub(crate) fn of(file: &File) -> Option<Chunk> {
+    pub(crate) fn of(file: &BackupFile) -> Option<Chunk> {
         let mut numbers = file.0.rsplit_once("/records-")?.1.split('-');
         let mut next = || numbers.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next()?), end: Offset(next()?) };
@@ -135,7 +136,7 @@ impl Manifest {
         self.logs.iter().flat_map(|log| &log.partitions)
     }
 
-    pub(crate) fn files(&self) -> impl Iterator<Item = &File> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = &BackupFile> {
         let chunks = self.partitions().flat_map(|it| &it.chunks).map(|chunk| &chunk.file);
         chunks.chain(self.partitions().flat_map(|it| &it.state).flat_map(|it| &it.pieces)).chain([&self.keys])
     }
@@ -148,7 +149,7 @@ impl Manifest {
             began_ms: self.began_ms,
             logs: self.logs.iter().map(|log| log.name.clone()).collect(),
             records: self.partitions().map(|it| it.bounds.end.0.saturating_sub(it.bounds.start.0)).sum(),
-            bytes: self.files().map(File::bytes).sum(),
+            bytes: self.files().map(BackupFile::bytes).sum(),
         }
     }
 

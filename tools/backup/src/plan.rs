@@ -1,6 +1,6 @@
 //! The part of a backup that a restore imports, and the entries that do it. Nothing here reaches a cluster.
 
-use crate::manifest::{File, Manifest, SavedLog, SavedPartition, State};
+use crate::manifest::{BackupFile, Manifest, SavedLog, SavedPartition, SavedState};
 use crate::{COPIES_MAX, Error, Result, Store, each};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -36,12 +36,12 @@ pub(crate) struct LogPlan<'a> {
 pub(crate) struct PartitionPlan<'a> {
     saved: &'a SavedPartition,
     pub(crate) end: Offset,
-    state: Option<State>,
+    state: Option<SavedState>,
 }
 
 /// The import of those entries of a file that lie within `offsets`, in `era` or a later one.
-pub(crate) struct Step<'a> {
-    pub(crate) file: &'a File,
+pub(crate) struct ImportStep<'a> {
+    pub(crate) file: &'a BackupFile,
     pub(crate) offsets: Offsets,
     pub(crate) era: Era,
 }
@@ -169,7 +169,7 @@ impl<'a> PartitionPlan<'a> {
 
     /// The entries before the first record.
     pub(crate) fn opening(&self) -> Bytes {
-        let announce = |state: &State| {
+        let announce = |state: &SavedState| {
             Control::Import(Import::State { end: state.end, pieces: state.pieces.len() as u64 })
         };
         let announced =
@@ -188,17 +188,18 @@ impl<'a> PartitionPlan<'a> {
     }
 
     /// The records, and the pieces of the snapshot after those that it holds.
-    pub(crate) fn steps(&self) -> impl Iterator<Item = Step<'_>> {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = ImportStep<'_>> {
         let records = |start: Offset, end: Offset| {
             self.saved.chunks.iter().filter_map(move |chunk| {
                 let offsets =
                     Offsets { start: start.max(chunk.offsets.start), end: end.min(chunk.offsets.end) };
-                (!offsets.is_empty()).then_some(Step { file: &chunk.file, offsets, era: chunk.era })
+                (!offsets.is_empty()).then_some(ImportStep { file: &chunk.file, offsets, era: chunk.era })
             })
         };
         let covered = self.state.as_ref().map_or(Offset::ZERO, |state| state.end);
         let pieces = self.state.iter().flat_map(|state| &state.pieces);
-        let pieces = pieces.map(move |file| Step { file, offsets: Offsets::new(covered, 0), era: Era(0) });
+        let pieces =
+            pieces.map(move |file| ImportStep { file, offsets: Offsets::new(covered, 0), era: Era(0) });
         records(Offset::ZERO, covered).chain(pieces).chain(records(covered, self.end))
     }
 

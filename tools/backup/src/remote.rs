@@ -18,7 +18,7 @@ const ATTEMPTS_MAX: u32 = 3;
 pub(crate) const CORE: &str = "the consistent core";
 
 #[derive(Clone)]
-pub(crate) struct Remote {
+pub(crate) struct RemotePartition {
     client: Client,
     pub(crate) id: PartitionId,
     /// The partition in messages.
@@ -26,27 +26,27 @@ pub(crate) struct Remote {
 }
 
 /// A verified entry.
-pub(crate) struct Entry {
+pub(crate) struct VerifiedEntry {
     pub(crate) header: RecordHeader,
     /// Its encoding, with the header.
     pub(crate) bytes: Bytes,
 }
 
-impl Entry {
+impl VerifiedEntry {
     pub(crate) fn payload(&self) -> &[u8] {
         &self.bytes[self.header.head_bytes()..][..self.header.payload_len as usize]
     }
 }
 
-impl Remote {
-    pub(crate) fn core(client: &Client) -> Remote {
-        Remote { client: client.clone(), id: PartitionId::CORE, subject: CORE.into() }
+impl RemotePartition {
+    pub(crate) fn core(client: &Client) -> RemotePartition {
+        RemotePartition { client: client.clone(), id: PartitionId::CORE, subject: CORE.into() }
     }
 
     /// The partitions of a log, in the order of their numbers.
-    pub(crate) fn all_of(client: &Client, log: &LogInfo) -> impl Iterator<Item = Remote> {
+    pub(crate) fn all_of(client: &Client, log: &LogInfo) -> impl Iterator<Item = RemotePartition> {
         let subject = |number| format!("partition {number} of the log {}", log.name);
-        (0u32..).zip(log.partitions.iter()).map(move |(number, id)| Remote {
+        (0u32..).zip(log.partitions.iter()).map(move |(number, id)| RemotePartition {
             client: client.clone(),
             id,
             subject: subject(number),
@@ -61,11 +61,13 @@ impl Remote {
 
     fn ask_records(&self, request: ClientRequest) -> impl Future<Output = Result<Records>> {
         let sent = self.ask(request);
-        async { if let Reply::Records(records) = sent.await? { Ok(*records) } else { Err(self.garbled()) } }
+        async {
+            if let Reply::Records(records) = sent.await? { Ok(*records) } else { Err(self.bad_answer()) }
+        }
     }
 
     /// The error for an answer that is damaged, or is not the one to its request.
-    pub(crate) fn garbled(&self) -> Error {
+    pub(crate) fn bad_answer(&self) -> Error {
         Error::Refused(format!("{}: a node's answer is damaged. Run the command again", self.subject))
     }
 
@@ -90,32 +92,35 @@ impl Remote {
     }
 
     /// The entries of an answer. Over the network they come in one piece.
-    pub(crate) fn entries(&self, answer: Records) -> impl Iterator<Item = Result<Entry>> {
+    pub(crate) fn entries(&self, answer: Records) -> impl Iterator<Item = Result<VerifiedEntry>> {
         let mut rest = answer.records.into_iter().next().unwrap_or_default();
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
-                let (header, _) = RecordHeader::decode_record(&rest).map_err(|_| self.garbled())?;
-                Ok(Entry { header, bytes: rest.split_to(header.record_bytes()) })
+                let (header, _) = RecordHeader::decode_record(&rest).map_err(|_| self.bad_answer())?;
+                Ok(VerifiedEntry { header, bytes: rest.split_to(header.record_bytes()) })
             })
         })
     }
 
-    pub(crate) async fn export(&self, end: Offset, part: Export) -> Result<Vec<Entry>> {
+    pub(crate) async fn export(&self, end: Offset, part: Export) -> Result<Vec<VerifiedEntry>> {
         let request = ClientRequest::new(Request::Read(Read::Export { partition: self.id, end, part }));
         self.entries(self.ask_records(request).await?).collect()
     }
 
     /// The numbered pieces of a new snapshot that holds at least the records below `end`.
-    pub(crate) fn snapshot(&self, end: Offset) -> impl Stream<Item = Result<(u64, Entry)>> {
+    pub(crate) fn snapshot(&self, end: Offset) -> impl Stream<Item = Result<(u64, VerifiedEntry)>> {
         let name = self.client.cluster().backend().clock().unique() as u64;
         stream::try_unfold(Some((0, None)), move |next| async move {
             let Some((piece, first)) = next else { return Ok(None) };
-            let entry =
-                self.export(end, Export::State { name, piece }).await?.pop().ok_or_else(|| self.garbled())?;
+            let entry = self
+                .export(end, Export::State { name, piece })
+                .await?
+                .pop()
+                .ok_or_else(|| self.bad_answer())?;
             // A repeated first request can begin a snapshot of this name on two nodes.
             let taken = entry.header.index;
             if first.is_some_and(|first| first != taken) {
-                return Err(self.garbled());
+                return Err(self.bad_answer());
             }
             let next = (entry.payload().len() == Import::PIECE_BYTES).then_some((piece + 1, Some(taken)));
             Ok(Some(((piece, entry), next)))

@@ -7,8 +7,8 @@
 //!
 //! The cluster's own state says how far an earlier call has come. The restore of one log leaves the core's era and keys alone.
 
-use crate::plan::{LogPlan, PartitionPlan, Selection, Step, runs};
-use crate::remote::{CORE, Remote};
+use crate::plan::{ImportStep, LogPlan, PartitionPlan, Selection, runs};
+use crate::remote::{CORE, RemotePartition};
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each, verify};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
@@ -28,7 +28,7 @@ type Keys = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The result of a restore.
 #[derive(Clone, Debug, Serialize)]
-pub struct Restored {
+pub struct RestoreOutcome {
     /// The number of the backup.
     pub backup: u64,
     /// The logs.
@@ -61,7 +61,7 @@ pub async fn restore(
     store: &Store,
     selection: &Selection,
     progress: &dyn Progress,
-) -> Result<Restored> {
+) -> Result<RestoreOutcome> {
     let backup = store.select(selection.backup).await?.pop_last().expect("there is at least one");
     let manifest = store.manifest(backup).await?;
     let plans = LogPlan::all(store, &manifest, selection).await?;
@@ -72,7 +72,7 @@ pub async fn restore(
             Some(keys.map_err(|_| store.damaged(&manifest.keys.0, "is no list of keys"))?)
         }
     };
-    let target = Target::survey(client, &plans, keys.as_ref()).await?;
+    let target = RestoreTarget::survey(client, &plans, keys.as_ref()).await?;
     let files =
         plans.iter().flat_map(|log| &log.partitions).flat_map(PartitionPlan::steps).map(|step| step.file);
     if let Some(damage) =
@@ -82,20 +82,24 @@ pub async fn restore(
     }
 
     if keys.is_some() {
-        Remote::core(client).operate(era_after(manifest.era)).await?;
+        RemotePartition::core(client).operate(era_after(manifest.era)).await?;
     }
     let logs = each(REQUESTS_MAX, plans.iter().map(|plan| target.create(plan))).await?;
     let unfinished = plans.iter().zip(&logs).filter(|(_, log)| log.settings.is_restoring());
     let partitions =
-        unfinished.flat_map(|(plan, log)| plan.partitions.iter().zip(Remote::all_of(client, log)));
-    let fillings = each(REQUESTS_MAX, partitions.map(|(plan, remote)| Filling::begin(plan, remote))).await?;
-    progress.stage("restoring", fillings.iter().flat_map(Filling::steps).map(|step| step.file.bytes()).sum());
+        unfinished.flat_map(|(plan, log)| plan.partitions.iter().zip(RemotePartition::all_of(client, log)));
+    let fillings =
+        each(REQUESTS_MAX, partitions.map(|(plan, remote)| PartitionRestore::begin(plan, remote))).await?;
+    progress.stage(
+        "restoring",
+        fillings.iter().flat_map(PartitionRestore::steps).map(|step| step.file.bytes()).sum(),
+    );
     each(COPIES_MAX, fillings.iter().map(|filling| filling.fill(store, progress))).await?;
-    each(REQUESTS_MAX, fillings.iter().map(Filling::finish)).await?;
+    each(REQUESTS_MAX, fillings.iter().map(PartitionRestore::finish)).await?;
     let missing = keys.iter().flatten().filter(|_| !target.has_opened);
     each(REQUESTS_MAX, missing.map(|(key, value)| target.put(key, value))).await?;
     let logs = each(REQUESTS_MAX, plans.iter().zip(&logs).map(|(plan, log)| target.open(plan, log))).await?;
-    Ok(Restored {
+    Ok(RestoreOutcome {
         backup,
         logs,
         keys: keys.map_or(0, |keys| keys.len() as u64),
@@ -108,7 +112,7 @@ fn era_after(saved: Era) -> Operation {
 }
 
 /// The catalog and the keys of the cluster that is restored into.
-struct Target<'a> {
+struct RestoreTarget<'a> {
     client: &'a Client,
     /// The logs before this call, by their names.
     logs: BTreeMap<String, LogInfo>,
@@ -116,9 +120,13 @@ struct Target<'a> {
     has_opened: bool,
 }
 
-impl<'a> Target<'a> {
+impl<'a> RestoreTarget<'a> {
     /// Fails if other data is in the way. A restore with `keys` needs the whole cluster.
-    async fn survey(client: &'a Client, plans: &[LogPlan<'_>], keys: Option<&Keys>) -> Result<Target<'a>> {
+    async fn survey(
+        client: &'a Client,
+        plans: &[LogPlan<'_>],
+        keys: Option<&Keys>,
+    ) -> Result<RestoreTarget<'a>> {
         let logs = client.cluster().list_logs().await.map_err(Error::of(CORE))?;
         let plans: BTreeMap<_, _> = plans.iter().map(|plan| (plan.name, plan)).collect();
         let mut has_opened = false;
@@ -139,10 +147,14 @@ impl<'a> Target<'a> {
         if let Some(keys) = keys.filter(|_| !has_opened) {
             let present = client.consistent_core().list("").await.map_err(Error::of(CORE))?;
             if let Some(other) = present.iter().find(|it| keys.get(&it.key) != Some(&it.value)) {
-                return Err(in_the_way(&format!("the key {}", other.key.escape_ascii())));
+                return Err(conflict_error(&format!("the key {}", other.key.escape_ascii())));
             }
         }
-        Ok(Target { client, logs: logs.into_iter().map(|log| (log.name.clone(), log)).collect(), has_opened })
+        Ok(RestoreTarget {
+            client,
+            logs: logs.into_iter().map(|log| (log.name.clone(), log)).collect(),
+            has_opened,
+        })
     }
 
     async fn command(&self, name: &str, command: Command) -> Result<Option<LogInfo>> {
@@ -175,7 +187,7 @@ impl<'a> Target<'a> {
 
     /// The seal comes before the last check, so that no record is acknowledged between that and the deletion.
     async fn remove_unused(&self, log: &LogInfo) -> Result<()> {
-        let live = Remote::all_of(self.client, log).filter(|_| log.state != LogState::Deleting);
+        let live = RemotePartition::all_of(self.client, log).filter(|_| log.state != LogState::Deleting);
         each(
             REQUESTS_MAX,
             live.map(async |remote| remote.operate(Operation::Seal { by: Authority::Force }).await),
@@ -226,16 +238,19 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
             log.name
         )));
     } else if log.name == LogName::DEFAULT {
-        let all = each(REQUESTS_MAX, Remote::all_of(client, log).map(async |remote| remote.describe().await))
-            .await?;
+        let all = each(
+            REQUESTS_MAX,
+            RemotePartition::all_of(client, log).map(async |remote| remote.describe().await),
+        )
+        .await?;
         if all.iter().all(|partition| partition.bounds.end == Offset::ZERO) {
             return Ok(());
         }
     }
-    Err(in_the_way(&format!("the log {}", log.name)))
+    Err(conflict_error(&format!("the log {}", log.name)))
 }
 
-fn in_the_way(data: &str) -> Error {
+fn conflict_error(data: &str) -> Error {
     Error::Refused(format!(
         "the cluster has {data} already, and a restore replaces no data. Restore into a new cluster, or restore one log under a free name with --log and --as"
     ))
@@ -246,17 +261,17 @@ fn deleted(log: &str) -> Error {
 }
 
 /// A partition that is being restored.
-struct Filling<'a> {
+struct PartitionRestore<'a> {
     plan: &'a PartitionPlan<'a>,
-    remote: Remote,
+    remote: RemotePartition,
     /// The partition's bounds before this call has imported a record.
     had: Bounds,
 }
 
-impl<'a> Filling<'a> {
-    async fn begin(plan: &'a PartitionPlan<'a>, remote: Remote) -> Result<Filling<'a>> {
+impl<'a> PartitionRestore<'a> {
+    async fn begin(plan: &'a PartitionPlan<'a>, remote: RemotePartition) -> Result<PartitionRestore<'a>> {
         remote.operate(Operation::BeginEra(plan.first_era())).await?;
-        let filling = Filling { plan, had: remote.describe().await?.bounds, remote };
+        let filling = PartitionRestore { plan, had: remote.describe().await?.bounds, remote };
         filling.import(&plan.opening()).await.map(|()| filling)
     }
 
@@ -265,7 +280,7 @@ impl<'a> Filling<'a> {
     }
 
     /// The steps that may still have to be done.
-    fn steps(&self) -> impl Iterator<Item = Step<'a>> {
+    fn steps(&self) -> impl Iterator<Item = ImportStep<'a>> {
         self.plan.steps().filter(|step| step.offsets.end > self.had.end || step.offsets.start == self.had.end)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A file appears whole or not at all, and is durable when its call returns. Nothing here removes a file.
 
-use crate::manifest::{File, Manifest};
+use crate::manifest::{BackupFile, Manifest};
 use crate::{Error, Result};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -100,23 +100,24 @@ impl Store {
     }
 
     /// Returns the files of a directory that a new backup may name.
-    pub(crate) async fn files(&self, dir: &str) -> Result<BTreeSet<File>> {
+    pub(crate) async fn files(&self, dir: &str) -> Result<BTreeSet<BackupFile>> {
         let found = self.list(dir).await?;
         if self.is_directory && !found.is_empty() {
             // A backup may have been killed between a rename and its sync.
             sync(&Path::new(&self.destination).join(dir)).map_err(|error| self.failed(dir, &error))?;
         }
-        let whole = |it: ObjectMeta| Some(File(it.location.into())).filter(|file| file.bytes() == it.size);
+        let whole =
+            |it: ObjectMeta| Some(BackupFile(it.location.into())).filter(|file| file.bytes() == it.size);
         Ok(found.into_iter().filter_map(whole).collect())
     }
 
-    pub(crate) async fn put(&self, file: &File, content: Bytes) -> Result<()> {
+    pub(crate) async fn put(&self, file: &BackupFile, content: Bytes) -> Result<()> {
         let put = self.objects.put(&file.0.as_str().into(), content.into()).await;
         put.map(drop).map_err(|error| self.failed(&file.0, &error))
     }
 
     /// Returns the verified content of a file.
-    pub(crate) async fn get(&self, file: &File) -> Result<Bytes> {
+    pub(crate) async fn get(&self, file: &BackupFile) -> Result<Bytes> {
         let content = self.bytes(&file.0).await?;
         if file.has(&content) {
             Ok(content)

@@ -1,13 +1,13 @@
 //! Listing and checking backups, without a cluster.
 
-use crate::manifest::{File, Summary};
+use crate::manifest::{BackupFile, Summary};
 use crate::{COPIES_MAX, Error, Progress, Result, Store, each};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The verdict on one backup.
 #[derive(Clone, Debug, Serialize)]
-pub struct Verified {
+pub struct VerifyOutcome {
     /// Its number.
     pub backup: u64,
     /// One sentence for each file that is missing or damaged. A backup without any can be restored.
@@ -27,15 +27,19 @@ pub async fn list(store: &Store) -> Result<Vec<Result<Summary>>> {
 ///
 /// # Errors
 /// If there is no such backup, or the store fails.
-pub async fn verify(store: &Store, backup: Option<u64>, progress: &dyn Progress) -> Result<Vec<Verified>> {
-    let (mut known, mut verdicts) = (BTreeMap::<File, Option<String>>::new(), Vec::new());
+pub async fn verify(
+    store: &Store,
+    backup: Option<u64>,
+    progress: &dyn Progress,
+) -> Result<Vec<VerifyOutcome>> {
+    let (mut known, mut verdicts) = (BTreeMap::<BackupFile, Option<String>>::new(), Vec::new());
     let mut numbers = store.select(backup).await?;
     // Numbers have no gaps, so the manifest after each but the last must exist.
     numbers.extend(Vec::from_iter(numbers.iter().rev().skip(1).map(|number| number + 1)));
     for backup in numbers {
         let faults = match store.manifest(backup).await {
             Ok(manifest) => {
-                let new: BTreeSet<&File> =
+                let new: BTreeSet<&BackupFile> =
                     manifest.files().filter(|file| !known.contains_key(file)).collect();
                 let faults = check(store, backup, &new, progress).await?;
                 known.extend(
@@ -46,7 +50,7 @@ pub async fn verify(store: &Store, backup: Option<u64>, progress: &dyn Progress)
             Err(damage @ Error::Damaged { .. }) => vec![damage.to_string()],
             Err(error) => return Err(error),
         };
-        verdicts.push(Verified { backup, faults });
+        verdicts.push(VerifyOutcome { backup, faults });
     }
     Ok(verdicts)
 }
@@ -55,7 +59,7 @@ pub async fn verify(store: &Store, backup: Option<u64>, progress: &dyn Progress)
 pub(crate) async fn check(
     store: &Store,
     backup: u64,
-    files: &BTreeSet<&File>,
+    files: &BTreeSet<&BackupFile>,
     progress: &dyn Progress,
 ) -> Result<Vec<Option<Error>>> {
     progress.stage(&format!("verifying backup {backup}"), files.iter().map(|file| file.bytes()).sum());

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::internal::Options;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
+use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
 use tidelog::internal::request::{Read, Request, RequestError};
-use tidelog::internal::transport::{Event, Transport};
+use tidelog::internal::transport::{Transport, TransportEvent};
 use tidelog_connection::{ByteLayer, LayerFactory};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, RecvBuffer, Wait};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
@@ -151,7 +151,7 @@ pub fn peer_hello(node: u64) -> PeerHello {
         shard_count: 1,
         feature_level: 1,
         heartbeat_ms: 50,
-        bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members }),
+        bootstrapped: Some(BootstrapRecord { cluster: ClusterId(5), members }),
         ..Hello::default()
     };
     PeerHello { hello, attempt: 1, ..PeerHello::default() }
@@ -169,9 +169,9 @@ pub fn peer_connection(data: &[u8]) {
     let mut turn = || {
         for event in poll_transport(&mut net, &mut io, Wait::No) {
             match event {
-                Event::Up(peer) => (up, was_up) = (Some(peer.node), true),
-                Event::Down(_) => up = None,
-                Event::Peer { from, .. } | Event::ShardHeartbeat { from, .. } => {
+                TransportEvent::Up(peer) => (up, was_up) = (Some(peer.node), true),
+                TransportEvent::Down(_) => up = None,
+                TransportEvent::Peer { from, .. } | TransportEvent::ShardHeartbeat { from, .. } => {
                     assert_eq!(up, Some(from.node))
                 }
                 _ => {}

@@ -11,10 +11,10 @@ pub use connection::peer_hello;
 use bytes::Bytes;
 use tidelog::config::Config;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::identity::{Found, Identity};
+use tidelog::internal::identity::{Identity, IdentityFile};
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::snapshot::{CHUNK_HEAD_BYTES, Piece, Walk};
-use tidelog_consensus::{Base, Reconfiguration, Restored};
+use tidelog::internal::snapshot::{CHUNK_HEAD_BYTES, SnapshotVerifier, VerifiedPiece};
+use tidelog_consensus::{Base, Reconfiguration, RestoredState};
 use tidelog_metadata::{ANSWER_BYTES_MAX, Answer, Command, Core, Outcome, Query};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind};
 use tidelog_types::limits::PAGE_BYTES;
@@ -187,10 +187,10 @@ pub fn segment_header(data: &[u8]) {
 /// The identity file: its bytes as a page, and as a file of two.
 pub fn identity(data: &[u8]) {
     both(data, 8, 12..data.len().max(12), |data| {
-        let _ = Found::decode(data);
+        let _ = IdentityFile::decode(data);
         let Ok(identity) = Identity::decode(data) else { return };
         assert_eq!(Identity::decode(&identity.encode()), Ok(identity.clone()));
-        assert_eq!(Found::decode(&identity.encode_file()), Ok(Found { identity, flaw: None }));
+        assert_eq!(IdentityFile::decode(&identity.encode_file()), Ok(IdentityFile { identity, flaw: None }));
     });
 }
 
@@ -199,10 +199,10 @@ pub fn checkpoint(data: &[u8]) {
     if let Ok(end) = CheckpointEnd::decode(data) {
         assert_eq!(end.encode(), data);
     }
-    if let Ok(replica) = Restored::load(data) {
+    if let Ok(replica) = RestoredState::load(data) {
         let mut saved = Vec::new();
         replica.save(&mut saved);
-        assert_eq!(Restored::load(&saved).map(|again| again.last()), Ok(replica.last()));
+        assert_eq!(RestoredState::load(&saved).map(|again| again.last()), Ok(replica.last()));
     }
     if let Ok(base) = Base::decode(data) {
         assert_eq!(Base::decode(&base.encode()).map(|again| again.encode()), Ok(base.encode()));
@@ -231,16 +231,16 @@ pub fn snapshot(data: &[u8]) {
     let (heads, cut) = data.as_chunks::<64>();
     let pages: Vec<_> =
         heads.iter().flat_map(|head| [&head[..], &[0; PAGE_BYTES - 64]]).chain([cut]).collect();
-    let (file, mut walk, mut payload_bytes) = (pages.concat(), Walk::default(), 0);
+    let (file, mut walk, mut payload_bytes) = (pages.concat(), SnapshotVerifier::default(), 0);
     loop {
         let rest = &file[walk.at() as usize..];
         let _ = walk.clone().take(rest);
         let is_chunk = rest.starts_with(b"TDSC") && rest.len() >= CHUNK_HEAD_BYTES;
         let end = if is_chunk { CHUNK_HEAD_BYTES + u32_at(rest, 20) as usize } else { PAGE_BYTES };
         match walk.take(&mended(rest, 4, 8..end).unwrap_or_default()) {
-            Ok(Piece::Header(_)) => {}
-            Ok(Piece::Chunk(_, payload)) => payload_bytes += payload.len() as u64,
-            Ok(Piece::End(totals)) => {
+            Ok(VerifiedPiece::Header(_)) => {}
+            Ok(VerifiedPiece::Chunk(_, payload)) => payload_bytes += payload.len() as u64,
+            Ok(VerifiedPiece::End(totals)) => {
                 return assert_eq!(totals.base_bytes + totals.state_bytes, payload_bytes);
             }
             Err(_) => return,

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tidelog_connection::{ByteLayer, LayerFactory, Proven};
+use tidelog_connection::{ByteLayer, LayerFactory, ProvenIdentity};
 use tidelog_tls::{Authority, Credentials};
 use tidelog_types::{NodeId, Principal};
 
 /// Credentials, and the identity that they can prove.
-type Party = (Arc<Credentials>, Proven);
+type Party = (Arc<Credentials>, ProvenIdentity);
 
 /// The nodes 1 and 2, a client, and a client whose certificate is from another CA.
 pub(crate) static PARTIES: LazyLock<[Party; 4]> = LazyLock::new(|| {
@@ -23,7 +23,7 @@ pub(crate) static PARTIES: LazyLock<[Party; 4]> = LazyLock::new(|| {
         let credentials = Credentials::load(files).expect("credentials");
         let key =
             (principal != client()).then(|| credentials.open_directory(folder().path()).expect("a key"));
-        (credentials, Proven { principal, key })
+        (credentials, ProvenIdentity { principal, key })
     })
 });
 
@@ -96,7 +96,7 @@ pub fn tls(data: &[u8]) {
     }
     assert!(!is_stranger || b.layer.proven().is_none(), "a certificate of another CA proves nothing");
     // A node proves its directory only to a node.
-    let answerer = Proven { key: dialler.1.key.and(node.1.key), ..node.1.clone() };
+    let answerer = ProvenIdentity { key: dialler.1.key.and(node.1.key), ..node.1.clone() };
     for (end, other, identity) in [(&a, &b, &answerer), (&b, &a, &dialler.1)] {
         assert!(end.layer.proven().is_none_or(|it| it == identity), "only the true identity is proven");
         let is_complete = end.layer.proven().is_some() && end.passed == other.sent;

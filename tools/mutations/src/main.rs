@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use table::Bug;
-use trial::{Hunt, Trials, Verdict};
+use trial::{SeedSearch, TrialVerdict, Trials};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -36,7 +36,7 @@ The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.
 
 struct Options {
     names: Vec<String>,
-    hunt: Hunt,
+    hunt: SeedSearch,
     seeds_only: bool,
     jobs: u64,
     budget: Option<Duration>,
@@ -46,7 +46,7 @@ impl Options {
     fn parse(mut words: impl Iterator<Item = String>) -> Result<Options> {
         let mut options = Options {
             names: Vec::new(),
-            hunt: Hunt { first: 1, seeds: 200, seconds: 15 },
+            hunt: SeedSearch { first: 1, seeds: 200, seconds: 15 },
             seeds_only: false,
             jobs: std::thread::available_parallelism()?.get() as u64,
             budget: None,
@@ -129,9 +129,9 @@ fn run(options: &Options) -> Result<bool> {
 }
 
 /// Prints the totals. Each verdict comes with whether seeds were run for it. Returns whether no bug was missed.
-fn summarize(verdicts: &[(bool, Verdict)], took: Duration) -> bool {
-    let missed = verdicts.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Missed(_))).count();
-    let not_run = verdicts.iter().filter(|(_, verdict)| matches!(verdict, Verdict::NotRun)).count();
+fn summarize(verdicts: &[(bool, TrialVerdict)], took: Duration) -> bool {
+    let missed = verdicts.iter().filter(|(_, verdict)| matches!(verdict, TrialVerdict::Missed(_))).count();
+    let not_run = verdicts.iter().filter(|(_, verdict)| matches!(verdict, TrialVerdict::NotRun)).count();
     let (all, seconds) = (verdicts.len(), took.as_secs());
     let caught = all - missed - not_run;
     println!("\n{caught} of {all} seeded bugs caught in {seconds} s; {missed} not caught, {not_run} not run");

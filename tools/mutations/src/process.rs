@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const TICK: Duration = Duration::from_millis(10);
 
 /// A program that has ended.
-pub(crate) struct Ended {
+pub(crate) struct ProcessOutcome {
     /// Whether the exit code was 0, or `None` if the program was killed at the time-out.
     pub(crate) passed: Option<bool>,
     /// Its standard output and its standard error.
@@ -20,7 +20,7 @@ pub(crate) struct Ended {
 }
 
 /// Runs the command. Its output also stays in the file `log`.
-pub(crate) fn run(command: &mut Command, log: &Path, timeout: Duration) -> Result<Ended> {
+pub(crate) fn run(command: &mut Command, log: &Path, timeout: Duration) -> Result<ProcessOutcome> {
     let file = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
     let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
     let mut child = child.map_err(|error| format!("{command:?} did not start: {error}"))?;
@@ -38,7 +38,7 @@ pub(crate) fn run(command: &mut Command, log: &Path, timeout: Duration) -> Resul
         }
         std::thread::sleep(TICK);
     };
-    Ok(Ended { passed, output: String::from_utf8_lossy(&std::fs::read(log)?).into_owned(), time })
+    Ok(ProcessOutcome { passed, output: String::from_utf8_lossy(&std::fs::read(log)?).into_owned(), time })
 }
 
 /// The sum of the fields 14 to 17 in `proc_pid_stat(5)`. Field 2 is the name, in parentheses.

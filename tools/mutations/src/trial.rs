@@ -4,7 +4,7 @@
 //! an assertion of the product has noticed it, or if the run has reached its time-out.
 
 use crate::Result;
-use crate::process::{self, Ended};
+use crate::process::{self, ProcessOutcome};
 use crate::scratch::{Programs, SWITCH};
 use crate::source::Source;
 use crate::table::Bug;
@@ -23,14 +23,14 @@ const HUNT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The seeds that are tried on a bug.
 #[derive(Clone, Copy)]
-pub(crate) struct Hunt {
+pub(crate) struct SeedSearch {
     pub(crate) first: u64,
     pub(crate) seeds: u64,
     /// The simulated seconds of each seed.
     pub(crate) seconds: u64,
 }
 
-pub(crate) enum Verdict {
+pub(crate) enum TrialVerdict {
     /// The test or seed that caught the bug, and the processor time of all runs with the bug.
     Caught(String, Duration),
     Missed(String),
@@ -38,18 +38,18 @@ pub(crate) enum Verdict {
     NotRun,
 }
 
-impl Verdict {
+impl TrialVerdict {
     pub(crate) fn time_to_catch(&self) -> Option<Duration> {
-        if let Verdict::Caught(_, time) = self { Some(*time) } else { None }
+        if let TrialVerdict::Caught(_, time) = self { Some(*time) } else { None }
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for TrialVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Caught(by, time) => write!(f, "{:6.2} s  caught by {by}", time.as_secs_f64()),
-            Verdict::Missed(why) => write!(f, "NOT CAUGHT: {why}"),
-            Verdict::NotRun => write!(f, "NOT RUN: the time budget is used up"),
+            TrialVerdict::Caught(by, time) => write!(f, "{:6.2} s  caught by {by}", time.as_secs_f64()),
+            TrialVerdict::Missed(why) => write!(f, "NOT CAUGHT: {why}"),
+            TrialVerdict::NotRun => write!(f, "NOT RUN: the time budget is used up"),
         }
     }
 }
@@ -101,7 +101,7 @@ impl Trials<'_> {
     }
 
     /// Runs the test of this name.
-    pub(crate) fn test(&self, bug: &Bug, name: &str) -> Result<Verdict> {
+    pub(crate) fn test(&self, bug: &Bug, name: &str) -> Result<TrialVerdict> {
         let missed = |why: &str| Ok(self.missed(bug, &format!("the test {name} {why}")));
         let Some(test) = self.tests.iter().find(|test| test.path.rsplit("::").next() == Some(name)) else {
             return missed("is in none of the built programs");
@@ -110,7 +110,7 @@ impl Trials<'_> {
         command.current_dir(&test.package).args(["--exact", &test.path, "--include-ignored"]);
         // The first tier runs only a part of a round.
         command.env("TIDELOG_TEST_ROUNDS", "1");
-        let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(Verdict::NotRun) };
+        let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(TrialVerdict::NotRun) };
         match ended.passed {
             None => missed("has reached its time-out"),
             Some(true) => missed("passes with the bug"),
@@ -118,15 +118,15 @@ impl Trials<'_> {
                 missed("fails only by a panic of the product")
             }
             Some(false) => match self.control(&mut command, bug)? {
-                None => Ok(Verdict::NotRun),
+                None => Ok(TrialVerdict::NotRun),
                 Some(false) => missed("also fails without the bug"),
-                Some(true) => Ok(Verdict::Caught(format!("the test {name}"), ended.time)),
+                Some(true) => Ok(TrialVerdict::Caught(format!("the test {name}"), ended.time)),
             },
         }
     }
 
     /// Runs seeds until a checker reports one of the bug's invariants.
-    pub(crate) fn hunt(&self, bug: &Bug, hunt: Hunt) -> Result<Verdict> {
+    pub(crate) fn hunt(&self, bug: &Bug, hunt: SeedSearch) -> Result<TrialVerdict> {
         let (mut time, mut tried, mut passed_over) = (Duration::ZERO, 0, BTreeMap::<String, u64>::new());
         let note = |passed_over: &BTreeMap<String, u64>| -> String {
             passed_over.iter().map(|(why, count)| format!("; {count} passed over for {why}")).collect()
@@ -136,7 +136,7 @@ impl Trials<'_> {
             let mut command = Command::new(&self.runner);
             command.args([format!("--seed={seed}"), format!("--seconds={}", hunt.seconds)]);
             command.args(["--trace-lines=0", "--output=json"]);
-            let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(Verdict::NotRun) };
+            let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(TrialVerdict::NotRun) };
             (time, tried) = (time + ended.time, tried + 1);
             let why = match (ended.passed, failure(&ended.output)) {
                 (Some(true), _) => continue,
@@ -147,11 +147,11 @@ impl Trials<'_> {
                     format!("invariant {invariant}")
                 }
                 (_, Some(Failure { invariant, .. })) => match self.control(&mut command, bug)? {
-                    None => return Ok(Verdict::NotRun),
+                    None => return Ok(TrialVerdict::NotRun),
                     Some(false) => format!("seed {seed}, which FAILS WITHOUT THE BUG"),
                     Some(true) => {
                         let by = format!("seed {seed}, invariant {invariant}{}", note(&passed_over));
-                        return Ok(Verdict::Caught(by, time));
+                        return Ok(TrialVerdict::Caught(by, time));
                     }
                 },
             };
@@ -161,8 +161,8 @@ impl Trials<'_> {
         Ok(self.missed(bug, &why))
     }
 
-    fn missed(&self, bug: &Bug, why: &str) -> Verdict {
-        Verdict::Missed(format!(
+    fn missed(&self, bug: &Bug, why: &str) -> TrialVerdict {
+        TrialVerdict::Missed(format!(
             "{why}\n    rule: {}\n    output: {}",
             bug.rule,
             self.log(bug, true).display()
@@ -182,7 +182,7 @@ impl Trials<'_> {
     }
 
     /// Runs the command with the bug switched on or off. Returns `None` if the time budget ends first.
-    fn run(&self, command: &mut Command, bug: &Bug, on: bool) -> Result<Option<Ended>> {
+    fn run(&self, command: &mut Command, bug: &Bug, on: bool) -> Result<Option<ProcessOutcome>> {
         let left = self.end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
         if left.is_zero() {
             return Ok(None);

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tidelog_connection::{ByteLayer, LayerFactory, Proven, begins_handshake};
+use tidelog_connection::{ByteLayer, LayerFactory, ProvenIdentity, begins_handshake};
 use tidelog_net::internal::{Security, Tls};
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs, u64_at};
 
@@ -58,7 +58,7 @@ impl LayerFactory for Certificate {
 struct Greeting {
     unsent: Vec<u8>,
     heard: Vec<u8>,
-    proven: Option<Proven>,
+    proven: Option<ProvenIdentity>,
 }
 
 impl ByteLayer for Greeting {
@@ -67,7 +67,7 @@ impl ByteLayer for Greeting {
         self.heard.extend_from_slice(greeting);
         if self.heard.len() == GREETING_BYTES {
             let node = NodeId(u64_at(&self.heard, NODE_AT));
-            let proven = Proven { principal: Principal::Node(node), key: Some(key_of(node)) };
+            let proven = ProvenIdentity { principal: Principal::Node(node), key: Some(key_of(node)) };
             self.proven =
                 Some(begins_handshake(&self.heard).then_some(proven).ok_or("the greeting was lost")?);
             frames(rest);
@@ -80,7 +80,7 @@ impl ByteLayer for Greeting {
         std::mem::take(&mut self.unsent)
     }
 
-    fn proven(&self) -> Option<&Proven> {
+    fn proven(&self) -> Option<&ProvenIdentity> {
         self.proven.as_ref()
     }
 }

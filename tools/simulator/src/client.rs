@@ -6,15 +6,15 @@ mod operator;
 mod reads;
 mod sessions;
 
-use crate::checkers::{Appending, Checkers, Reading, Verdict, Violation, broken, ensure};
-use crate::payload::Ident;
+use crate::checkers::{AwaitedAppend, AwaitedRead, Checkers, Verdict, Violation, broken, ensure};
+use crate::payload::AppendId;
 use sessions::Session;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{AdminReply, Appended, Reply, RequestError};
 use tidelog_io::Wait;
-use tidelog_net::client::wire::Done;
+use tidelog_net::client::wire::FinishedRequest;
 use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
 use tidelog_sim::{Random, World};
 use tidelog_testing::internal::BareClient;
@@ -25,14 +25,14 @@ const REPEATS_KEPT: usize = 64;
 
 /// A request that awaits its answer.
 #[derive(Clone, Debug)]
-enum Asked {
+enum SentRequest {
     /// An append, and whether all its earlier attempts had a definite outcome.
-    Append(Appending, bool),
+    Append(AwaitedAppend, bool),
     Open {
         partition: u64,
         key: u128,
     },
-    Read(Reading),
+    Read(AwaitedRead),
 
     /// A membership change.
     Change,
@@ -65,7 +65,7 @@ pub(crate) struct Client {
     /// Whether the client sends operator commands about nodes and moves to the consistent core.
     pub(crate) tells_core: bool,
     /// The lease that the client holds.
-    holding: Option<leases::Holding>,
+    holding: Option<leases::HeldLease>,
     /// The number of leases revoked so far. It is part of the holder's name, so that no name is reused.
     revoked: u64,
     /// Whether every second linearizable read is a lease read.
@@ -75,7 +75,7 @@ pub(crate) struct Client {
     parked_until: Monotonic,
     number: u64,
     tag: u64,
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, SentRequest>,
     sessions: BTreeMap<u64, Session>,
 }
 
@@ -226,7 +226,7 @@ impl Client {
         [own, parked, deadline].into_iter().flatten().min()
     }
 
-    fn submit(&mut self, request: ClientRequest, asked: Asked) -> bool {
+    fn submit(&mut self, request: ClientRequest, asked: SentRequest) -> bool {
         self.tag += 1;
         let taken = self.net.submit(request.within(self.timeout), self.tag);
         if taken {
@@ -235,9 +235,9 @@ impl Client {
         taken
     }
 
-    fn ident(&mut self) -> Ident {
+    fn ident(&mut self) -> AppendId {
         self.number += 1;
-        Ident { client: self.id, number: self.number, random: self.random.bits() }
+        AppendId { client: self.id, number: self.number, random: self.random.bits() }
     }
 
     fn payload_len(&mut self, payload_max: usize) -> usize {
@@ -254,9 +254,9 @@ impl Client {
     pub(crate) fn append(&mut self, partitions: u64, payload_max: usize, checkers: &Checkers) {
         let partition = self.number % partitions;
         let (ident, len) = (self.ident(), self.payload_len(payload_max));
-        let append = Appending::plain(partition, ident, &checkers.history);
+        let append = AwaitedAppend::plain(partition, ident, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
-        self.submit(request, Asked::Append(append, true));
+        self.submit(request, SentRequest::Append(append, true));
     }
 
     /// Submits a random new request.
@@ -274,7 +274,7 @@ impl Client {
             && let Some(node) = self.random.pick(nodes).copied()
         {
             let drained = self.random.coin();
-            self.submit(ClientRequest::drain(NodeId(node), drained), Asked::Drain);
+            self.submit(ClientRequest::drain(NodeId(node), drained), SentRequest::Drain);
             if !drained {
                 self.raise(node); // All nodes run the same version, so this changes nothing.
             }
@@ -290,7 +290,10 @@ impl Client {
         }
         if quiet != Some(partition) && self.random.below(100) == 0 && self.transfers {
             let to = self.random.pick(nodes).copied().filter(|_| self.random.coin()).map(NodeId);
-            self.submit(ClientRequest::transfer_leadership(PartitionId(partition), to), Asked::Transfer(to));
+            self.submit(
+                ClientRequest::transfer_leadership(PartitionId(partition), to),
+                SentRequest::Transfer(to),
+            );
             return;
         }
 
@@ -300,12 +303,12 @@ impl Client {
             0..=49 => {
                 let ident = self.ident();
                 let len = self.payload_len(payload_max);
-                let mut append = Appending::plain(partition, ident, &checkers.history);
+                let mut append = AwaitedAppend::plain(partition, ident, &checkers.history);
                 append.draw_conditions(&checkers.history);
                 append.fence = self.draw_fence().or(append.fence);
                 let payload = ident.batch(len);
                 let request = ClientRequest::append_with(PartitionId(partition), append.options(), payload);
-                self.submit(request, Asked::Append(append, true));
+                self.submit(request, SentRequest::Append(append, true));
             }
             50..=79 => self.ask_session(partition, checkers, payload_max),
             80..=84 => self.repeat(partition),
@@ -319,15 +322,15 @@ impl Client {
         let Some(node) = self.random.pick(&others).copied() else { return };
         let partition = self.random.below(partitions);
         let (ident, len) = (self.ident(), self.payload_len(4096));
-        let append = Appending::plain(partition, ident, &checkers.history);
+        let append = AwaitedAppend::plain(partition, ident, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
-        self.submit(request.at(Target::Node(NodeId(node))), Asked::Append(append, true));
+        self.submit(request.at(Target::Node(NodeId(node))), SentRequest::Append(append, true));
     }
 
     /// Handles an answer. Returns the partition if it acknowledged an append.
     fn done(
         &mut self,
-        done: Done,
+        done: FinishedRequest,
         checkers: &mut Checkers,
         expiry_ms: u64,
         refusals: &mut [u64; 5],
@@ -341,11 +344,11 @@ impl Client {
         let believed = checkers.believes_clients();
         let (history, commits) = checkers.clients();
         match (asked, done.result) {
-            (Asked::Key(asked), result) => {
+            (SentRequest::Key(asked), result) => {
                 keys::answered(asked, result, checkers)?;
                 Ok(None)
             }
-            (Asked::Append(append, _), Ok(Reply::Appended { offsets, position, result })) => {
+            (SentRequest::Append(append, _), Ok(Reply::Appended { offsets, position, result })) => {
                 if believed {
                     let granted = append.fence.filter(|fence| fence.resource.is_named());
                     granted.map_or(Ok(()), |fence| checkers.holders.acked(fence))?;
@@ -355,7 +358,7 @@ impl Client {
                 self.acknowledged(&append);
                 Ok(Some(append.partition))
             }
-            (Asked::Append(append, first), Err(error)) => {
+            (SentRequest::Append(append, first), Err(error)) => {
                 match &error {
                     Error::Unknown { .. } => history.outcomes.unknown += 1,
                     _ => history.outcomes.refused += 1,
@@ -363,7 +366,7 @@ impl Client {
                 self.failed(&append, first, &error, checkers, expiry_ms, refusals)?;
                 Ok(None)
             }
-            (Asked::Open { partition, key }, Ok(Reply::SessionOpened { session, position })) => {
+            (SentRequest::Open { partition, key }, Ok(Reply::SessionOpened { session, position })) => {
                 history.opened(
                     partition,
                     key,
@@ -383,45 +386,45 @@ impl Client {
                 }
                 Ok(None)
             }
-            (Asked::Open { partition, .. }, Err(_)) => {
+            (SentRequest::Open { partition, .. }, Err(_)) => {
                 if let Some(own) = self.sessions.get_mut(&partition) {
                     own.opening = false;
                 }
                 Ok(None)
             }
-            (Asked::Read(read), Ok(Reply::Records(records))) => {
+            (SentRequest::Read(read), Ok(Reply::Records(records))) => {
                 history.read(&read, &records, commits)?;
                 Ok(None)
             }
-            (Asked::Read(read), Err(Error::Refused(refusal))) => {
+            (SentRequest::Read(read), Err(Error::Refused(refusal))) => {
                 checkers.refused(read.partition, &refusal)?;
                 Ok(None)
             }
-            (Asked::Transfer(to), Ok(Reply::Admin(AdminReply::Transferred { leader, .. })))
+            (SentRequest::Transfer(to), Ok(Reply::Admin(AdminReply::Transferred { leader, .. })))
                 if to.is_none_or(|to| to == leader) =>
             {
                 Ok(None)
             }
-            (Asked::Lease(asked), Ok(Reply::Appended { result, .. })) => {
+            (SentRequest::Lease(asked), Ok(Reply::Appended { result, .. })) => {
                 if believed && let Some(result) = result {
                     self.answered(asked, &result, checkers)?;
                 }
                 Ok(None)
             }
             (
-                Asked::Read(_)
-                | Asked::Change
-                | Asked::Transfer(_)
-                | Asked::Drain
-                | Asked::Core
-                | Asked::Lease(_),
+                SentRequest::Read(_)
+                | SentRequest::Change
+                | SentRequest::Transfer(_)
+                | SentRequest::Drain
+                | SentRequest::Core
+                | SentRequest::Lease(_),
                 Err(_),
             )
-            | (Asked::Core, Ok(Reply::Appended { .. }))
-            | (Asked::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
-            | (Asked::Raise, Ok(Reply::Admin(AdminReply::Raised { .. })) | Err(_))
+            | (SentRequest::Core, Ok(Reply::Appended { .. }))
+            | (SentRequest::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
+            | (SentRequest::Raise, Ok(Reply::Admin(AdminReply::Raised { .. })) | Err(_))
             | (
-                Asked::Change,
+                SentRequest::Change,
                 Ok(Reply::Admin(
                     AdminReply::Reconfigured { .. } | AdminReply::Prepared | AdminReply::Forgotten,
                 )),
@@ -432,7 +435,7 @@ impl Client {
         }
     }
 
-    fn acknowledged(&mut self, append: &Appending) {
+    fn acknowledged(&mut self, append: &AwaitedAppend) {
         let Some((id, sequence)) = append.session else { return };
         let Some(session) = self.sessions.get_mut(&append.partition) else { return };
         let own = session.open.get(&sequence).is_some_and(|entry| entry.append.ident == append.ident);
@@ -450,7 +453,7 @@ impl Client {
 
     fn failed(
         &mut self,
-        append: &Appending,
+        append: &AwaitedAppend,
         first: bool,
         error: &Error,
         checkers: &mut Checkers,

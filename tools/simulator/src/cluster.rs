@@ -2,15 +2,15 @@
 //! ended here.
 
 use crate::checkers::{Checkers, GivenUp, Verdict};
-use crate::embedder::{Embedded, Embedder};
-use crate::foretold::Foretold;
-use crate::machine::{Journal, Step};
+use crate::embedder::{Embedder, EmbedderCounters};
+use crate::foretold::OpeningPrediction;
+use crate::machine::{Journal, MachineStep};
 use crate::platter;
 use crate::profile::{PORT, Profile};
 use crate::run::DISK_TROUBLE;
 use crate::shared_io::SharedIo;
 use crate::statements::Statements;
-use crate::tap::{Sent, TapIo, TapTransport};
+use crate::tap::{SentMessages, TapIo, TapTransport};
 use crate::undecided::undecided;
 use std::any::Any;
 use std::cell::Cell;
@@ -26,14 +26,14 @@ use tidelog::internal::{Commands, Options, Shard};
 use tidelog_consensus::Replica;
 use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_sim::{Moment, Random, World};
+use tidelog_sim::{CrashPoint, Random, World};
 use tidelog_testing::internal::{SimProcess, SimShard, net_options};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, NodeId, PartitionId, ShardId};
 
 /// The way in which a node's process ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum End {
+pub(crate) enum ProcessExit {
     /// A clean stop.
     Stopped,
     /// The process failed with exit code 1 and this message.
@@ -140,14 +140,14 @@ pub(crate) struct Node {
     pub(crate) shards: u32,
     /// The process and epoch of each shard's WAL at the last check.
     looked_at: BTreeMap<u32, (u64, u64)>,
-    sent: Sent,
+    sent: SentMessages,
     /// The number of answers to earlier leaderships that were delivered late.
     late: Rc<Cell<u64>>,
     /// The partition whose messages this node drops.
     deaf_to: Rc<Cell<Option<PartitionId>>>,
     pub(crate) journal: Journal,
     /// The totals of the embedders of earlier processes.
-    embedded: Embedded,
+    embedded: EmbedderCounters,
 }
 
 impl Node {
@@ -165,21 +165,21 @@ impl Node {
     /// Takes the base LSNs of the segments that a shard released since the last call. Each says whether the WAL was
     /// opened meanwhile.
     pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, GivenUp)> {
-        let life = self.life_of(shard);
+        let run_id = self.run_id_of(shard);
         let Some(process) = &mut self.process else { return Vec::new() };
-        let before = self.looked_at.insert(shard, life);
-        let running = process.at(shard).wal().is_some() && before == Some(life);
+        let before = self.looked_at.insert(shard, run_id);
+        let running = process.at(shard).wal().is_some() && before == Some(run_id);
         let by = if running { GivenUp::Running } else { GivenUp::Opening };
         process.io_of(shard).take_released().into_iter().map(|base| (base, by)).collect()
     }
 
     /// Takes the steps that the node's state machines applied since the last call.
-    pub(crate) fn take_applied(&self) -> Vec<Step> {
+    pub(crate) fn take_applied(&self) -> Vec<MachineStep> {
         self.journal.take()
     }
 
     /// Returns the process number and the epoch of a shard's WAL.
-    pub(crate) fn life_of(&self, shard: u32) -> (u64, u64) {
+    pub(crate) fn run_id_of(&self, shard: u32) -> (u64, u64) {
         let opened =
             self.process.as_ref().and_then(|p| p.at(shard).recovery()).map_or(0, |report| report.epoch);
         (self.boots, opened)
@@ -208,11 +208,11 @@ impl Cluster {
                 boots: 0,
                 shards: profile.shards_of(id),
                 looked_at: BTreeMap::new(),
-                sent: Sent::default(),
+                sent: SentMessages::default(),
                 late: Rc::default(),
                 deaf_to: Rc::default(),
                 journal: Journal::new(profile.states, id, world.seed()),
-                embedded: Embedded::default(),
+                embedded: EmbedderCounters::default(),
             };
             (id, node)
         });
@@ -224,7 +224,7 @@ impl Cluster {
 
     /// Starts a node's process. Returns how it ended if it failed to start. With `crash`, the machine loses power at
     /// that disk operation of the start.
-    pub(crate) fn boot(&mut self, id: u64, crash: Option<(u64, Moment)>) -> Option<End> {
+    pub(crate) fn boot(&mut self, id: u64, crash: Option<(u64, CrashPoint)>) -> Option<ProcessExit> {
         let node = self.nodes.get_mut(&id)?;
         let mut options =
             Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
@@ -283,7 +283,11 @@ impl Cluster {
             (options.retention_age, options.retention_bytes) =
                 (Some(Duration::from_millis(100)), Some(4 << 10));
         }
-        let said = Foretold::of(&mut io, &options, identity.map_or(0, |identity| identity.wal_epoch.into()));
+        let said = OpeningPrediction::of(
+            &mut io,
+            &options,
+            identity.map_or(0, |identity| identity.wal_epoch.into()),
+        );
         let several = node.shards > 1;
         let mut ends = Vec::new();
         if self.profile.embedded || several {
@@ -302,10 +306,14 @@ impl Cluster {
         let opened = opened.map(|()| inner.node());
         let disagreement = if errors(&self.world) == before { said.disagrees(&opened) } else { None };
         if let Some(what) = disagreement.filter(|_| shared.is_alive()) {
-            return Some(End::Misjudged(what));
+            return Some(ProcessExit::Misjudged(what));
         }
         if let Err(error) = opened {
-            return Some(if shared.is_alive() { End::Failed(error.to_string()) } else { End::Crashed });
+            return Some(if shared.is_alive() {
+                ProcessExit::Failed(error.to_string())
+            } else {
+                ProcessExit::Crashed
+            });
         }
         self.world.sleep_until(id, Some(inner.now()));
         let (boots, partitions, mut handings) = (node.boots, self.profile.partitions, Vec::new());
@@ -331,17 +339,17 @@ impl Cluster {
     }
 
     /// Starts a second process of the node on another machine, whose disk is a copy. Returns how it ended, if it did.
-    pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<End> {
+    pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<ProcessExit> {
         let options = self.profile.options(id, &self.world);
         let mut net = net_options(&options);
         net.listen = self.world.address(machine, net.listen.port()).into();
         let error = SimProcess::server(Box::new(self.world.node(machine)), options, net).err();
         self.world.kill(machine);
-        error.map(|error| End::Failed(error.to_string()))
+        error.map(|error| ProcessExit::Failed(error.to_string()))
     }
 
     /// Gives a node a turn. Returns how its process ended, if it did.
-    pub(crate) fn turn(&mut self, id: u64) -> Option<End> {
+    pub(crate) fn turn(&mut self, id: u64) -> Option<ProcessExit> {
         let node = self.nodes.get_mut(&id)?;
         let process = node.process.as_mut()?;
         let end = match process.inner.turn() {
@@ -351,9 +359,9 @@ impl Cluster {
                 self.world.sleep_until(id, Some(deadline));
                 return None;
             }
-            Ok(None) => End::Stopped,
-            Err(_) if !process.io().is_alive() => End::Crashed,
-            Err(error) => End::Failed(error.to_string()),
+            Ok(None) => ProcessExit::Stopped,
+            Err(_) if !process.io().is_alive() => ProcessExit::Crashed,
+            Err(error) => ProcessExit::Failed(error.to_string()),
         };
         Some(end)
     }
@@ -375,8 +383,8 @@ impl Cluster {
     }
 
     /// Returns the totals of all embedders.
-    pub(crate) fn embedded(&self) -> Embedded {
-        let mut all = Embedded::default();
+    pub(crate) fn embedded(&self) -> EmbedderCounters {
+        let mut all = EmbedderCounters::default();
         for node in self.nodes.values() {
             all += node.embedded;
             if let Some(embedder) = node.process.as_ref().and_then(|process| process.embedder.as_ref()) {
@@ -393,7 +401,7 @@ impl Cluster {
     }
 
     /// Takes a process that ended, or whose machine is gone, out of the cluster.
-    pub(crate) fn bury(&mut self, id: u64) {
+    pub(crate) fn reap_process(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             let gone = node.process.take();
             if let Some(embedder) = gone.and_then(|process| process.embedder) {
@@ -404,7 +412,7 @@ impl Cluster {
 
     /// Makes a node drop all messages of one partition from now on. `None` ends this.
     #[cfg(test)]
-    pub(crate) fn make_deaf(&self, id: u64, partition: Option<PartitionId>) {
+    pub(crate) fn drop_messages_of(&self, id: u64, partition: Option<PartitionId>) {
         self.nodes[&id].deaf_to.set(partition);
     }
 
@@ -531,7 +539,7 @@ impl Cluster {
     }
 
     /// Whether some partition has no leader, and every such partition is unable to elect one.
-    pub(crate) fn waits_rightly(&self, partitions: &[u64]) -> bool {
+    pub(crate) fn is_unable_to_elect(&self, partitions: &[u64]) -> bool {
         let processes: Vec<_> = self.nodes.values().filter_map(|node| node.process.as_ref()).collect();
         let mut waits = false;
         for partition in partitions.iter().copied().map(PartitionId) {
@@ -557,7 +565,7 @@ impl Cluster {
         format!("{:?}, {marks:?}", shard.and_then(|shard| shard.wal()).map(|wal| wal.scrubbed()))
     }
 
-    /// The last bad place that scrubbing found, by node.
+    /// The last damaged range that scrubbing found, by node.
     pub(crate) fn scrub_findings(&self) -> Vec<(u64, String)> {
         let logs =
             self.nodes.values().filter_map(|node| Some((node.id, node.process.as_ref()?.shard().wal()?)));

@@ -6,9 +6,9 @@
 
 mod tails;
 
-use crate::checkers::{Appending, Checkers, Reading, Verdict, broken, ensure};
+use crate::checkers::{AwaitedAppend, AwaitedRead, Checkers, Verdict, broken, ensure};
 use crate::cluster::Replicas;
-use crate::payload::Ident;
+use crate::payload::AppendId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
@@ -45,7 +45,7 @@ const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
 /// Counters of embedder operations.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Embedded {
+pub(crate) struct EmbedderCounters {
     pub(crate) answers: u64,
     pub(crate) queued: u64,
     pub(crate) dropped: u64,
@@ -64,12 +64,12 @@ pub(crate) struct Embedder {
     random: Random,
     next_at: Monotonic,
     number: u64,
-    pending: VecDeque<(Appending, Pending<Appended>)>,
-    reads: VecDeque<(Reading, Pending<Page>)>,
+    pending: VecDeque<(AwaitedAppend, Pending<Appended>)>,
+    reads: VecDeque<(AwaitedRead, Pending<Page>)>,
     /// Pending read barriers. Each waits until the state machine shows what a read must reflect.
-    barriers: VecDeque<(Reading, Pending<Offset>)>,
+    barriers: VecDeque<(AwaitedRead, Pending<Offset>)>,
     queue: RequestQueue,
-    queued: BTreeMap<u64, Appending>,
+    queued: BTreeMap<u64, AwaitedAppend>,
     answers: Vec<Completed>,
 
     /// Partitions whose replica was damaged at the end of the last turn.
@@ -77,12 +77,12 @@ pub(crate) struct Embedder {
     tails: Tails,
     /// Whether the node's states may be lost, so that a leader cannot apply its entries.
     loses_states: bool,
-    done: Embedded,
+    done: EmbedderCounters,
 }
 
-impl std::ops::AddAssign for Embedded {
-    fn add_assign(&mut self, more: Embedded) {
-        let Embedded { answers, queued, dropped, reads, barriers, tailed, cursors } = more;
+impl std::ops::AddAssign for EmbedderCounters {
+    fn add_assign(&mut self, more: EmbedderCounters) {
+        let EmbedderCounters { answers, queued, dropped, reads, barriers, tailed, cursors } = more;
         self.answers += answers;
         self.queued += queued;
         self.dropped += dropped;
@@ -118,14 +118,14 @@ impl Embedder {
             damaged: BTreeSet::new(),
             tails: Tails::default(),
             loses_states,
-            done: Embedded::default(),
+            done: EmbedderCounters::default(),
             random,
         }
     }
 
     /// Returns the counters so far.
-    pub(crate) fn done(&self) -> Embedded {
-        Embedded { tailed: self.tails.records, ..self.done }
+    pub(crate) fn done(&self) -> EmbedderCounters {
+        EmbedderCounters { tailed: self.tails.records, ..self.done }
     }
 
     /// The handle of a partition, for a script that acts in the program's place.
@@ -209,7 +209,7 @@ impl Embedder {
                 let (level, floor) = self.level(partition, handle, checkers);
                 let (asked_ns, linearizable) = (checkers.history.now, level.is_linearizable());
                 let reading =
-                    Reading { partition, from: from.into(), to: None, floor, asked_ns, linearizable };
+                    AwaitedRead { partition, from: from.into(), to: None, floor, asked_ns, linearizable };
                 if self.random.below(3) == 0 {
                     self.barriers.push_back((reading, handle.read_barrier(level)));
                     return Ok(());
@@ -248,15 +248,15 @@ impl Embedder {
         }
     }
 
-    fn append(&mut self, partition: u64, checkers: &Checkers) -> (Appending, Batch) {
+    fn append(&mut self, partition: u64, checkers: &Checkers) -> (AwaitedAppend, Batch) {
         self.number += 1;
-        let ident = Ident { client: self.id, number: self.number, random: self.random.bits() };
+        let ident = AppendId { client: self.id, number: self.number, random: self.random.bits() };
         let len = usize::try_from(self.random.between((0, PAYLOAD_MAX))).unwrap_or(0);
         let batch = match ident.random % 16 {
             0 => in_place(&ident.batch(LARGE_PAYLOAD_BYTES + len)),
             _ => ident.batch(len),
         };
-        (Appending::plain(partition, ident, &checkers.history), batch)
+        (AwaitedAppend::plain(partition, ident, &checkers.history), batch)
     }
 
     fn take_answers(&mut self, shard: &Replicas<'_>, checkers: &mut Checkers) -> Verdict {
@@ -307,7 +307,7 @@ impl Embedder {
 
     fn answered(
         &mut self,
-        append: &Appending,
+        append: &AwaitedAppend,
         outcome: Result<Appended, Error>,
         shard: &Replicas<'_>,
         checkers: &mut Checkers,

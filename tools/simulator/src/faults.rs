@@ -3,7 +3,7 @@
 
 use crate::{SimOptions, rot};
 use std::time::Duration;
-use tidelog_sim::{FaultPlan, Moment, Random, Rate, World};
+use tidelog_sim::{CrashPoint, FaultPlan, Random, Rate, World};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -12,7 +12,7 @@ pub(crate) const STALL_NS: (u64, u64) = (2 * SECOND, 6 * SECOND);
 
 /// A fault that the driver injects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Blow {
+pub(crate) enum InjectedFault {
     /// Power loss of one node.
     Crash,
     /// Death of one process.
@@ -70,39 +70,43 @@ pub(crate) enum Blow {
 }
 
 /// The faults that the schedule does not inject.
-const ELSEWHERE: [Blow; 4] =
-    [Blow::CrashInOpening, Blow::CrashInBootstrap, Blow::WipeInitialMember, Blow::RollBackDisk];
-
-const BLOWS: [(Blow, &str); 26] = [
-    (Blow::Crash, "driver: crash of one"),
-    (Blow::Kill, "driver: kill of one"),
-    (Blow::CrashAll, "driver: crash of all"),
-    (Blow::KillAll, "driver: kill of all"),
-    (Blow::CrashLeader, "driver: crash of a leader"),
-    (Blow::PauseLeader, "driver: pause of a leader"),
-    (Blow::IsolateLeader, "driver: leader cut off"),
-    (Blow::IsolateFollower, "driver: follower cut off for long"),
-    (Blow::StallAndDepose, "driver: stalled follower of a deposed leader"),
-    (Blow::HangDisk, "driver: disk hangs"),
-    (Blow::HangLeaderDisk, "driver: disk of a leader hangs"),
-    (Blow::CrawlingDisk, "driver: disk crawls"),
-    (Blow::Stop, "driver: clean stop"),
-    (Blow::CrashAtOperation, "driver: crash at an operation"),
-    (Blow::Damage, "driver: damage"),
-    (Blow::LoneTail, "driver: a tail that few have"),
-    (Blow::RestartWhileFull, "driver: restart on a full disk"),
-    (Blow::CrashInOpening, "driver: crash in opening"),
-    (Blow::CopyDirectory, "driver: directory copied"),
-    (Blow::DoubleDirectory, "driver: directory run twice"),
-    (Blow::WipeDirectory, "driver: directory wiped"),
-    (Blow::LoseSegment, "driver: segment lost"),
-    (Blow::CutSegment, "driver: segment cut short"),
-    (Blow::CrashInBootstrap, "driver: crash in bootstrap"),
-    (Blow::WipeInitialMember, "driver: initial member wiped"),
-    (Blow::RollBackDisk, "driver: disk rolled back"),
+const ELSEWHERE: [InjectedFault; 4] = [
+    InjectedFault::CrashInOpening,
+    InjectedFault::CrashInBootstrap,
+    InjectedFault::WipeInitialMember,
+    InjectedFault::RollBackDisk,
 ];
 
-impl Blow {
+const BLOWS: [(InjectedFault, &str); 26] = [
+    (InjectedFault::Crash, "driver: crash of one"),
+    (InjectedFault::Kill, "driver: kill of one"),
+    (InjectedFault::CrashAll, "driver: crash of all"),
+    (InjectedFault::KillAll, "driver: kill of all"),
+    (InjectedFault::CrashLeader, "driver: crash of a leader"),
+    (InjectedFault::PauseLeader, "driver: pause of a leader"),
+    (InjectedFault::IsolateLeader, "driver: leader cut off"),
+    (InjectedFault::IsolateFollower, "driver: follower cut off for long"),
+    (InjectedFault::StallAndDepose, "driver: stalled follower of a deposed leader"),
+    (InjectedFault::HangDisk, "driver: disk hangs"),
+    (InjectedFault::HangLeaderDisk, "driver: disk of a leader hangs"),
+    (InjectedFault::CrawlingDisk, "driver: disk crawls"),
+    (InjectedFault::Stop, "driver: clean stop"),
+    (InjectedFault::CrashAtOperation, "driver: crash at an operation"),
+    (InjectedFault::Damage, "driver: damage"),
+    (InjectedFault::LoneTail, "driver: a tail that few have"),
+    (InjectedFault::RestartWhileFull, "driver: restart on a full disk"),
+    (InjectedFault::CrashInOpening, "driver: crash in opening"),
+    (InjectedFault::CopyDirectory, "driver: directory copied"),
+    (InjectedFault::DoubleDirectory, "driver: directory run twice"),
+    (InjectedFault::WipeDirectory, "driver: directory wiped"),
+    (InjectedFault::LoseSegment, "driver: segment lost"),
+    (InjectedFault::CutSegment, "driver: segment cut short"),
+    (InjectedFault::CrashInBootstrap, "driver: crash in bootstrap"),
+    (InjectedFault::WipeInitialMember, "driver: initial member wiped"),
+    (InjectedFault::RollBackDisk, "driver: disk rolled back"),
+];
+
+impl InjectedFault {
     /// Name in reports.
     pub(crate) fn name(self) -> &'static str {
         BLOWS.iter().find(|(blow, _)| *blow == self).map_or("", |(_, name)| name)
@@ -121,7 +125,7 @@ pub(crate) struct Schedule {
     /// The time at which the plan begins.
     pub(crate) plan_from_ns: u64,
     /// The driver's faults and their times.
-    pub(crate) blows: Vec<(u64, Blow)>,
+    pub(crate) blows: Vec<(u64, InjectedFault)>,
     /// The range of the time for which a node stays down.
     pub(crate) down_ns: (u64, u64),
     /// Whether some boots end in a crash.
@@ -136,11 +140,12 @@ impl Schedule {
         // The first three end processes. Two more give the other kinds a place in short runs too.
         let count = random.between((3, 3 + seconds / 10)) + 2;
         // Use a subset of the kinds. The absence of some faults lets others go further.
-        let mut kinds: Vec<Blow> = BLOWS.iter().map(|(blow, _)| *blow).filter(|_| random.coin()).collect();
-        let crashes_in_opening = kinds.contains(&Blow::CrashInOpening);
+        let mut kinds: Vec<InjectedFault> =
+            BLOWS.iter().map(|(blow, _)| *blow).filter(|_| random.coin()).collect();
+        let crashes_in_opening = kinds.contains(&InjectedFault::CrashInOpening);
         kinds.retain(|blow| !ELSEWHERE.contains(blow));
-        if damage && !kinds.contains(&Blow::Damage) {
-            kinds.push(Blow::Damage);
+        if damage && !kinds.contains(&InjectedFault::Damage) {
+            kinds.push(InjectedFault::Damage);
         }
         for n in 0..count {
             let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
@@ -151,64 +156,74 @@ impl Schedule {
                     if n >= 3
                         || !matches!(
                             blow,
-                            Blow::PauseLeader
-                                | Blow::IsolateLeader
-                                | Blow::IsolateFollower
-                                | Blow::StallAndDepose
-                                | Blow::HangDisk
-                                | Blow::HangLeaderDisk
-                                | Blow::CrawlingDisk
-                                | Blow::Damage
-                                | Blow::LoneTail
-                                | Blow::CopyDirectory
-                                | Blow::DoubleDirectory
-                                | Blow::WipeDirectory
-                                | Blow::LoseSegment
-                                | Blow::CutSegment
+                            InjectedFault::PauseLeader
+                                | InjectedFault::IsolateLeader
+                                | InjectedFault::IsolateFollower
+                                | InjectedFault::StallAndDepose
+                                | InjectedFault::HangDisk
+                                | InjectedFault::HangLeaderDisk
+                                | InjectedFault::CrawlingDisk
+                                | InjectedFault::Damage
+                                | InjectedFault::LoneTail
+                                | InjectedFault::CopyDirectory
+                                | InjectedFault::DoubleDirectory
+                                | InjectedFault::WipeDirectory
+                                | InjectedFault::LoseSegment
+                                | InjectedFault::CutSegment
                         ) =>
                 {
                     blow
                 }
-                _ => *random.pick(&[Blow::Crash, Blow::Kill]).unwrap_or(&Blow::Crash),
+                _ => *random
+                    .pick(&[InjectedFault::Crash, InjectedFault::Kill])
+                    .unwrap_or(&InjectedFault::Crash),
             };
             blows.push((at, blow));
         }
-        if kinds.contains(&Blow::Damage) {
+        if kinds.contains(&InjectedFault::Damage) {
             for _ in 0..random.between((1, 4)) {
-                blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), Blow::Damage));
+                blows.push((
+                    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
+                    InjectedFault::Damage,
+                ));
             }
         }
-        if kinds.contains(&Blow::LoneTail) {
+        if kinds.contains(&InjectedFault::LoneTail) {
             // Add a few more, because each needs a moment without other faults.
             for _ in 0..random.between((1, 3)) {
-                blows
-                    .push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), Blow::LoneTail));
+                blows.push((
+                    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
+                    InjectedFault::LoneTail,
+                ));
             }
         }
         // Every run pauses a leader. Otherwise leader leases and read rounds would hardly be tested.
-        blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), Blow::PauseLeader));
+        blows.push((
+            random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
+            InjectedFault::PauseLeader,
+        ));
         for blow in [
-            Blow::CopyDirectory,
-            Blow::DoubleDirectory,
-            Blow::WipeDirectory,
-            Blow::LoseSegment,
-            Blow::CutSegment,
+            InjectedFault::CopyDirectory,
+            InjectedFault::DoubleDirectory,
+            InjectedFault::WipeDirectory,
+            InjectedFault::LoseSegment,
+            InjectedFault::CutSegment,
         ] {
             if kinds.contains(&blow) {
                 blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), blow));
             }
         }
-        if kinds.contains(&Blow::RestartWhileFull) {
+        if kinds.contains(&InjectedFault::RestartWhileFull) {
             for _ in 0..random.between((1, 3)) {
                 let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
-                blows.push((at, Blow::RestartWhileFull));
+                blows.push((at, InjectedFault::RestartWhileFull));
             }
         }
         if nodes.len() >= 5 {
             // Only with five nodes can a leader and one follower be cut off while the rest is a quorum.
             blows.push((
                 random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-                Blow::StallAndDepose,
+                InjectedFault::StallAndDepose,
             ));
         }
         blows.sort_unstable();
@@ -222,7 +237,7 @@ impl Schedule {
     }
 
     /// Adds faults to the first half of a run, so that their consequences still meet other faults.
-    pub(crate) fn add_early(&mut self, blows: &[Blow], seconds: u64, random: &mut Random) {
+    pub(crate) fn add_early(&mut self, blows: &[InjectedFault], seconds: u64, random: &mut Random) {
         for blow in blows {
             let at = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
             self.blows.push((at, *blow));
@@ -236,7 +251,7 @@ impl Schedule {
         const TAIL_AT_NS: u64 = 3 * SECOND / 2;
         const OTHERS_FROM_NS: u64 = 6 * SECOND;
         self.blows.iter_mut().for_each(|(at, _)| *at = (*at).max(OTHERS_FROM_NS + *at / 3));
-        self.blows.insert(0, (TAIL_AT_NS, Blow::LoneTail));
+        self.blows.insert(0, (TAIL_AT_NS, InjectedFault::LoneTail));
         self.plan_from_ns = OTHERS_FROM_NS;
     }
 
@@ -265,21 +280,22 @@ impl Schedule {
     }
 
     /// Draws one of the next `within` disk operations, and the moment of the crash.
-    pub(crate) fn crash_point(random: &mut Random, within: u64) -> (u64, Moment) {
-        let moment =
-            *random.pick(&[Moment::Before, Moment::Inside, Moment::After]).unwrap_or(&Moment::Inside);
+    pub(crate) fn crash_point(random: &mut Random, within: u64) -> (u64, CrashPoint) {
+        let moment = *random
+            .pick(&[CrashPoint::Before, CrashPoint::Inside, CrashPoint::After])
+            .unwrap_or(&CrashPoint::Inside);
         (random.below(within), moment)
     }
 
     /// Draws whether a boot ends in a crash, and where.
-    pub(crate) fn crash_in_opening(&self, random: &mut Random) -> Option<(u64, Moment)> {
+    pub(crate) fn crash_in_opening(&self, random: &mut Random) -> Option<(u64, CrashPoint)> {
         (self.crashes_in_opening && random.below(3) == 0).then(|| Schedule::crash_point(random, 24))
     }
 
     /// Returns the longest time for which an operation may still stall after the faults end.
     pub(crate) fn stall_max_ns(&self) -> u64 {
         let drawn = if self.plan.disk.stall == Rate::NEVER { 0 } else { self.plan.disk.stall_ns.1 };
-        let dealt = self.blows.iter().any(|(_, blow)| *blow == Blow::StallAndDepose);
+        let dealt = self.blows.iter().any(|(_, blow)| *blow == InjectedFault::StallAndDepose);
         drawn.max(if dealt { STALL_NS.1 } else { 0 })
     }
 
@@ -290,7 +306,7 @@ impl Schedule {
     }
 
     /// Draws a slowdown factor with which a write takes about a stall time-out.
-    pub(crate) fn crawl(random: &mut Random) -> u64 {
+    pub(crate) fn draw_slowdown(random: &mut Random) -> u64 {
         random.between((200, 1_500))
     }
 

@@ -17,7 +17,7 @@ pub(crate) fn draw_start(random: &mut Random, end: u64) -> Start {
 
 /// The checker of one tail.
 #[derive(Debug)]
-pub(crate) struct Following {
+pub(crate) struct TailChecker {
     partition: u64,
     /// The offset of the next record. `None` before the first record, when the log may begin anywhere.
     next: Option<u64>,
@@ -26,11 +26,11 @@ pub(crate) struct Following {
     caught_up: bool,
 }
 
-impl Following {
+impl TailChecker {
     /// Creates the checker of a tail that starts at `from`.
-    pub(crate) fn from(partition: u64, from: Start, checkers: &Checkers) -> Following {
+    pub(crate) fn from(partition: u64, from: Start, checkers: &Checkers) -> TailChecker {
         let next = if let Start::At(at) = from { Some(at.offset.0) } else { None };
-        Following { partition, next, acknowledged: checkers.history.end(partition), caught_up: false }
+        TailChecker { partition, next, acknowledged: checkers.history.end(partition), caught_up: false }
     }
 
     /// Checks one item of the tail. Returns whether it was a record.
@@ -39,7 +39,7 @@ impl Following {
         said: Result<TailEvent, TailError>,
         checkers: &mut Checkers,
     ) -> Result<bool, Violation> {
-        let Following { partition, next, acknowledged, .. } = *self;
+        let TailChecker { partition, next, acknowledged, .. } = *self;
         let here = || format!("a tail of partition {partition} at {next:?}");
         let (history, commits) = checkers.clients();
         match said {

@@ -9,7 +9,7 @@ use tidelog_wal::OpenError;
 use tidelog_wal::inspect::{self, InspectOptions, PartitionEnd};
 
 /// The tools' prediction for the opening of a node's WAL.
-pub(crate) enum Foretold {
+pub(crate) enum OpeningPrediction {
     /// The WAL opens with these partition logs.
     Opens(BTreeMap<PartitionId, PartitionEnd>),
     /// The WAL is refused, for this reason.
@@ -18,33 +18,33 @@ pub(crate) enum Foretold {
     Nothing,
 }
 
-impl Foretold {
+impl OpeningPrediction {
     /// `epoch_min` is the WAL epoch recorded in the directory's identity.
-    pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> Foretold {
+    pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> OpeningPrediction {
         let dir = options.data_dir.wal(ShardId(0));
         let eyes = InspectOptions { epoch_min, ..InspectOptions::default() };
         match inspect::verify(io, &dir, eyes) {
             Ok(report) => match report.stopped {
-                None => Foretold::Opens(report.partitions),
-                Some(why) => Foretold::Refused(why.to_string()),
+                None => OpeningPrediction::Opens(report.partitions),
+                Some(why) => OpeningPrediction::Refused(why.to_string()),
             },
-            Err(OpenError::Io(_)) => Foretold::Nothing,
-            Err(why) => Foretold::Refused(why.to_string()),
+            Err(OpenError::Io(_)) => OpeningPrediction::Nothing,
+            Err(why) => OpeningPrediction::Refused(why.to_string()),
         }
     }
 
     /// Describes how the opening differed from the prediction. Returns `None` if it did not, or never reached the WAL.
     pub(crate) fn disagrees(&self, opened: &Result<&Node, EngineError>) -> Option<String> {
         match (self, opened) {
-            (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
+            (OpeningPrediction::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
                 Some(format!("the WAL was opened, and the tools say: {why}"))
             }
-            (Foretold::Opens(_), Err(EngineError::Recovery { reason, why }))
+            (OpeningPrediction::Opens(_), Err(EngineError::Recovery { reason, why }))
                 if !matches!(reason, RecoveryReason::Snapshot | RecoveryReason::StateMachine) =>
             {
                 Some(format!("the tools find nothing, and the WAL was refused: {why}"))
             }
-            (Foretold::Opens(ends), Ok(node)) => {
+            (OpeningPrediction::Opens(ends), Ok(node)) => {
                 let wal = node.shard().wal()?;
                 let differs = |(id, end): &(&PartitionId, &PartitionEnd)| wal.last(**id) != end.last;
                 let (id, end) = ends.iter().find(differs)?;

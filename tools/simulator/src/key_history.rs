@@ -26,7 +26,7 @@ pub(crate) struct Call {
 
 /// A request on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum KeyRequest {
     /// Reads the value.
     Get,
     /// Sets the value if the key has the expected version.
@@ -40,7 +40,7 @@ pub(crate) enum Asked {
 
 /// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Told {
+pub(crate) enum KeyOutcome {
     /// The key has this value and version. Both are 0 if it is absent.
     Found(Value, u64),
     /// The change was made. Holds the key's new version, or `None` if it was deleted.
@@ -68,12 +68,12 @@ impl KeyHistories {
     }
 
     /// Records the call of an operation on a key.
-    pub(crate) fn call(&mut self, key: usize, asked: Asked) -> Call {
+    pub(crate) fn call(&mut self, key: usize, asked: KeyRequest) -> Call {
         Call { key, at: self.0[key].call(asked) }
     }
 
     /// Records the answer to a call. A call without an answer has an unknown outcome.
-    pub(crate) fn answer(&mut self, call: Call, told: Told) {
+    pub(crate) fn answer(&mut self, call: Call, told: KeyOutcome) {
         self.0[call.key].answer(call.at, told);
     }
 
@@ -96,8 +96,8 @@ impl KeyHistories {
 
 #[derive(Clone, Default, Debug)]
 struct KeyHistory {
-    asked: Vec<Asked>,
-    told: BTreeMap<usize, Told>,
+    asked: Vec<KeyRequest>,
+    told: BTreeMap<usize, KeyOutcome>,
     /// Calls and answers in time order, as (operation, is an answer).
     events: Vec<(usize, bool)>,
     /// The value of each version that a client has seen.
@@ -105,16 +105,16 @@ struct KeyHistory {
 }
 
 impl KeyHistory {
-    fn call(&mut self, asked: Asked) -> usize {
+    fn call(&mut self, asked: KeyRequest) -> usize {
         self.asked.push(asked);
         self.events.push((self.asked.len() - 1, false));
         self.asked.len() - 1
     }
 
-    fn answer(&mut self, at: usize, told: Told) {
+    fn answer(&mut self, at: usize, told: KeyOutcome) {
         let version = match (told, self.asked[at]) {
-            (Told::Found(value, version), _) => Some((version, value)),
-            (Told::Changed(Some(version)), Asked::Change { to, .. }) => Some((version, to)),
+            (KeyOutcome::Found(value, version), _) => Some((version, value)),
+            (KeyOutcome::Changed(Some(version)), KeyRequest::Change { to, .. }) => Some((version, to)),
             _ => None,
         };
         self.versions.extend(version.filter(|(version, _)| *version > 0));
@@ -124,7 +124,7 @@ impl KeyHistory {
 
     /// Whether another key is to be used from now on.
     fn is_full(&self) -> bool {
-        let unknown = self.told.values().filter(|told| **told == Told::Unknown).count();
+        let unknown = self.told.values().filter(|told| **told == KeyOutcome::Unknown).count();
         self.asked.len() >= OPERATIONS_MAX || unknown >= UNKNOWN_MAX
     }
 
@@ -134,24 +134,24 @@ impl KeyHistory {
                 0 => Some(0),
                 _ => self.versions.get(&version).copied(),
             };
-            let told = self.told.get(&at).copied().unwrap_or(Told::Unknown);
+            let told = self.told.get(&at).copied().unwrap_or(KeyOutcome::Unknown);
             match (self.asked[at], told) {
-                (_, Told::Failed) | (Asked::Get, Told::Unknown) => None,
-                (Asked::Get, Told::Found(found, _)) => Some(Operation::Got(found)),
-                (Asked::Change { to, expected }, told) => {
+                (_, KeyOutcome::Failed) | (KeyRequest::Get, KeyOutcome::Unknown) => None,
+                (KeyRequest::Get, KeyOutcome::Found(found, _)) => Some(Operation::Got(found)),
+                (KeyRequest::Change { to, expected }, told) => {
                     // A version that no client has seen stands for a value that no operation uses.
                     let expected = expected.map(|version| value(version).unwrap_or(Value::MAX));
                     Some(match told {
-                        Told::Conflict(now) => Operation::Conflicted { expected, now: value(now) },
-                        Told::Unknown => Operation::MayHaveChanged { to, expected },
+                        KeyOutcome::Conflict(now) => Operation::Conflicted { expected, now: value(now) },
+                        KeyOutcome::Unknown => Operation::MayHaveChanged { to, expected },
                         _ => Operation::Changed { to, expected },
                     })
                 }
-                (Asked::Get, _) => Some(Operation::Impossible),
+                (KeyRequest::Get, _) => Some(Operation::Impossible),
             }
         };
         let operations: Vec<Option<Operation>> = (0..self.asked.len()).map(operation).collect();
-        let ends = |at: usize| !matches!(self.told.get(&at), None | Some(Told::Unknown));
+        let ends = |at: usize| !matches!(self.told.get(&at), None | Some(KeyOutcome::Unknown));
         let within = self.events.iter().filter(|(at, answer)| !answer || ends(*at)).copied();
         // An operation that may take effect at any later time gets its answer after all others.
         let open = (0..self.asked.len()).filter(|at| !ends(*at)).map(|at| (at, true));
@@ -162,7 +162,7 @@ impl KeyHistory {
                 Some((at, if answer { Action::Response(operation) } else { Action::Call(operation) }))
             })
             .collect();
-        actions.is_empty() || WGLChecker::<Key>::is_linearizable(History::from_actions(actions))
+        actions.is_empty() || WGLChecker::<KeyModel>::is_linearizable(History::from_actions(actions))
     }
 }
 
@@ -177,9 +177,9 @@ enum Operation {
 }
 
 /// The sequential specification of one key.
-struct Key;
+struct KeyModel;
 
-impl Specification for Key {
+impl Specification for KeyModel {
     type State = Value;
     type Operation = Operation;
 
@@ -207,10 +207,10 @@ impl Specification for Key {
 mod tests {
     use super::*;
 
-    const PUT: fn(Value) -> Asked = |to| Asked::Change { to, expected: None };
+    const PUT: fn(Value) -> KeyRequest = |to| KeyRequest::Change { to, expected: None };
 
     /// Builds a history of operations that do not overlap.
-    fn in_turn(steps: &[(Asked, Told)]) -> KeyHistory {
+    fn in_turn(steps: &[(KeyRequest, KeyOutcome)]) -> KeyHistory {
         let mut history = KeyHistory::default();
         for (asked, told) in steps {
             let at = history.call(*asked);
@@ -221,39 +221,42 @@ mod tests {
 
     #[test]
     fn answers_that_contradict_each_other_are_found() {
-        let put = (PUT(1), Told::Changed(Some(10)));
-        let judged = |more: &[(Asked, Told)]| in_turn(&[&[put], more].concat()).is_linearizable();
-        assert!(judged(&[(Asked::Get, Told::Found(1, 10))]));
-        assert!(!judged(&[(Asked::Get, Told::Found(0, 0))]), "a stale read");
-        let second = Asked::Change { to: 2, expected: Some(10) };
-        assert!(judged(&[(second, Told::Changed(Some(11))), (Asked::Get, Told::Found(2, 11))]));
-        assert!(!judged(&[(second, Told::Conflict(10))]), "it has the version that was expected");
-        let twice = [(second, Told::Changed(Some(11))), (second, Told::Changed(Some(12)))];
+        let put = (PUT(1), KeyOutcome::Changed(Some(10)));
+        let judged = |more: &[(KeyRequest, KeyOutcome)]| in_turn(&[&[put], more].concat()).is_linearizable();
+        assert!(judged(&[(KeyRequest::Get, KeyOutcome::Found(1, 10))]));
+        assert!(!judged(&[(KeyRequest::Get, KeyOutcome::Found(0, 0))]), "a stale read");
+        let second = KeyRequest::Change { to: 2, expected: Some(10) };
+        assert!(judged(&[
+            (second, KeyOutcome::Changed(Some(11))),
+            (KeyRequest::Get, KeyOutcome::Found(2, 11))
+        ]));
+        assert!(!judged(&[(second, KeyOutcome::Conflict(10))]), "it has the version that was expected");
+        let twice = [(second, KeyOutcome::Changed(Some(11))), (second, KeyOutcome::Changed(Some(12)))];
         assert!(!judged(&twice), "two that both replace the same version");
-        assert!(judged(&[(PUT(0), Told::Changed(None)), (Asked::Get, Told::Found(0, 0))]));
-        assert!(!judged(&[(PUT(0), Told::Changed(None)), (Asked::Get, Told::Found(1, 10))]));
+        assert!(judged(&[(PUT(0), KeyOutcome::Changed(None)), (KeyRequest::Get, KeyOutcome::Found(0, 0))]));
+        assert!(!judged(&[(PUT(0), KeyOutcome::Changed(None)), (KeyRequest::Get, KeyOutcome::Found(1, 10))]));
     }
 
     #[test]
     fn a_change_of_an_unknown_outcome_takes_effect_at_any_later_time_or_never() {
-        let unknown = (PUT(7), Told::Unknown);
-        let got = |value, version| (Asked::Get, Told::Found(value, version));
+        let unknown = (PUT(7), KeyOutcome::Unknown);
+        let got = |value, version| (KeyRequest::Get, KeyOutcome::Found(value, version));
         assert!(in_turn(&[unknown, got(0, 0), got(7, 5), got(7, 5)]).is_linearizable());
         assert!(in_turn(&[unknown, got(0, 0), got(0, 0)]).is_linearizable());
         assert!(!in_turn(&[unknown, got(7, 5), got(0, 0)]).is_linearizable(), "and not back");
-        assert!(!in_turn(&[(PUT(7), Told::Failed), got(7, 5)]).is_linearizable());
+        assert!(!in_turn(&[(PUT(7), KeyOutcome::Failed), got(7, 5)]).is_linearizable());
     }
 
     #[test]
     fn what_overlaps_may_come_in_either_order() {
         let mut history = KeyHistory::default();
         let calls = [history.call(PUT(1)), history.call(PUT(2))];
-        calls.iter().zip([20, 10]).for_each(|(at, v)| history.answer(*at, Told::Changed(Some(v))));
-        let read = history.call(Asked::Get);
-        history.answer(read, Told::Found(1, 20));
+        calls.iter().zip([20, 10]).for_each(|(at, v)| history.answer(*at, KeyOutcome::Changed(Some(v))));
+        let read = history.call(KeyRequest::Get);
+        history.answer(read, KeyOutcome::Found(1, 20));
         assert!(history.is_linearizable());
-        let again = history.call(Asked::Get);
-        history.answer(again, Told::Found(2, 10));
+        let again = history.call(KeyRequest::Get);
+        history.answer(again, KeyOutcome::Found(2, 10));
         assert!(!history.is_linearizable());
     }
 }

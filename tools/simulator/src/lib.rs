@@ -51,7 +51,9 @@ mod wire;
 mod workload;
 
 pub use campaign::run_campaign;
-pub use report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, Reached, SeedReport, Summary};
+pub use report::{
+    COMMITS_MIN, CoverageCount, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport, Summary,
+};
 pub use run::run_seed;
 
 /// The options of a run.

@@ -16,7 +16,7 @@ const READS_MAX: usize = 5;
 
 /// An operation with the times of its call and of its answer, by one clock for all.
 #[derive(Clone, Copy, Debug)]
-struct Timed {
+struct TimedOperation {
     operation: Operation,
     called: u64,
     answered: u64,
@@ -32,17 +32,17 @@ enum Operation {
 
 /// The history of one partition. Operations that failed, or whose outcome is unknown, are left out.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct LogHistory(Vec<Timed>);
+pub(crate) struct LogHistory(Vec<TimedOperation>);
 
 impl LogHistory {
     /// An append was acknowledged at `index`.
     pub(crate) fn appended(&mut self, called: u64, answered: u64, index: u64) {
-        self.0.push(Timed { operation: Operation::Appended(index), called, answered });
+        self.0.push(TimedOperation { operation: Operation::Appended(index), called, answered });
     }
 
     /// A read that promises to be linearizable showed the log up to `end`.
     pub(crate) fn read(&mut self, called: u64, answered: u64, end: u64) {
-        self.0.push(Timed { operation: Operation::Read(end), called, answered });
+        self.0.push(TimedOperation { operation: Operation::Read(end), called, answered });
     }
 
     /// Whether each window has an order of its operations, within their times, that explains all answers.
@@ -64,7 +64,7 @@ impl LogHistory {
     }
 }
 
-fn is_linearizable(window: &[Timed]) -> bool {
+fn is_linearizable(window: &[TimedOperation]) -> bool {
     let (mut kept, mut reading, mut acknowledged) = (Vec::new(), Vec::new(), BTreeMap::new());
     for timed in window {
         match timed.operation {
@@ -82,7 +82,7 @@ fn is_linearizable(window: &[Timed]) -> bool {
     }
     // An entry that only reads have shown may have been appended at any time.
     let unknown = acknowledged.iter().filter(|(_, is)| !**is).map(|(index, _)| Operation::Appended(*index));
-    kept.extend(unknown.map(|operation| Timed { operation, called: 0, answered: u64::MAX }));
+    kept.extend(unknown.map(|operation| TimedOperation { operation, called: 0, answered: u64::MAX }));
     // The model's log has only the entries that the window names.
     let places: BTreeMap<u64, u64> = acknowledged.into_keys().zip(1..).collect();
     let mut events = Vec::new();
@@ -95,15 +95,15 @@ fn is_linearizable(window: &[Timed]) -> bool {
         events.push(((timed.answered, true), (number, Action::Response(operation))));
     }
     events.sort_by_key(|(at, _)| *at);
-    WGLChecker::<Log>::is_linearizable(History::from_actions(
+    WGLChecker::<LogModel>::is_linearizable(History::from_actions(
         events.into_iter().map(|(_, event)| event).collect(),
     ))
 }
 
 /// The sequential specification of a log. Its state is its length.
-struct Log;
+struct LogModel;
 
-impl Specification for Log {
+impl Specification for LogModel {
     type State = u64;
     type Operation = Operation;
 

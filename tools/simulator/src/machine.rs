@@ -15,7 +15,7 @@ use tidelog_types::limits::RESULT_BYTES_MAX;
 
 /// The kinds of state machines in a cluster, and their troubles.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct States {
+pub(crate) struct MachineProfile {
     /// Of four replicas, so many have their state on disk, and so many run on the shard.
     pub(crate) on_disk: u64,
     pub(crate) on_shard: u64,
@@ -29,15 +29,15 @@ pub(crate) struct States {
     pub(crate) plain_from: Option<u64>,
 }
 
-impl States {
+impl MachineProfile {
     pub(crate) fn is_plain(&self, node: u64) -> bool {
         self.plain_from.is_some_and(|first| node >= first)
     }
 }
 
-/// The kind of a [`Step`].
+/// The kind of a [`MachineStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub(crate) enum MachineStepKind {
     Opened,
     Installed,
     Applied,
@@ -45,7 +45,7 @@ pub(crate) enum Kind {
 
 /// One applied record, or a state that was opened or installed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Step {
+pub(crate) struct MachineStep {
     pub(crate) partition: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
@@ -53,7 +53,7 @@ pub(crate) struct Step {
     pub(crate) ends_batch: bool,
     /// The CRC32C of the payload. For a whole state, the hash over all payloads so far.
     pub(crate) payload_crc: u32,
-    pub(crate) kind: Kind,
+    pub(crate) kind: MachineStepKind,
 }
 
 /// Extends the hash over all payloads by one payload.
@@ -75,19 +75,19 @@ pub(crate) fn result_of(hash: u32, out: &mut Vec<u8>) {
 
 /// The record of a node's state machines, and their states on disk.
 #[derive(Clone, Debug)]
-pub(crate) struct Journal(Arc<Mutex<Noted>>);
+pub(crate) struct Journal(Arc<Mutex<JournalState>>);
 
 #[derive(Debug)]
-struct Noted {
-    states: States,
+struct JournalState {
+    states: MachineProfile,
     loses: bool,
     /// Decides the kind of each partition's state machine, which never changes.
     seed: u64,
     random: Random,
     /// The steps since the last `take`.
-    steps: Vec<Step>,
+    steps: Vec<MachineStep>,
     /// The states on disk: as they are visible, and as of the last flush.
-    disk: BTreeMap<PartitionId, (State, State)>,
+    disk: BTreeMap<PartitionId, (MachineState, MachineState)>,
     /// The partitions whose snapshots fail.
     refused: Vec<PartitionId>,
     /// Whether state machines stop instead of opening.
@@ -96,12 +96,12 @@ struct Noted {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct MachineState {
     at: Option<Applied>,
     hash: u32,
 }
 
-impl Noted {
+impl JournalState {
     /// Draws an event that has a chance of one in `one_in`, and counts it.
     fn happens(&mut self, name: &'static str, one_in: u64) -> bool {
         let happens = self.random.below(one_in) == 0;
@@ -111,10 +111,10 @@ impl Noted {
 }
 
 impl Journal {
-    pub(crate) fn new(states: States, node: u64, seed: u64) -> Journal {
+    pub(crate) fn new(states: MachineProfile, node: u64, seed: u64) -> Journal {
         let (seed, (steps, disk, refused, counts)) = (seed ^ node << 48, Default::default());
         let (loses, random) = (states.loser == Some(node), Random::new(seed));
-        Journal(Arc::new(Mutex::new(Noted {
+        Journal(Arc::new(Mutex::new(JournalState {
             states,
             loses,
             seed,
@@ -128,7 +128,7 @@ impl Journal {
     }
 
     /// Takes the steps since the last call.
-    pub(crate) fn take(&self) -> Vec<Step> {
+    pub(crate) fn take(&self) -> Vec<MachineStep> {
         std::mem::take(&mut self.lock().steps)
     }
 
@@ -173,10 +173,16 @@ impl Journal {
         let mut random = Random::new(noted.seed ^ partition.0);
         let (on_disk, on_shard) =
             (random.below(4) < noted.states.on_disk, random.below(4) < noted.states.on_shard);
-        Box::new(Reporter { partition, on_disk, on_shard, state: State::default(), journal: self.clone() })
+        Box::new(Reporter {
+            partition,
+            on_disk,
+            on_shard,
+            state: MachineState::default(),
+            journal: self.clone(),
+        })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Noted> {
+    fn lock(&self) -> MutexGuard<'_, JournalState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -185,7 +191,7 @@ struct Reporter {
     partition: PartitionId,
     on_disk: bool,
     on_shard: bool,
-    state: State,
+    state: MachineState,
     journal: Journal,
 }
 
@@ -199,16 +205,16 @@ impl Reporter {
         Ok(())
     }
 
-    fn set(&mut self, state: State) {
+    fn set(&mut self, state: MachineState) {
         self.state = state;
         if self.on_disk {
             self.journal.lock().disk.entry(self.partition).or_default().0 = state;
         }
     }
 
-    fn report_state(&self, kind: Kind) {
+    fn report_state(&self, kind: MachineStepKind) {
         let (partition, index) = (self.partition.0, self.state.at.map_or(0, |at| at.position.index.0));
-        let step = Step {
+        let step = MachineStep {
             partition,
             index,
             generation: 0,
@@ -229,7 +235,7 @@ impl StateMachine for Reporter {
         self.hesitate(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();
-        self.report_state(Kind::Opened);
+        self.report_state(MachineStepKind::Opened);
         Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
     }
 
@@ -242,15 +248,15 @@ impl StateMachine for Reporter {
         for entry in batch {
             for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
                 let payload_crc = crc32c::crc32c(record);
-                state = State { at: Some(entry.applied()), hash: hashed(state.hash, payload_crc) };
-                noted.steps.push(Step {
+                state = MachineState { at: Some(entry.applied()), hash: hashed(state.hash, payload_crc) };
+                noted.steps.push(MachineStep {
                     partition: self.partition.0,
                     index: entry.index.0,
                     generation: entry.generation.0,
                     offset: offset.0,
                     ends_batch: offset.next() == entry.offsets.end,
                     payload_crc,
-                    kind: Kind::Applied,
+                    kind: MachineStepKind::Applied,
                 });
             }
             result.clear();
@@ -287,8 +293,8 @@ impl StateMachine for Reporter {
         if u64::from_le_bytes(end) != at.end.0 {
             return Err(MachineError::StopNode("the snapshot holds other records than it covers".into()));
         }
-        self.set(State { at: Some(at), hash: u32::from_le_bytes(hash) });
-        self.report_state(Kind::Installed);
+        self.set(MachineState { at: Some(at), hash: u32::from_le_bytes(hash) });
+        self.report_state(MachineStepKind::Installed);
         Ok(())
     }
 

@@ -7,12 +7,12 @@ use tidelog_consensus::Configuration;
 use tidelog_types::{NodeId, Position};
 
 /// A replica's number: the index and generation of the entry that added it, or zeros for an initial member.
-pub(crate) type Added = (u64, u64);
+pub(crate) type ReplicaNumber = (u64, u64);
 /// A replica: its node and its number.
-pub(crate) type Member = (u64, Added);
+pub(crate) type Member = (u64, ReplicaNumber);
 
 /// Converts the product's form of a replica's number.
-pub(crate) const fn number(added: Position) -> Added {
+pub(crate) const fn number(added: Position) -> ReplicaNumber {
     (added.index.0, added.generation.0)
 }
 
@@ -33,7 +33,7 @@ fn list(numbers: &mut impl Iterator<Item = u64>) -> Option<Vec<u64>> {
     (list.len() == count).then_some(list)
 }
 
-fn is_most(of: &[Member], has: &dyn Fn(&Member) -> bool) -> bool {
+fn is_majority_of(of: &[Member], has: &dyn Fn(&Member) -> bool) -> bool {
     2 * of.iter().filter(|member| has(member)).count() > of.len()
 }
 
@@ -84,17 +84,17 @@ impl Members {
 
     /// Whether the members that satisfy `has` are a quorum: a majority of the voters and of the outgoing voters.
     pub(crate) fn decide(&self, has: &dyn Fn(&Member) -> bool) -> bool {
-        self.is_incoming(has) && (self.outgoing.is_empty() || is_most(&self.outgoing, has))
+        self.is_incoming(has) && (self.outgoing.is_empty() || is_majority_of(&self.outgoing, has))
     }
 
     /// Whether the members that satisfy `has` are a majority of the voters, ignoring the outgoing ones.
     pub(crate) fn is_incoming(&self, has: &dyn Fn(&Member) -> bool) -> bool {
-        is_most(&self.voters, has)
+        is_majority_of(&self.voters, has)
     }
 
     /// Whether so many voters say that they lack an entry that the others are no majority.
     pub(crate) fn deny(&self, denies: &dyn Fn(&Member) -> bool) -> bool {
-        !is_most(&self.voters, &|member| !denies(member))
+        !is_majority_of(&self.voters, &|member| !denies(member))
     }
 
     /// Whether the configuration `next` may follow this one.

@@ -10,7 +10,7 @@ mod reader;
 mod writer;
 
 use crate::checkers::{Checkers, Verdict, Violation};
-use crate::payload::Ident;
+use crate::payload::AppendId;
 use crate::profile::Profile;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -34,7 +34,7 @@ const HANDLES_MAX: usize = 4;
 
 /// A thing that an owner has done, or was told.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Deed {
+pub(crate) enum OwnerEvent {
     Created,
     CreatedAgain,
     Altered,
@@ -57,29 +57,29 @@ pub(crate) enum Deed {
     TailEnded,
 }
 
-impl Deed {
+impl OwnerEvent {
     /// All deeds, with their names in reports.
-    pub(crate) const ALL: [(Deed, &'static str); 20] = [
-        (Deed::Created, "logs: created"),
-        (Deed::CreatedAgain, "logs: a name is created again"),
-        (Deed::Altered, "logs: altered"),
-        (Deed::Deleted, "logs: deleted"),
-        (Deed::Forced, "logs: deleted by force"),
-        (Deed::Moved, "logs: a replica is told to move"),
-        (Deed::Trimmed, "logs: trimmed"),
-        (Deed::TrimmedInside, "logs: trimmed inside a batch"),
-        (Deed::Held, "logs: a cursor refuses a trim"),
-        (Deed::CursorSet, "logs: a cursor is set"),
-        (Deed::Sealed, "logs: sealed"),
-        (Deed::TookOver, "writer: takes over"),
-        (Deed::Written, "writer: batches"),
-        (Deed::Fenced, "writer: fenced by another one"),
-        (Deed::MetSeal, "logs: an append meets a seal"),
-        (Deed::MetDeletion, "logs: an old handle meets a deletion"),
-        (Deed::MetSettings, "logs: the settings refuse an append"),
-        (Deed::Read, "logs: reads"),
-        (Deed::Tailed, "tails: records"),
-        (Deed::TailEnded, "tails: ended by a seal or a deletion"),
+    pub(crate) const ALL: [(OwnerEvent, &'static str); 20] = [
+        (OwnerEvent::Created, "logs: created"),
+        (OwnerEvent::CreatedAgain, "logs: a name is created again"),
+        (OwnerEvent::Altered, "logs: altered"),
+        (OwnerEvent::Deleted, "logs: deleted"),
+        (OwnerEvent::Forced, "logs: deleted by force"),
+        (OwnerEvent::Moved, "logs: a replica is told to move"),
+        (OwnerEvent::Trimmed, "logs: trimmed"),
+        (OwnerEvent::TrimmedInside, "logs: trimmed inside a batch"),
+        (OwnerEvent::Held, "logs: a cursor refuses a trim"),
+        (OwnerEvent::CursorSet, "logs: a cursor is set"),
+        (OwnerEvent::Sealed, "logs: sealed"),
+        (OwnerEvent::TookOver, "writer: takes over"),
+        (OwnerEvent::Written, "writer: batches"),
+        (OwnerEvent::Fenced, "writer: fenced by another one"),
+        (OwnerEvent::MetSeal, "logs: an append meets a seal"),
+        (OwnerEvent::MetDeletion, "logs: an old handle meets a deletion"),
+        (OwnerEvent::MetSettings, "logs: the settings refuse an append"),
+        (OwnerEvent::Read, "logs: reads"),
+        (OwnerEvent::Tailed, "tails: records"),
+        (OwnerEvent::TailEnded, "tails: ended by a seal or a deletion"),
     ];
 }
 
@@ -87,7 +87,7 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 type Check = Box<dyn FnOnce(&mut Checkers) -> Verdict>;
 
 /// The state that the tasks of one program share.
-struct Desk {
+struct OwnerState {
     id: u64,
     world: World,
     profile: Profile,
@@ -107,14 +107,14 @@ struct Desk {
     /// The earliest end of a sleep.
     alarm: Cell<Option<Monotonic>>,
     checks: RefCell<Vec<Check>>,
-    deeds: RefCell<BTreeMap<Deed, u64>>,
+    deeds: RefCell<BTreeMap<OwnerEvent, u64>>,
 }
 
 /// One program.
 pub(crate) struct Owner {
     driver: Driver,
     tasks: Vec<Task>,
-    desk: Rc<Desk>,
+    desk: Rc<OwnerState>,
 }
 
 impl Owner {
@@ -144,7 +144,7 @@ impl Owner {
         let timeout = Duration::from_millis(random.between((500, 3_000)));
         let options = ClientOptions::new(addresses).cluster("simulated").timeout(timeout);
         let driver = Driver::new(Box::new(world.node(id)), options);
-        let desk = Desk {
+        let desk = OwnerState {
             id,
             world: world.clone(),
             profile: profile.clone(),
@@ -164,7 +164,7 @@ impl Owner {
     }
 
     /// Adds a task that does some work again and again while owners act, with pauses in this range of milliseconds.
-    fn repeat(&mut self, pause_ms: (u64, u64), work: impl AsyncFn(&Desk) + 'static) {
+    fn repeat(&mut self, pause_ms: (u64, u64), work: impl AsyncFn(&OwnerState) + 'static) {
         let desk = self.desk.clone();
         self.tasks.push(Box::pin(async move {
             loop {
@@ -191,7 +191,7 @@ impl Owner {
         self.desk.busy.get() == 0
     }
 
-    pub(crate) fn count(&self, deed: Deed) -> u64 {
+    pub(crate) fn count(&self, deed: OwnerEvent) -> u64 {
         self.desk.deeds.borrow().get(&deed).copied().unwrap_or(0)
     }
 
@@ -218,7 +218,7 @@ impl Owner {
     }
 }
 
-impl Desk {
+impl OwnerState {
     fn now(&self) -> Monotonic {
         self.world.clock(self.id).now
     }
@@ -239,8 +239,8 @@ impl Desk {
         self.random.borrow_mut().pick(items).cloned()
     }
 
-    fn ident(&self, client: u64, number: u64) -> Ident {
-        Ident { client, number, random: self.random.borrow_mut().bits() }
+    fn ident(&self, client: u64, number: u64) -> AppendId {
+        AppendId { client, number, random: self.random.borrow_mut().bits() }
     }
 
     fn next_number(&self) -> u64 {
@@ -248,7 +248,7 @@ impl Desk {
         self.number.get()
     }
 
-    fn did(&self, deed: Deed) {
+    fn count_event(&self, deed: OwnerEvent) {
         *self.deeds.borrow_mut().entry(deed).or_default() += 1;
     }
 
@@ -284,7 +284,7 @@ impl Desk {
         poll_fn(|_| result.take().map_or(Poll::Pending, Poll::Ready)).await
     }
 
-    async fn wait_for(&self, condition: impl Fn(&Desk) -> bool) {
+    async fn wait_for(&self, condition: impl Fn(&OwnerState) -> bool) {
         poll_fn(|_| if condition(self) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
@@ -310,7 +310,7 @@ impl Desk {
     /// Runs a future, and drops it as soon as the condition holds.
     async fn unless<T>(
         &self,
-        condition: impl Fn(&Desk) -> bool,
+        condition: impl Fn(&OwnerState) -> bool,
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let mut future = pin!(future);

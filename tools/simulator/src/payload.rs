@@ -12,7 +12,7 @@ const MAGIC: u64 = 0x7369_6d32;
 
 /// The append that a payload belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Ident {
+pub(crate) struct AppendId {
     pub(crate) client: u64,
     pub(crate) number: u64,
     pub(crate) random: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Ident {
 /// The place of a record in its append: it is number `part`, from 0, of `parts`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Label {
-    pub(crate) ident: Ident,
+    pub(crate) ident: AppendId,
     pub(crate) part: u16,
     pub(crate) parts: u16,
 }
@@ -31,12 +31,12 @@ impl Label {
     pub(crate) fn of(record: &[u8]) -> Option<Label> {
         let word = |at: usize| record.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b));
         let first = word(0).filter(|first| first >> 32 == MAGIC)?;
-        let ident = Ident { client: word(8)?, number: word(16)?, random: word(24)? };
+        let ident = AppendId { client: word(8)?, number: word(16)?, random: word(24)? };
         Some(Label { ident, part: first as u16, parts: (first >> 16) as u16 })
     }
 }
 
-impl Ident {
+impl AppendId {
     /// A batch of about `len` bytes. Half of the batches have one record, and a few have very many.
     pub(crate) fn batch(&self, len: usize) -> Batch {
         const RECORD_BYTES_MIN: usize = IDENT_BYTES + 8;
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_payload_names_its_append() {
-        let ident = Ident { client: 101, number: 7, random: 99 };
+        let ident = AppendId { client: 101, number: 7, random: 99 };
         for len in [0, 32, 33, 1000] {
             let payload = ident.payload(len);
             assert_eq!(payload.len(), len.max(IDENT_BYTES));
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn each_record_of_a_batch_names_its_place() {
-        let ident = Ident { client: 101, number: 7, random: 8 << 60 | 2 << 32 };
+        let ident = AppendId { client: 101, number: 7, random: 8 << 60 | 2 << 32 };
         let batch = ident.batch(4096);
         assert!(batch.payload().len() <= 4096);
         assert!(batch.records().map(Label::of).eq((0..3).map(|part| Some(Label { ident, part, parts: 3 }))));

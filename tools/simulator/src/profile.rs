@@ -1,7 +1,7 @@
 //! The shape of a run's cluster and clients, drawn from the seed. Limits are small, so that rare paths become
 //! common.
 
-use crate::machine::States;
+use crate::machine::MachineProfile;
 use crate::program::Programs;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -85,7 +85,7 @@ pub(crate) struct Profile {
     patience: Vec<u32>,
     /// Whether replicas have state machines.
     pub(crate) machines: bool,
-    pub(crate) states: States,
+    pub(crate) states: MachineProfile,
     pub(crate) payload_max: usize,
     /// The minimum payload length. It is 0 unless a script needs to fill disks.
     pub(crate) payload_min: usize,
@@ -167,7 +167,7 @@ impl Profile {
             heartbeat: Duration::from_millis(election_ms / random.between((5, 10))),
             patience: Profile::draw_patience(random, nodes.len()),
             machines: random.below(4) != 0,
-            states: States::default(),
+            states: MachineProfile::default(),
             payload_max: if large { 1 << 20 } else { 80 << 10 },
             payload_min: 0,
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
@@ -265,7 +265,7 @@ impl Profile {
         // The node needs a peer that has the state, and room for its snapshot.
         let has_peers =
             self.replication >= 3 && !self.liar && !self.can_lose_a_majority() && self.disk_bytes.is_none();
-        self.states = States {
+        self.states = MachineProfile {
             on_disk: [0, 2, 4, 4][random.below(4) as usize],
             on_shard: [0, 0, 2, 4][random.below(4) as usize],
             delay_max: Duration::from_micros([0, 200, 2_000, 20_000][random.below(4) as usize]),

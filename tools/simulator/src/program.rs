@@ -40,7 +40,7 @@ pub(crate) struct Programs {
 }
 
 /// A request of a part.
-enum Ask {
+enum ProgramRequest {
     Command(Command),
     /// A linearizable query.
     Query(Query),
@@ -50,7 +50,7 @@ enum Ask {
 
 /// The answer to a part's request.
 #[derive(Debug)]
-enum Told {
+enum ProgramAnswer {
     /// The outcome of a command, and the generation of its entry.
     Outcome(Outcome, Generation),
     Answer(Answer),
@@ -58,15 +58,15 @@ enum Told {
     Nothing,
 }
 
-impl Told {
-    fn of(result: Result<Reply, Error>) -> Result<Told, Violation> {
+impl ProgramAnswer {
+    fn of(result: Result<Reply, Error>) -> Result<ProgramAnswer, Violation> {
         let told = match &result {
-            Err(_) | Ok(Reply::Appended { result: None, .. }) => Some(Told::Nothing),
+            Err(_) | Ok(Reply::Appended { result: None, .. }) => Some(ProgramAnswer::Nothing),
             Ok(Reply::Appended { position, result: Some(bytes), .. }) => {
-                Outcome::decode(bytes).map(|outcome| Told::Outcome(outcome, position.generation))
+                Outcome::decode(bytes).map(|outcome| ProgramAnswer::Outcome(outcome, position.generation))
             }
-            Ok(Reply::Answer { answer }) if answer.is_empty() => Some(Told::Nothing),
-            Ok(Reply::Answer { answer }) => Answer::decode(answer).map(Told::Answer),
+            Ok(Reply::Answer { answer }) if answer.is_empty() => Some(ProgramAnswer::Nothing),
+            Ok(Reply::Answer { answer }) => Answer::decode(answer).map(ProgramAnswer::Answer),
             Ok(_) => None,
         };
         told.map_or_else(|| broken(17, format!("the consistent core has answered with {result:?}")), Ok)
@@ -89,7 +89,7 @@ pub(crate) struct Program {
     timeout: Duration,
     next_at: Monotonic,
     /// Each part's request in flight, and the true time at which it was sent.
-    asked: [Option<(Ask, u64)>; 5],
+    asked: [Option<(ProgramRequest, u64)>; 5],
     member: Member,
     holder: Holder,
     owner: Owner,
@@ -145,7 +145,7 @@ impl Program {
                 return broken(17, "a program got a second answer to a request");
             };
             if believes {
-                self.hear(part, ask, sent, Told::of(done.result)?, checkers)?;
+                self.hear(part, ask, sent, ProgramAnswer::of(done.result)?, checkers)?;
             }
         }
         let (now, asks) = (self.net.io.clock().now, asks && believes);
@@ -163,7 +163,14 @@ impl Program {
         Ok(asks.then_some(self.next_at).into_iter().chain(deadline).min())
     }
 
-    fn hear(&mut self, part: usize, ask: Ask, sent: u64, told: Told, checkers: &mut Checkers) -> Verdict {
+    fn hear(
+        &mut self,
+        part: usize,
+        ask: ProgramRequest,
+        sent: u64,
+        told: ProgramAnswer,
+        checkers: &mut Checkers,
+    ) -> Verdict {
         match part {
             MEMBER => self.member.hear(&ask, sent, told, &mut self.random, checkers),
             HOLDER | GROUP => self.holder.hear(told, checkers),
@@ -188,14 +195,14 @@ impl Program {
         let Some(ask) = ask else { return };
         let query = |query: &Query, level| ClientRequest::query(PartitionId::CORE, query.encode(), level);
         let mut request = match &ask {
-            Ask::Command(command) => ClientRequest::command(command).within(self.timeout),
-            Ask::Query(question) => query(question, Level::Linearizable).within(self.timeout),
-            Ask::Await(question) => {
+            ProgramRequest::Command(command) => ClientRequest::command(command).within(self.timeout),
+            ProgramRequest::Query(question) => query(question, Level::Linearizable).within(self.timeout),
+            ProgramRequest::Await(question) => {
                 let level = if random.coin() { Level::Local } else { Level::Linearizable };
                 query(question, level).wait_for_answer(WAIT).within(WAIT + self.timeout)
             }
         };
-        if !matches!(ask, Ask::Command(_))
+        if !matches!(ask, ProgramRequest::Command(_))
             && random.coin()
             && let Some(node) = random.pick(&self.nodes)
         {

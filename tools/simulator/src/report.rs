@@ -99,7 +99,7 @@ pub struct SeedReport {
 
 /// How often a campaign has reached a coverage mark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Reached {
+pub struct CoverageCount {
     /// The total count.
     pub times: u64,
     /// Seeds that reached it at least once.
@@ -136,7 +136,7 @@ pub struct Summary {
     /// Faults that a campaign of at least [`Summary::FAULTS_EXPECTED_FROM`] seeds never saw: a failure.
     pub faults_never_fired: Vec<String>,
     /// How often each coverage mark was reached.
-    pub marks: BTreeMap<String, Reached>,
+    pub marks: BTreeMap<String, CoverageCount>,
     /// Coverage marks that no seed reached. The campaign says nothing about these branches; it does not fail for them.
     pub marks_never_reached: Vec<String>,
 }

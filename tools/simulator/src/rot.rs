@@ -15,7 +15,7 @@
 //! its node is down, and its footer stays readable. Each entry in it has a good copy elsewhere, or is on no
 //! other disk. In the second case all others can deny it.
 
-use crate::checkers::{Checkers, Disk, Place, Stored};
+use crate::checkers::{BatchLocation, Checkers, DiskChecker, StoredEntry};
 use crate::platter;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::{Random, World};
@@ -63,24 +63,24 @@ const ROTS: [(Rot, &str); 7] = [
 
 /// Special contents of a batch. They are rare, and each kind is repaired in its own way.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Holds {
+enum BatchContents {
     Moved,
     Checkpoint,
     Summary,
 }
 
-const HOLDS: [(Holds, &str); 3] = [
-    (Holds::Moved, "damage to moved entries"),
-    (Holds::Checkpoint, "damage to a checkpoint"),
-    (Holds::Summary, "damage to a summary"),
+const HOLDS: [(BatchContents, &str); 3] = [
+    (BatchContents::Moved, "damage to moved entries"),
+    (BatchContents::Checkpoint, "damage to a checkpoint"),
+    (BatchContents::Summary, "damage to a summary"),
 ];
 
-impl Holds {
-    const fn is_in(self, place: &Place) -> bool {
+impl BatchContents {
+    const fn is_in(self, place: &BatchLocation) -> bool {
         match self {
-            Holds::Moved => place.moved,
-            Holds::Checkpoint => place.checkpoint.is_some(),
-            Holds::Summary => place.summary.is_some(),
+            BatchContents::Moved => place.moved,
+            BatchContents::Checkpoint => place.checkpoint.is_some(),
+            BatchContents::Summary => place.summary.is_some(),
         }
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 
 /// The record of all injected damage.
 #[derive(Debug, Default)]
-pub(crate) struct Atlas {
+pub(crate) struct FaultAtlas {
     /// Damaged batches, by shard and LSN.
     bad: BTreeMap<ShardOf, BTreeSet<u64>>,
     /// Batches with a bad footer only.
@@ -112,7 +112,7 @@ pub(crate) struct Atlas {
     struck: bool,
 }
 
-impl Atlas {
+impl FaultAtlas {
     /// Damages a disk once, if the atlas finds a permitted place. Returns the report names of the kind and the target.
     pub(crate) fn strike(
         &mut self,
@@ -165,7 +165,7 @@ impl Atlas {
             && self.may_lose(disk, shard, &place)
             && !self.is_touched(shard, &place)
             && !before.is_some_and(|before| self.is_touched(shard, before))
-            && self.others_can_tell(checkers, disk, shard, place.lsn, true);
+            && self.is_repairable_from_peers(checkers, disk, shard, place.lsn, true);
         let records = place.records_end.saturating_sub(BATCH_HEAD);
         let Some((path, base)) = file(world, shard, place.lsn).filter(|_| may && records > 0) else {
             return false;
@@ -240,7 +240,7 @@ impl Atlas {
             bases.sort_unstable();
             let newer = bases.iter().filter(|other| *other > base).count();
             let Some(end) = bases.iter().find(|other| *other > base) else { continue };
-            let held = |entry: &Stored| (*base..*end).contains(&entry.batch);
+            let held = |entry: &StoredEntry| (*base..*end).contains(&entry.batch);
             let wanted = disk.logs().any(|(_, log)| log.live().any(|(_, entry)| held(entry)));
             let again = disk.places().iter().any(|place| {
                 place.summary == Some(*base) && place.lsn > *lsn && !self.is_bad(*shard, place.lsn)
@@ -258,7 +258,7 @@ impl Atlas {
             || self.tails.get(&shard).is_some_and(|(tail, _)| *tail == batch)
     }
 
-    fn is_touched(&self, shard: ShardOf, place: &Place) -> bool {
+    fn is_touched(&self, shard: ShardOf, place: &BatchLocation) -> bool {
         self.is_bad(shard, place.lsn) || self.footers.get(&shard).is_some_and(|f| f.contains(&place.lsn))
     }
 
@@ -279,7 +279,7 @@ impl Atlas {
     }
 
     /// Returns where an opening begins to read if the newer of the two named checkpoints is damaged.
-    fn read_from(disk: &Disk) -> u64 {
+    fn read_from(disk: &DiskChecker) -> u64 {
         match disk.named() {
             (Some(newer), Some(older)) => newer.min(older),
             _ => 0,
@@ -288,8 +288,8 @@ impl Atlas {
 
     /// Whether a checkpoint or entries may be lost in addition to the existing damage. A checkpoint and the WAL after
     /// the previous checkpoint hold the same information. No other node may have a copy of entries removed since.
-    fn may_lose(&self, disk: &Disk, shard: ShardOf, place: &Place) -> bool {
-        let low = Atlas::read_from(disk);
+    fn may_lose(&self, disk: &DiskChecker, shard: ShardOf, place: &BatchLocation) -> bool {
+        let low = FaultAtlas::read_from(disk);
         let mut bad = disk.places().iter().filter(|place| self.is_bad(shard, place.lsn));
         let other = |at: Option<u64>| at.is_some_and(|at| at >= low && Some(at) != place.checkpoint);
         let read = place.lsn >= low;
@@ -302,11 +302,11 @@ impl Atlas {
     }
 
     /// Whether the batch may be lost: it is proven, its neighbours keep its spans, and other nodes have its entries.
-    fn may_strike(&self, checkers: &Checkers, disk: &Disk, shard: ShardOf, at: usize) -> bool {
+    fn may_strike(&self, checkers: &Checkers, disk: &DiskChecker, shard: ShardOf, at: usize) -> bool {
         let places = disk.places();
         let (Some(place), Some(next)) = (places.get(at), places.get(at + 1)) else { return false };
         let before = at.checked_sub(1).and_then(|at| places.get(at));
-        let touched = |place: &Place| self.is_touched(shard, place);
+        let touched = |place: &BatchLocation| self.is_touched(shard, place);
         at + TAIL < places.len()
             && self.may_lose(disk, shard, place)
             && disk.is_proven(place)
@@ -314,14 +314,14 @@ impl Atlas {
             && !touched(place)
             && !touched(next)
             && !before.is_some_and(touched)
-            && self.others_can_tell(checkers, disk, shard, place.lsn, false)
+            && self.is_repairable_from_peers(checkers, disk, shard, place.lsn, false)
     }
 
     /// Whether each entry in a batch has a good copy on another disk or, with `may_be_alone`, is on no other disk.
-    fn others_can_tell(
+    fn is_repairable_from_peers(
         &self,
         checkers: &Checkers,
-        disk: &Disk,
+        disk: &DiskChecker,
         shard: ShardOf,
         batch: u64,
         may_be_alone: bool,
@@ -333,7 +333,7 @@ impl Atlas {
                     .filter_map(|(other, disk)| Some((other, disk.log(partition).entry(index)?)))
                     .filter(|(_, copy)| copy.generation == entry.generation)
                     .collect();
-                let good = |(other, copy): &(ShardOf, &Stored)| {
+                let good = |(other, copy): &(ShardOf, &StoredEntry)| {
                     copy.hash == entry.hash && !copy.lost && !self.is_bad(*other, copy.batch)
                 };
                 // Such a partition may commit an entry on one disk, and a move could leave only the damaged copy.
@@ -346,7 +346,7 @@ impl Atlas {
     fn hit(
         &mut self,
         world: &World,
-        disk: &Disk,
+        disk: &DiskChecker,
         shard: ShardOf,
         rot: Rot,
         at: usize,

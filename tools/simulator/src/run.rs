@@ -25,14 +25,14 @@ mod stalls;
 
 use crate::SimOptions;
 use crate::checkers::{Checkers, Verdict, Violation, broken, ensure};
-use crate::cluster::{Cluster, End};
-use crate::faults::{Blow, STALL_NS, Schedule};
-use crate::hostile::{Habits, Hostile};
+use crate::cluster::{Cluster, ProcessExit};
+use crate::faults::{InjectedFault, STALL_NS, Schedule};
+use crate::hostile::{Behaviours, HostileMember};
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
-use crate::rot::Atlas;
-use crate::tail::{self, Tail};
+use crate::rot::FaultAtlas;
+use crate::tail::{self, LoneTailFault};
 use crate::wire;
 use crate::workload::Workload;
 use ambush::Ambush;
@@ -80,12 +80,12 @@ struct Run {
     cluster: Cluster,
     workload: Workload,
     checkers: Checkers,
-    atlas: Atlas,
+    atlas: FaultAtlas,
     ambush: Ambush,
     /// Damaged entries that no other replica keeps any more, as (node, partition, index).
     lost: Vec<(u64, u64, u64)>,
     /// The lone-tail fault in progress.
-    tail: Option<Tail>,
+    tail: Option<LoneTailFault>,
     /// How often a lone-tail fault was postponed.
     tail_tries: u64,
     /// The counts of the driver's faults, by name.
@@ -107,10 +107,10 @@ struct Run {
     /// Machines whose disk is not their node's own.
     impostors: BTreeMap<u64, identity::Impostor>,
     /// The hostile member, while it is active.
-    hostile: Option<Hostile>,
+    hostile: Option<HostileMember>,
     /// Fixed behaviours of the hostile member, instead of random ones.
-    habits: Option<Habits>,
-    outlived: hostile::Outlived,
+    habits: Option<Behaviours>,
+    outlived: hostile::HostilePhaseCounters,
     /// Whether a partition cannot have a leader without an operator's recovery. See [`crate::undecided`].
     undecided: bool,
     /// The number of disk stalls survived in the calm.
@@ -132,7 +132,7 @@ pub fn run_seed(options: &SimOptions) -> SeedReport {
         schedule.plan.drift_ppm_max = ppm;
     }
     if profile.leaves_behind() {
-        schedule.add_early(&[Blow::IsolateFollower; 2], options.seconds, &mut random);
+        schedule.add_early(&[InjectedFault::IsolateFollower; 2], options.seconds, &mut random);
     }
     focus.arrange(&mut schedule, options.seconds, &mut random);
     let mut run = Run::new(world, profile, schedule, random);
@@ -181,12 +181,12 @@ impl Run {
             profile,
             schedule,
             random,
-            atlas: Atlas::default(),
+            atlas: FaultAtlas::default(),
             ambush: Ambush::default(),
             lost: Vec::new(),
             tail: None,
             tail_tries: 0,
-            dealt: Blow::names().map(|name| (name, 0)).collect(),
+            dealt: InjectedFault::names().map(|name| (name, 0)).collect(),
             crashes: 0,
             turned: BTreeSet::new(),
             diskless: BTreeSet::new(),
@@ -196,7 +196,7 @@ impl Run {
             impostors: BTreeMap::new(),
             hostile: None,
             habits: None,
-            outlived: hostile::Outlived::default(),
+            outlived: hostile::HostilePhaseCounters::default(),
             undecided: false,
             repeated_change: None,
             stalls_outlived: 0,
@@ -349,7 +349,7 @@ impl Run {
             self.sometimes(seconds, Run::join_again)?;
             self.checkers.judge_histories()?;
             self.lose_a_majority()?;
-            self.outlive_a_liar()?;
+            self.run_hostile_phase()?;
             if self.outlived.runs == 0 {
                 self.converge()?;
             }
@@ -459,7 +459,7 @@ impl Run {
             SimEvent::Alarm(tag) if tag >= TAIL && !self.calm => {
                 let step =
                     usize::try_from(tag - TAIL).ok().and_then(|n| tail::TailStage::ALL.get(n)).copied();
-                step.map_or(Ok(()), |step| self.go_on_with_tail(step))
+                step.map_or(Ok(()), |step| self.advance_lone_tail(step))
             }
             SimEvent::Alarm(tag) if (BOOT..HEAL).contains(&tag) => match tag - BOOT {
                 id if self.diskless.contains(&id) => Ok(()),
@@ -512,7 +512,11 @@ impl Run {
     }
 
     /// See [`Cluster::boot`].
-    fn start_process(&mut self, id: u64, crash: Option<(u64, tidelog_sim::Moment)>) -> Option<End> {
+    fn start_process(
+        &mut self,
+        id: u64,
+        crash: Option<(u64, tidelog_sim::CrashPoint)>,
+    ) -> Option<ProcessExit> {
         self.checkers.timestamps.starts(&self.world, self.cluster.nodes.get(&id)?);
         self.cluster.boot(id, crash)
     }
@@ -520,7 +524,7 @@ impl Run {
     /// Handles a process that crashed or was killed.
     fn lost(&mut self, id: u64) {
         self.crashes += 1;
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         if self.calm {
             return;
         }
@@ -531,8 +535,8 @@ impl Run {
     }
 
     /// Handles a process that ended by itself.
-    fn ended(&mut self, id: u64, end: End) -> Verdict {
-        if let End::Misjudged(why) = end {
+    fn ended(&mut self, id: u64, end: ProcessExit) -> Verdict {
+        if let ProcessExit::Misjudged(why) = end {
             return broken(23, format!("node {id}: {why}"));
         }
         let trouble: u64 = {
@@ -543,15 +547,15 @@ impl Run {
         // when its other operations have ended.
         let process = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
         let failed_earlier =
-            matches!((&end, process), (End::Failed(why), Some(process)) if process.explains(why));
-        self.cluster.bury(id);
-        if end == End::Crashed {
+            matches!((&end, process), (ProcessExit::Failed(why), Some(process)) if process.explains(why));
+        self.cluster.reap_process(id);
+        if end == ProcessExit::Crashed {
             // The world reports this crash again later, which is harmless.
-            *self.dealt.entry(Blow::CrashInOpening.name()).or_insert(0) += 1;
+            *self.dealt.entry(InjectedFault::CrashInOpening.name()).or_insert(0) += 1;
             self.lost(id);
             return Ok(());
         }
-        if let End::Failed(why) = end {
+        if let ProcessExit::Failed(why) = end {
             ensure(17, trouble > 0 && (!self.calm || failed_earlier), || {
                 format!("node {id} gave up, though nothing explains it: {why}")
             })?;
@@ -585,32 +589,34 @@ impl Run {
         let partition = self.random.below(self.profile.partitions);
         let of_any_log = self.random.pick(self.checkers.partitions()).copied().unwrap_or(partition);
         let leader = self.checkers.leader(of_any_log).filter(|id| up.contains(id)).unwrap_or(any);
-        if blow == Blow::LoneTail {
+        if blow == InjectedFault::LoneTail {
             if !self.begin_tail(partition) && self.tail_tries < TAIL_TRIES {
                 self.tail_tries += 1;
                 self.world.alarm(self.world.now() + SECOND / 4, n);
             }
             return Ok(());
         }
-        if let Blow::CopyDirectory | Blow::DoubleDirectory | Blow::WipeDirectory = blow {
+        if let InjectedFault::CopyDirectory | InjectedFault::DoubleDirectory | InjectedFault::WipeDirectory =
+            blow
+        {
             return self.spoil_directory(blow, any);
         }
-        if let Blow::LoseSegment | Blow::CutSegment = blow {
+        if let InjectedFault::LoseSegment | InjectedFault::CutSegment = blow {
             return self.take_segment(blow, any);
         }
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
         match blow {
-            Blow::Crash => self.end(any, true),
-            Blow::Kill => self.end(any, false),
-            Blow::CrashLeader => self.end(leader, true),
-            Blow::CrashAll => up.iter().for_each(|id| self.end(*id, true)),
-            Blow::KillAll => up.iter().for_each(|id| self.end(*id, false)),
-            Blow::PauseLeader => {
+            InjectedFault::Crash => self.end(any, true),
+            InjectedFault::Kill => self.end(any, false),
+            InjectedFault::CrashLeader => self.end(leader, true),
+            InjectedFault::CrashAll => up.iter().for_each(|id| self.end(*id, true)),
+            InjectedFault::KillAll => up.iter().for_each(|id| self.end(*id, false)),
+            InjectedFault::PauseLeader => {
                 let pause = Schedule::pause(&mut self.random, self.profile.election_timeout);
                 self.world.pause(leader, pause);
                 self.leader_lost(leader, pause);
             }
-            Blow::IsolateLeader => {
+            InjectedFault::IsolateLeader => {
                 for other in self.profile.nodes.iter().filter(|other| **other != leader) {
                     self.world.partition(leader, *other);
                 }
@@ -619,7 +625,7 @@ impl Run {
                 self.world.alarm(until, HEAL + leader);
                 self.leader_lost(leader, pause);
             }
-            Blow::IsolateFollower => {
+            InjectedFault::IsolateFollower => {
                 let followers: Vec<u64> = up.iter().copied().filter(|id| *id != leader).collect();
                 let Some(follower) = self.random.pick(&followers).copied() else { return Ok(()) };
                 for other in self.profile.nodes.iter().filter(|other| **other != follower) {
@@ -628,16 +634,16 @@ impl Run {
                 let until = self.world.now() + Schedule::absence(&mut self.random);
                 self.world.alarm(until, HEAL + follower);
             }
-            Blow::StallAndDepose => self.stall_and_depose(leader, &up),
-            Blow::HangDisk => self.world.hang_disk(any, Schedule::hang(&mut self.random)),
-            Blow::HangLeaderDisk => self.world.hang_disk(leader, Schedule::hang(&mut self.random)),
-            Blow::CrawlingDisk => {
-                self.world.slow_disk(any, Schedule::crawl(&mut self.random));
+            InjectedFault::StallAndDepose => self.stall_and_depose(leader, &up),
+            InjectedFault::HangDisk => self.world.hang_disk(any, Schedule::hang(&mut self.random)),
+            InjectedFault::HangLeaderDisk => self.world.hang_disk(leader, Schedule::hang(&mut self.random)),
+            InjectedFault::CrawlingDisk => {
+                self.world.slow_disk(any, Schedule::draw_slowdown(&mut self.random));
                 let long = u64::try_from(Schedule::hang(&mut self.random).as_nanos()).unwrap_or(SECOND);
                 self.world.alarm(self.world.now() + long, SPEED_UP + any);
             }
-            Blow::Stop => self.cluster.stop(any),
-            Blow::RestartWhileFull => {
+            InjectedFault::Stop => self.cluster.stop(any),
+            InjectedFault::RestartWhileFull => {
                 let all = self.random.below(4) == 0;
                 for id in if all { up } else { vec![any] } {
                     self.world.set_capacity(id, Some(self.world.disk_used(id)));
@@ -648,11 +654,11 @@ impl Run {
                     self.world.alarm(some + self.random.between((SECOND / 4, 4 * SECOND)), SPACE_BACK + id);
                 }
             }
-            Blow::CrashAtOperation => {
+            InjectedFault::CrashAtOperation => {
                 let (ahead, moment) = Schedule::crash_point(&mut self.random, 12);
                 self.world.crash_at(any, self.world.disk_ops(any) + ahead, moment);
             }
-            Blow::Damage => self.damage(),
+            InjectedFault::Damage => self.damage(),
             _ => {}
         }
         Ok(())

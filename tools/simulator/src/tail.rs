@@ -36,7 +36,7 @@ impl TailStage {
 
 /// A lone-tail fault in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Tail {
+pub(crate) struct LoneTailFault {
     pub(crate) leader: u64,
     /// The followers that still receive the leader's entries.
     pub(crate) with_it: Vec<u64>,
@@ -52,7 +52,7 @@ pub(crate) struct Tail {
     others_back_ns: u64,
 }
 
-impl Tail {
+impl LoneTailFault {
     /// Draws a fault that begins now.
     pub(crate) fn draw(
         random: &mut Random,
@@ -60,7 +60,7 @@ impl Tail {
         voters: &[u64],
         leader: u64,
         election_timeout: Duration,
-    ) -> Tail {
+    ) -> LoneTailFault {
         let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(1000 * MILLI);
         let mut others: Vec<u64> = voters.iter().copied().filter(|id| *id != leader).collect();
         // In half of the cases, enough followers stay with the leader to commit.
@@ -80,7 +80,7 @@ impl Tail {
         let others_back_ns = meet + CONNECT_NS + random.between((4 * timeout, 8 * timeout));
         let rest = random.between((timeout, 4 * timeout));
         let end = if committed { others_back_ns + CONNECT_NS / 2 + rest } else { others_back_ns };
-        Tail {
+        LoneTailFault {
             leader,
             with_it,
             others,

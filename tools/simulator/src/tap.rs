@@ -12,10 +12,10 @@ use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
-    ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
+    ClientRef, PeerBody, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
 use tidelog::internal::{Node, Turn};
-use tidelog_consensus::{Asserting, Free, Message};
+use tidelog_consensus::{AssertingMessage, FreeMessage, Message};
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoClass, IoErrorKind, IoTag, Op, Wait, Waker};
 use tidelog_testing::internal::ShardIo;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
@@ -162,7 +162,7 @@ impl Io for TapIo {
 }
 
 /// Peer messages that a shard handed to its transport, in order.
-pub(crate) type Sent = Rc<RefCell<Vec<(NodeId, PeerMessage)>>>;
+pub(crate) type SentMessages = Rc<RefCell<Vec<(NodeId, PeerMessage)>>>;
 
 /// The maximum number of answers to leaders that are kept for late delivery.
 const LATE_MAX: usize = 64;
@@ -170,7 +170,7 @@ const LATE_MAX: usize = 64;
 /// Answers to earlier leaderships of a node, delivered once more when it leads again. A network may delay a message for
 /// any time.
 #[derive(Debug, Default)]
-struct Late {
+struct LateAnswers {
     answers: Vec<(PeerShard, PeerMessage)>,
     /// Answers seen.
     seen: u64,
@@ -181,24 +181,24 @@ struct Late {
     deaf_to: Rc<Cell<Option<PartitionId>>>,
 }
 
-impl Late {
+impl LateAnswers {
     fn sent(&mut self, message: &PeerMessage) {
-        if let PeerBody::Raft(Message::Free(Free::Heartbeat { generation, .. })) = message.message {
+        if let PeerBody::Raft(Message::Free(FreeMessage::Heartbeat { generation, .. })) = message.message {
             self.leads.insert(message.partition, generation);
         }
     }
 
     /// Keeps a copy of some answers in `events` from index `before` on, and adds the kept answers that are stale by
     /// now.
-    fn received(&mut self, events: &mut Vec<Event>, before: usize) {
-        use Asserting::{AppendRefused, AppendReply, HeartbeatReply};
+    fn received(&mut self, events: &mut Vec<TransportEvent>, before: usize) {
+        use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply};
         if let Some(deaf_to) = self.deaf_to.get() {
             events.retain(
-                |event| !matches!(event, Event::Peer { message, .. } if message.partition == deaf_to),
+                |event| !matches!(event, TransportEvent::Peer { message, .. } if message.partition == deaf_to),
             );
         }
         for event in events.iter().skip(before) {
-            let Event::Peer { from, message } = event else { continue };
+            let TransportEvent::Peer { from, message } = event else { continue };
             let PeerBody::Raft(Message::Asserting(
                 AppendReply { .. } | AppendRefused { .. } | HeartbeatReply { .. },
             )) = message.message
@@ -220,7 +220,7 @@ impl Late {
         });
         for (from, message) in late {
             self.told.set(self.told.get() + 1);
-            events.push(Event::Peer { from, message });
+            events.push(TransportEvent::Peer { from, message });
         }
     }
 }
@@ -228,19 +228,19 @@ impl Late {
 /// A transport wrapper that records the messages sent.
 pub(crate) struct TapTransport {
     inner: Box<dyn Transport>,
-    sent: Sent,
-    late: Late,
+    sent: SentMessages,
+    late: LateAnswers,
 }
 
 impl TapTransport {
     /// `late`: counts answers that came late. `deaf_to`: a partition whose messages are lost.
     pub(crate) fn new(
         inner: Box<dyn Transport>,
-        sent: Sent,
+        sent: SentMessages,
         late: Rc<Cell<u64>>,
         deaf_to: Rc<Cell<Option<PartitionId>>>,
     ) -> TapTransport {
-        TapTransport { inner, sent, late: Late { told: late, deaf_to, ..Late::default() } }
+        TapTransport { inner, sent, late: LateAnswers { told: late, deaf_to, ..LateAnswers::default() } }
     }
 }
 
@@ -257,7 +257,7 @@ impl Transport for TapTransport {
     fn traffic(&self) -> tidelog::Traffic {
         self.inner.traffic()
     }
-    fn queues(&self) -> Vec<Queue> {
+    fn queues(&self) -> Vec<QueueLevel> {
         self.inner.queues()
     }
     fn note_durable(&mut self, epoch: u64, batch: u64) {
@@ -266,13 +266,13 @@ impl Transport for TapTransport {
     fn excluded(&mut self, io: &mut dyn Io) {
         self.inner.excluded(io);
     }
-    fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
-        self.inner.accuse(io, peer, partition, why);
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
+        self.inner.report_violation(io, peer, partition, why);
     }
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
         self.inner.follow(io, book);
     }
-    fn follow_map(&mut self, map: &std::sync::Arc<tidelog_metadata::Map>) {
+    fn follow_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
         self.inner.follow_map(map);
     }
     fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
@@ -281,12 +281,12 @@ impl Transport for TapTransport {
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::Address) {
         self.inner.seek(io, node, address);
     }
-    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
+    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
         let before = events.len();
         self.inner.complete(io, completion, events);
         self.late.received(events, before);
     }
-    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
+    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         self.inner.tick(io, events);
     }
     fn deadline(&self) -> Option<Monotonic> {

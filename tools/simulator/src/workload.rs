@@ -4,7 +4,7 @@
 use crate::checkers::{Checkers, Verdict};
 use crate::client::Client;
 use crate::lull::Lulls;
-use crate::owner::{Deed, Owner};
+use crate::owner::{Owner, OwnerEvent};
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
 use crate::program::Program;
 use std::collections::BTreeMap;
@@ -143,7 +143,7 @@ impl Workload {
 
     /// Returns how often the owners did each thing, by its name in reports.
     pub(crate) fn deeds(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        Deed::ALL
+        OwnerEvent::ALL
             .iter()
             .map(|(deed, name)| (*name, self.owners.values().map(|owner| owner.count(*deed)).sum()))
     }

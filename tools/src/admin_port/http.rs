@@ -2,7 +2,7 @@
 //!
 //! The synchronous HTTP servers among the libraries bound none of these, and the others need an async runtime.
 
-use super::secured::Secured;
+use super::secured::SecuredStream;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
@@ -62,10 +62,10 @@ pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, page
 }
 
 fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) -> Result<()> {
-    let (stream, mut first) = (Timed::new(stream), [0; 2]);
+    let (stream, mut first) = (DeadlineStream::new(stream), [0; 2]);
     stream.wait(|stream| stream.peek(&mut first))?;
     let mut stream =
-        Secured::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))?;
+        SecuredStream::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))?;
     let (mut head, mut bytes) = ([0; HEAD_BYTES_MAX], 0);
     let (Response { code, content_type, body }, has_body) = loop {
         let read = stream.read(&mut head[bytes..])?;
@@ -99,7 +99,7 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
         |before: Result<TcpStream>, at| before.or_else(|_| TcpStream::connect_timeout(&at, TIME_MAX / 4));
     let stream = address.to_socket_addrs()?.fold(Err(ErrorKind::NotFound.into()), attempt)?;
     let (mut stream, mut page) =
-        (Secured::new(Timed::new(&stream), tls.map(LayerFactory::dialled))?, Vec::new());
+        (SecuredStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::dialled))?, Vec::new());
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
@@ -112,14 +112,14 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
 }
 
 /// A connection with one deadline for all of its reads and writes.
-struct Timed<'a> {
+struct DeadlineStream<'a> {
     stream: &'a TcpStream,
     until: Moment,
 }
 
-impl Timed<'_> {
-    fn new(stream: &TcpStream) -> Timed<'_> {
-        Timed { stream, until: clock::now().after(TIME_MAX) }
+impl DeadlineStream<'_> {
+    fn new(stream: &TcpStream) -> DeadlineStream<'_> {
+        DeadlineStream { stream, until: clock::now().after(TIME_MAX) }
     }
 
     fn left(&self) -> Result<Duration> {
@@ -138,13 +138,13 @@ impl Timed<'_> {
     }
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         self.wait(|mut stream| stream.read(buffer))
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         self.stream.set_write_timeout(Some(self.left()?))?;
         self.stream.write(bytes)

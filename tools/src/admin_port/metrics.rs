@@ -15,10 +15,10 @@ use tidelog::config::Config;
 use tidelog::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, SymptomKind};
 
 /// The name, the type, the help text and the value of a metric.
-type Row<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
+type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
-const OF_SHARDS: [Row<ShardReport>; 24] = [
+const OF_SHARDS: [MetricRow<ShardReport>; 24] = [
     ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
     ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
     ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
@@ -46,7 +46,7 @@ const OF_SHARDS: [Row<ShardReport>; 24] = [
 ];
 
 #[rustfmt::skip]
-const OF_PEERS: [Row<PeerReport>; 4] = [
+const OF_PEERS: [MetricRow<PeerReport>; 4] = [
     ("peer_up", Gauge, "1 if the peer answers heartbeats.", |p| p.round_trip_us.is_some().into()),
     ("peer_round_trip_seconds", Gauge, "Round trip of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
     ("peer_lag_entries", Gauge, "Committed entries that the peer has not confirmed to leaders here.", |p| p.lag_entries as f64),
@@ -91,13 +91,13 @@ fn family(
 
 /// The metrics of a node. Their number does not depend on its partitions.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct NodeMetrics {
     pub(super) reports: Vec<Arc<ShardReport>>,
     pub(super) is_live: bool,
     pub(super) is_ready: bool,
 }
 
-impl Node {
+impl NodeMetrics {
     /// The series of all shards that have one further label.
     fn by<'a, L: ToString, I: Iterator<Item = (L, f64)>>(
         &'a self,
@@ -114,7 +114,7 @@ fn shard(report: &ShardReport) -> (&'static str, String) {
     ("shard", report.shard.to_string())
 }
 
-impl Collector for Node {
+impl Collector for NodeMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
         let (out, version) = (&mut out, vec![("version", env!("CARGO_PKG_VERSION").into())]);
         family(out, ("build_info", Gauge, "The version of the program."), [(version, 1.0)])?;
@@ -185,7 +185,7 @@ fn octaves(histogram: &Histogram, per_unit: f64) -> Vec<(f64, u64)> {
 
 /// The metrics of each log, summed over the node's replicas of it.
 #[derive(Debug, Default)]
-pub(super) struct Logs(BTreeMap<String, [u64; OF_LOGS.len()]>);
+pub(super) struct LogMetrics(BTreeMap<String, [u64; OF_LOGS.len()]>);
 
 const OF_LOGS: [(&str, &str); 4] = [
     ("log_replicas", "The node's replicas of the log."),
@@ -194,9 +194,9 @@ const OF_LOGS: [(&str, &str); 4] = [
     ("log_end_offsets", "The sum of their end offsets."),
 ];
 
-impl Logs {
-    pub(super) fn of(status: &NodeStatus) -> Logs {
-        let mut logs = Logs::default();
+impl LogMetrics {
+    pub(super) fn of(status: &NodeStatus) -> LogMetrics {
+        let mut logs = LogMetrics::default();
         for replica in status.partitions.iter().filter(|replica| !replica.log.is_empty()) {
             let values =
                 [1, u64::from(replica.role == ReplicaRole::Leader), replica.bytes, replica.end.get()];
@@ -207,7 +207,7 @@ impl Logs {
     }
 }
 
-impl Collector for Logs {
+impl Collector for LogMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
         OF_LOGS.into_iter().enumerate().try_for_each(|(at, (name, help))| {
             let series = self.0.iter().map(|(log, sums)| (vec![("log", log.clone())], sums[at] as f64));

@@ -6,16 +6,16 @@ use tidelog_connection::ByteLayer;
 use tidelog_types::Principal;
 
 /// A stream, through a layer or as it is.
-pub(super) struct Secured<S> {
+pub(super) struct SecuredStream<S> {
     stream: S,
     layer: Option<Box<dyn ByteLayer>>,
     decoded: VecDeque<u8>,
 }
 
-impl<S: Read + Write> Secured<S> {
+impl<S: Read + Write> SecuredStream<S> {
     /// Completes the handshake, if there is a layer.
-    pub(super) fn new(stream: S, layer: Option<Box<dyn ByteLayer>>) -> Result<Secured<S>> {
-        let mut secured = Secured { stream, layer, decoded: VecDeque::new() };
+    pub(super) fn new(stream: S, layer: Option<Box<dyn ByteLayer>>) -> Result<SecuredStream<S>> {
+        let mut secured = SecuredStream { stream, layer, decoded: VecDeque::new() };
         while let Some(layer) = secured.layer.as_mut().filter(|layer| layer.proven().is_none()) {
             secured.stream.write_all(&layer.encode(&[]))?;
             if !secured.receive()? {
@@ -44,14 +44,14 @@ impl<S: Read + Write> Secured<S> {
     }
 }
 
-impl<S: Read + Write> Read for Secured<S> {
+impl<S: Read + Write> Read for SecuredStream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         while self.decoded.is_empty() && self.receive()? {}
         self.decoded.read(buffer)
     }
 }
 
-impl<S: Write> Write for Secured<S> {
+impl<S: Write> Write for SecuredStream<S> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         let Some(layer) = &mut self.layer else { return self.stream.write(bytes) };
         self.stream.write_all(&layer.encode(&[bytes.to_vec().into()])).map(|()| bytes.len())

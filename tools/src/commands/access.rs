@@ -1,7 +1,7 @@
 //! `tidelog acl` and `tidelog quota`: the rights and the limits of clients.
 
 use super::ClusterArgs;
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, count};
 use crate::{logging, roll_call};
@@ -52,10 +52,10 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum AclCommand {
-    /// Give rights to a client
+    /// Grant rights to a client
     #[command(after_help = GRANT_EXAMPLES, mut_arg("rights", |rights| rights.required(true)))]
     Grant(RightsArgs),
-    /// Take rights from a client, or shut it out
+    /// Revoke rights of a client, or block it
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(RightsArgs),
     /// Let a revoked client connect again
@@ -298,7 +298,7 @@ impl ListArgs {
             .try_for_each(|(name, (json, text))| self.output.print(json, format!("{name}: {text}")));
         let printed = printed
             .and_then(|()| self.output.sum_up(format!("{} {which}", count(lines.len() as u64, "client"))));
-        unless_left(printed.map(|()| Exit::Done).map_err(Failure::from))
+        allow_closed_stdout(printed.map(|()| Exit::Done).map_err(Failure::from))
     }
 }
 

@@ -1,6 +1,6 @@
 //! `tidelog append`: appends records and prints the outcome of each.
 
-use super::log::Found;
+use super::log::NamedPartition;
 use super::{ClusterArgs, Framing, RecordArgs};
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -65,7 +65,7 @@ pub(crate) struct Args {
     /// Sequence number of the first record in the session; the others follow it
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=SEQUENCE_MAX))]
     pub(crate) first_sequence: Option<u64>,
-    /// Close the session if every record was acknowledged. This frees its place among the partition's 4096
+    /// Close the session if every record was acknowledged. This frees its slot among the partition's 4096
     /// sessions. The same command would then append its records again
     #[arg(long, requires = "session")]
     pub(crate) close_session: bool,
@@ -76,7 +76,7 @@ pub(crate) struct Args {
     /// Append only if the log has no higher fencing token for this resource. The resource is a name from
     /// `tidelog lease grant`, or a number of your own. `@writer` is the writer that has taken the partition over
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
-    pub(crate) fence: Option<Fenced>,
+    pub(crate) fence: Option<FenceArg>,
     /// Time-out for one record, including retries. After it the record's outcome is unknown
     #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
@@ -86,26 +86,26 @@ pub(crate) struct Args {
 
 /// A resource by its name or number, and a token.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Fenced {
+pub(crate) struct FenceArg {
     resource: String,
     token: u64,
 }
 
-pub(super) fn fence(text: &str) -> Result<Fenced, String> {
+pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
     let parts = text.rsplit_once(':').and_then(|(resource, token)| {
         let token = token.parse().ok().filter(|token| *token > 0)?;
         (!resource.is_empty() && resource.parse() != Ok(0u128))
-            .then(|| Fenced { resource: resource.into(), token })
+            .then(|| FenceArg { resource: resource.into(), token })
     });
     parts.ok_or_else(|| {
         "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
     })
 }
 
-impl Fenced {
+impl FenceArg {
     /// Builds the fence, and looks up a named resource's number in the consistent core.
     pub(super) fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
-        let Fenced { resource, token } = self;
+        let FenceArg { resource, token } = self;
         let number = match resource.parse().ok().and_then(ResourceId::new) {
             _ if resource == "@writer" => ResourceId::WRITER,
             Some(number) if !resource.starts_with('+') => number,
@@ -131,7 +131,7 @@ const AHEAD: usize = 16;
 
 /// The outcome of a batch. Each of its records gets such a line.
 #[derive(Serialize, Default)]
-struct Line {
+struct AppendLine {
     sequence: u64,
     outcome: &'static str,
     log: LogName,
@@ -158,22 +158,22 @@ struct Line {
     newest_token: Option<u64>,
 }
 
-impl Line {
-    fn refused(error: String) -> Line {
-        Line { outcome: "refused", error: Some(error), ..Line::default() }
+impl AppendLine {
+    fn refused(error: String) -> AppendLine {
+        AppendLine { outcome: "refused", error: Some(error), ..AppendLine::default() }
     }
 
     /// Returns the line for a record that had to follow the refused record `before`.
-    fn behind(before: u64) -> Line {
-        Line::refused(format!(
+    fn behind(before: u64) -> AppendLine {
+        AppendLine::refused(format!(
             "the record was not appended, because record {before} was not appended before it"
         ))
     }
 
-    fn of(result: &Result<Reply, Error>) -> Line {
-        let line = Line::default();
+    fn of(result: &Result<Reply, Error>) -> AppendLine {
+        let line = AppendLine::default();
         match result {
-            Ok(Reply::Appended { offsets, position, result }) => Line {
+            Ok(Reply::Appended { offsets, position, result }) => AppendLine {
                 outcome: "acked",
                 offset: Some(offsets.start.get()),
                 generation: Some(position.generation.get()),
@@ -182,15 +182,15 @@ impl Line {
                 ..line
             },
             Ok(_) => {
-                Line { outcome: "unknown", error: Some("the node sent an answer that does not belong to an append: check that it runs the same version. The record may or may not be in the log".into()), ..line }
+                AppendLine { outcome: "unknown", error: Some("the node sent an answer that does not belong to an append: check that it runs the same version. The record may or may not be in the log".into()), ..line }
             }
             Err(e @ Error::Unknown { .. }) => {
-                Line { outcome: "unknown", error: Some(e.to_string()), ..line }
+                AppendLine { outcome: "unknown", error: Some(e.to_string()), ..line }
             }
             // An earlier run of this session appended the record. Its position is no longer known.
-            Err(Error::Refused(RequestError::SequenceTooOld)) => Line { outcome: "acked", ..line },
+            Err(Error::Refused(RequestError::SequenceTooOld)) => AppendLine { outcome: "acked", ..line },
             Err(e) => {
-                let mut line = Line::refused(e.to_string());
+                let mut line = AppendLine::refused(e.to_string());
                 match e {
                     Error::Refused(RequestError::Mismatch { end } | RequestError::Sealed { end }) => line.end = Some(end.get()),
                     Error::Refused(RequestError::TokenTooOld { newest }) => {
@@ -225,7 +225,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = Client::connect(
         args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
     );
-    let client = client.map_err(Failure::failed)?; // one extra slot is for the probe of `Silence`
+    let client = client.map_err(Failure::failed)?; // one extra slot is for the probe of `SilenceDetector`
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let (handle, partition) = (found.partition.within(args.timeout), found.partition.id());
     let open = |name: &String| {
@@ -234,7 +234,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     };
     let session = args.session.as_ref().map(open).transpose()?;
     let first = args.first_sequence.unwrap_or(1);
-    let mut report = Report::new(args.output.output, found, first);
+    let mut report = OutcomePrinter::new(args.output.output, found, first);
     let known = report.known.clone();
     interrupted::on_interruption(move || {
         logging::say(&format!("error: interrupted: {}", known.words()));
@@ -243,7 +243,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut queue = client.raw_queue();
     let mut next = first;
     let mut failure = None;
-    let mut silence = Silence::new(partition, args.timeout);
+    let mut silence = SilenceDetector::new(partition, args.timeout);
     let mut results = Vec::new();
     let mut options = AppendOptions::new();
     options.expected = args.expect;
@@ -257,13 +257,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         silence.ask(&mut queue, records.is_some() && stopped.is_none());
         let wants = stopped.is_some() || !silence.holds() && silence.appends_in(&queue) < in_flight;
         match next_of(records.as_ref().filter(|_| wants), &mut queue, &mut results) {
-            Next::Input(Ok((count, batch))) => {
+            NextAction::Input(Ok((count, batch))) => {
                 report.expect(count);
                 match (batch, stopped) {
                     (Ok(_), _) if silence.since.is_some() => {
-                        report.done(next, Line::refused(silence.words()))?
+                        report.done(next, AppendLine::refused(silence.words()))?
                     }
-                    (Ok(_), Some(before)) => report.done(next, Line::behind(before))?,
+                    (Ok(_), Some(before)) => report.done(next, AppendLine::behind(before))?,
                     (Ok(batch), None) => {
                         silence.sends();
                         options.session =
@@ -278,14 +278,14 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                     // Only this batch is refused. Later ones are still sent, unless --expect is given.
                     (Err(too_large), _) => {
                         stopped = stopped.or(args.expect.map(|_| next));
-                        report.done(next, Line::refused(too_large))?;
+                        report.done(next, AppendLine::refused(too_large))?;
                     }
                 }
                 next += 1;
             }
-            Next::Input(Err(error)) => failure = Some(Failure::failed(error)),
-            Next::InputEnded => records = None,
-            Next::Results => {
+            NextAction::Input(Err(error)) => failure = Some(Failure::failed(error)),
+            NextAction::InputEnded => records = None,
+            NextAction::Results => {
                 for done in results.drain(..) {
                     silence.heard(done.tag, &done.outcome, silence.appends_in(&queue) > 0);
                     if done.tag == QUESTION {
@@ -299,12 +299,12 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                             _ => stopped = Some(done.tag),
                         }
                     }
-                    let mut line = Line::of(&done.outcome);
+                    let mut line = AppendLine::of(&done.outcome);
                     match (&done.outcome, stopped) {
                         (Err(Error::Refused(RequestError::SequenceGap { .. })), Some(before))
                             if before < done.tag =>
                         {
-                            line = Line::behind(before);
+                            line = AppendLine::behind(before);
                         }
                         (_, None) if session.is_some() && line.newest_token.is_some() => {
                             stopped = Some(done.tag)
@@ -334,7 +334,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
 }
 
-/// The tag of a [`Silence`]'s probe. The tags of records begin at 1.
+/// The tag of a [`SilenceDetector`]'s probe. The tags of records begin at 1.
 const QUESTION: u64 = 0;
 /// The time-out of a probe, after which the next one is sent.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -344,7 +344,7 @@ const HOLD: Duration = Duration::from_secs(5);
 /// Detects a cluster that does not answer. If a record times out and nothing was heard since it was sent, later records
 /// are held, because each would take as long. Meanwhile the leader is probed with reads, and sending resumes when it
 /// answers. An election takes less than [`HOLD`]; after that time the records are refused unsent.
-struct Silence {
+struct SilenceDetector {
     partition: PartitionId,
     timeout: Duration,
     /// The start of the current wait for an answer.
@@ -355,9 +355,9 @@ struct Silence {
     asking: bool,
 }
 
-impl Silence {
-    fn new(partition: PartitionId, timeout: Duration) -> Silence {
-        Silence { partition, timeout, waits: None, since: None, found_at: None, asking: false }
+impl SilenceDetector {
+    fn new(partition: PartitionId, timeout: Duration) -> SilenceDetector {
+        SilenceDetector { partition, timeout, waits: None, since: None, found_at: None, asking: false }
     }
 
     /// Appends whose results have not been taken.
@@ -413,7 +413,7 @@ impl Silence {
 type Input = Result<(u32, Result<Batch, String>), InputError>;
 
 /// The next thing to do.
-enum Next {
+enum NextAction {
     Input(Input),
     InputEnded,
     Results,
@@ -424,15 +424,15 @@ fn next_of(
     records: Option<&Receiver<Input>>,
     queue: &mut RequestQueue<Reply>,
     results: &mut Vec<Completed<Reply>>,
-) -> Next {
+) -> NextAction {
     let next = tidelog_io::wait_on_this_thread(None, |cx| {
         match records.map(Receiver::try_recv) {
-            Some(Ok(record)) => return Poll::Ready(Next::Input(record)),
-            Some(Err(TryRecvError::Disconnected)) => return Poll::Ready(Next::InputEnded),
+            Some(Ok(record)) => return Poll::Ready(NextAction::Input(record)),
+            Some(Err(TryRecvError::Disconnected)) => return Poll::Ready(NextAction::InputEnded),
             Some(Err(TryRecvError::Empty)) | None => {}
         }
         let idle = records.is_some() && queue.in_flight() == 0;
-        if idle { Poll::Pending } else { queue.poll(cx, results).map(|()| Next::Results) }
+        if idle { Poll::Pending } else { queue.poll(cx, results).map(|()| NextAction::Results) }
     });
     next.expect("a wait without a bound ends with a value")
 }
@@ -482,7 +482,7 @@ fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, size: u32) -> Recei
 
 /// The outcomes known so far, which are printed if the command is interrupted.
 #[derive(Debug, Default)]
-struct Known {
+struct KnownOutcomes {
     /// The first record whose outcome has not been reported.
     next: AtomicU64,
     acked: AtomicU64,
@@ -490,7 +490,7 @@ struct Known {
     refused: AtomicU64,
 }
 
-impl Known {
+impl KnownOutcomes {
     fn words(&self) -> String {
         let [next, acked, unknown, refused] =
             [&self.next, &self.acked, &self.unknown, &self.refused].map(|n| n.load(Ordering::Relaxed));
@@ -501,26 +501,26 @@ impl Known {
 }
 
 /// Prints outcomes in the order of the records, each as soon as it and all before it are known.
-struct Report {
+struct OutcomePrinter {
     out: Printer,
     output: Output,
-    found: Found,
+    found: NamedPartition,
     /// The sequence number of the first waiting batch.
     next: u64,
     /// The batches that are not printed yet: the number of their records, and their outcome.
-    waiting: VecDeque<(u32, Option<Line>)>,
+    waiting: VecDeque<(u32, Option<AppendLine>)>,
     acked: u64,
     unknown: u64,
     refused: u64,
     shown: clock::Moment,
     terminal: bool,
     failures: Failures,
-    known: Arc<Known>,
+    known: Arc<KnownOutcomes>,
 }
 
-impl Report {
-    fn new(output: Output, found: Found, first: u64) -> Report {
-        Report {
+impl OutcomePrinter {
+    fn new(output: Output, found: NamedPartition, first: u64) -> OutcomePrinter {
+        OutcomePrinter {
             out: Printer::new(),
             output,
             found,
@@ -532,7 +532,7 @@ impl Report {
             shown: clock::now(),
             terminal: std::io::stderr().is_terminal(),
             failures: Failures::default(),
-            known: Arc::new(Known { next: AtomicU64::new(first), ..Known::default() }),
+            known: Arc::new(KnownOutcomes { next: AtomicU64::new(first), ..KnownOutcomes::default() }),
         }
     }
 
@@ -541,9 +541,10 @@ impl Report {
         self.waiting.push_back((records, None));
     }
 
-    fn done(&mut self, sequence: u64, line: Line) -> std::io::Result<()> {
+    fn done(&mut self, sequence: u64, line: AppendLine) -> std::io::Result<()> {
         let (log, partition) = (self.found.log.clone(), self.found.number);
-        self.waiting[(sequence - self.next) as usize].1 = Some(Line { sequence, log, partition, ..line });
+        self.waiting[(sequence - self.next) as usize].1 =
+            Some(AppendLine { sequence, log, partition, ..line });
         let mut printed = false;
         while let Some((records, Some(mut line))) = self.waiting.pop_front_if(|(_, line)| line.is_some()) {
             self.next += 1;
@@ -647,7 +648,7 @@ mod tests {
                 position,
                 result: result.map(Into::into),
             });
-            serde_json::to_string(&Line::of(&reply)).unwrap()
+            serde_json::to_string(&AppendLine::of(&reply)).unwrap()
         };
         let plain = r#"{"sequence":0,"outcome":"acked","log":"default","partition":0,"offset":5,"generation":2,"index":7}"#;
         assert_eq!(line(None), plain);

@@ -4,7 +4,7 @@ use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, about, count, iso_time};
-use crate::progress::Copying;
+use crate::progress::CopyProgress;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tidelog::RequestError;
@@ -153,7 +153,8 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     let (client, store) = (args.client.connect()?, Store::open(&args.to, true)?);
     let now = u64::try_from(clock::wall().as_millis()).unwrap_or(u64::MAX);
     let rate = args.rate.0.and_then(NonZeroU64::new);
-    let created = block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &Copying::new()))?;
+    let created =
+        block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &CopyProgress::new()))?;
     for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
         crate::logging::say(&format!(
             "warning: --skip {log} has no effect, because the cluster has no such log"
@@ -179,7 +180,7 @@ fn totals(summary: &Summary) -> String {
 }
 
 /// The first items of a list, and the number of the others.
-fn some_of(items: &[String], separator: &str) -> String {
+fn abbreviate(items: &[String], separator: &str) -> String {
     let more =
         items.len().checked_sub(NAMED_MAX).filter(|more| *more > 0).map(|more| format!("and {more} more"));
     Vec::from_iter(items.iter().take(NAMED_MAX).cloned().chain(more)).join(separator)
@@ -188,7 +189,7 @@ fn some_of(items: &[String], separator: &str) -> String {
 fn list(destination: &FromArgs) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::list(&Store::open(&destination.from, false)?))?;
     for summary @ Summary { backup, cluster, cluster_name, began_ms, logs, .. } in backups.iter().flatten() {
-        let (began, totals, logs) = (iso_time(*began_ms), totals(summary), some_of(logs, ", "));
+        let (began, totals, logs) = (iso_time(*began_ms), totals(summary), abbreviate(logs, ", "));
         destination.output.print(
             summary,
             format!(
@@ -205,12 +206,15 @@ fn list(destination: &FromArgs) -> Result<Exit, Failure> {
 }
 
 fn verify(destination: &FromArgs, backup: Option<u64>) -> Result<Exit, Failure> {
-    let verdicts =
-        block_on(tidelog_backup::verify(&Store::open(&destination.from, false)?, backup, &Copying::new()))?;
+    let verdicts = block_on(tidelog_backup::verify(
+        &Store::open(&destination.from, false)?,
+        backup,
+        &CopyProgress::new(),
+    ))?;
     for verdict in &verdicts {
         let words = match &verdict.faults[..] {
             [] => "is whole".into(),
-            faults => format!("is damaged:\n  {}", some_of(faults, "\n  ")),
+            faults => format!("is damaged:\n  {}", abbreviate(faults, "\n  ")),
         };
         destination.output.print(verdict, format!("backup {} {words}", verdict.backup))?;
     }
@@ -225,7 +229,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let (client, store) = (args.client.connect()?, Store::open(&args.destination.from, false)?);
     let log = args.log.map(|log| (log.to_string(), args.new_name.unwrap_or(log).into()));
     let selection = Selection { backup: args.backup, log, until: args.until };
-    let restored = block_on(tidelog_backup::restore(&client, &store, &selection, &Copying::new()))?;
+    let restored = block_on(tidelog_backup::restore(&client, &store, &selection, &CopyProgress::new()))?;
     if restored.was_restored {
         let words = format!(
             "backup {} was restored here before: no record and no key was written again",

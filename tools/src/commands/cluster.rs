@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Say whether everything is served, what is at risk, slow or stuck, and what to do
+    /// Show whether everything is served, what is at risk, slow or stuck, and what to do
     #[command(after_help = health::EXAMPLES)]
     Health(health::Args),
     /// Let a cluster use the new features of the version that its nodes run
@@ -45,7 +45,7 @@ pub(crate) enum Command {
 pub(crate) struct RaiseArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Say what would be done, and change nothing
+    /// Show what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// How long to wait until every node uses the new level
@@ -56,7 +56,7 @@ pub(crate) struct RaiseArgs {
 }
 
 #[derive(Serialize)]
-struct Raised {
+struct RaiseLine {
     node: u64,
     /// The feature level that the node uses.
     level: u32,
@@ -125,7 +125,7 @@ fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Fail
         let (id, used) = (node.node.get(), node.feature_level);
         match args.output.output {
             Output::Json => {
-                out.object(&Raised { node: id, level: used, spoken: node.feature_level_spoken })?
+                out.object(&RaiseLine { node: id, level: used, spoken: node.feature_level_spoken })?
             }
             Output::Text if used < level => {
                 out.line(format!("node {id} uses feature level {used}, and can use {level}"))?

@@ -8,7 +8,7 @@ use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use tidelog::EngineError;
-use tidelog::config::{Complaint, Config, ConfigError, Explanation, keys, reference};
+use tidelog::config::{Config, ConfigError, Diagnostic, Explanation, keys, reference};
 use tidelog::internal::Options;
 use tidelog::internal::directory::{inspect, shards};
 use tidelog::internal::identity::Identity;
@@ -75,9 +75,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// A complaint as JSON.
+/// A diagnostic as JSON.
 #[derive(Serialize)]
-struct Finding<'c> {
+struct DiagnosticLine<'c> {
     line: Option<usize>,
     column: Option<usize>,
     key: &'c str,
@@ -85,28 +85,28 @@ struct Finding<'c> {
     problem: &'c str,
 }
 
-impl<'c> From<&'c Complaint> for Finding<'c> {
-    fn from(complaint: &'c Complaint) -> Finding<'c> {
-        Finding {
-            line: complaint.at.map(|at| at.line),
-            column: complaint.at.map(|at| at.column),
-            key: &complaint.key,
-            value: &complaint.value,
-            problem: &complaint.problem,
+impl<'c> From<&'c Diagnostic> for DiagnosticLine<'c> {
+    fn from(diagnostic: &'c Diagnostic) -> DiagnosticLine<'c> {
+        DiagnosticLine {
+            line: diagnostic.at.map(|at| at.line),
+            column: diagnostic.at.map(|at| at.column),
+            key: &diagnostic.key,
+            value: &diagnostic.value,
+            problem: &diagnostic.problem,
         }
     }
 }
 
-fn findings(complaints: &[Complaint]) -> Vec<Finding<'_>> {
-    complaints.iter().map(Finding::from).collect()
+fn findings(diagnostics: &[Diagnostic]) -> Vec<DiagnosticLine<'_>> {
+    diagnostics.iter().map(DiagnosticLine::from).collect()
 }
 
 #[derive(Serialize)]
-struct Checked<'c> {
+struct CheckOutput<'c> {
     file: String,
     outcome: &'static str,
-    errors: Vec<Finding<'c>>,
-    warnings: Vec<Finding<'c>>,
+    errors: Vec<DiagnosticLine<'c>>,
+    warnings: Vec<DiagnosticLine<'c>>,
     /// Null if the configuration is invalid, or the file system does not report its space.
     space: Option<DiskSpace>,
 }
@@ -115,7 +115,7 @@ struct Checked<'c> {
 /// changes, and the node may be running.
 fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     let mut config = Config::load(file)?;
-    let complain = |problem| Complaint {
+    let complain = |problem| Diagnostic {
         at: None,
         key: "node.data_dir".into(),
         value: format!("{:?}", config.node.data_dir),
@@ -123,7 +123,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     };
     let refused = |problem| ConfigError::Invalid {
         origin: file.display().to_string(),
-        complaints: vec![complain(problem)],
+        diagnostics: vec![complain(problem)],
     };
     let mut io =
         open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(|error| refused(error.to_string()))?;
@@ -131,15 +131,15 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     if let Err(error) = options.check_cores() {
         let problem = error.to_string();
         let value = format!("{:?}", config.node.cores);
-        let complaints = vec![Complaint { at: None, key: "node.cores".into(), value, problem }];
-        return Err(ConfigError::Invalid { origin: file.display().to_string(), complaints });
+        let diagnostics = vec![Diagnostic { at: None, key: "node.cores".into(), value, problem }];
+        return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
     }
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
-            ConfigError::Invalid { mut complaints, .. } => {
+            ConfigError::Invalid { mut diagnostics, .. } => {
                 let auto = format!("\"auto\" stands for {shards} shards here, and ");
-                complaints.iter_mut().for_each(|complaint| complaint.problem.insert_str(0, &auto));
-                ConfigError::Invalid { origin: file.display().to_string(), complaints }
+                diagnostics.iter_mut().for_each(|diagnostic| diagnostic.problem.insert_str(0, &auto));
+                ConfigError::Invalid { origin: file.display().to_string(), diagnostics }
             }
             other => other,
         })?;
@@ -169,14 +169,14 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
     let file = args.file.display().to_string();
     let mut printer = Printer::new();
     if args.output.output == Output::Json {
-        let (outcome, errors, warnings): (_, &[Complaint], &[Complaint]) = match &checked {
+        let (outcome, errors, warnings): (_, &[Diagnostic], &[Diagnostic]) = match &checked {
             Ok(config) => ("ok", &[], &config.warnings),
             Err(error @ ConfigError::Read { .. }) => return Err(error.clone().into()),
-            Err(error) => ("invalid", error.complaints(), &[]),
+            Err(error) => ("invalid", error.diagnostics(), &[]),
         };
         let space = checked.as_ref().ok().and_then(|config| DiskSpace::of(config).ok());
         let (errors, warnings) = (findings(errors), findings(warnings));
-        printer.object(&Checked { file, outcome, errors, warnings, space })?;
+        printer.object(&CheckOutput { file, outcome, errors, warnings, space })?;
         printer.flush()?;
         return Ok(if checked.is_ok() { Exit::Done } else { Exit::Usage });
     }
@@ -207,7 +207,7 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
 
 /// A key as JSON.
 #[derive(Serialize)]
-struct Explained {
+struct KeyExplanation {
     key: &'static str,
     /// The value as TOML, or null if it is not set.
     value: Option<String>,
@@ -221,10 +221,10 @@ struct Explained {
     not_yet: (),
 }
 
-impl From<&Explanation<'_>> for Explained {
-    fn from(explanation: &Explanation<'_>) -> Explained {
+impl From<&Explanation<'_>> for KeyExplanation {
+    fn from(explanation: &Explanation<'_>) -> KeyExplanation {
         let key = explanation.key;
-        Explained {
+        KeyExplanation {
             key: key.name,
             value: explanation.value(),
             origin: explanation.origin().to_string(),
@@ -239,7 +239,7 @@ impl From<&Explanation<'_>> for Explained {
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct ShowOutput {
     profile: Vec<String>,
     keys: Vec<ShownKey>,
 }
@@ -262,7 +262,7 @@ fn show(args: &FileArgs) -> Result<Exit, Failure> {
                 value: key.value(&config),
                 origin: config.origin(key.name).to_string(),
             });
-            printer.object(&Shown { profile: config.profile.clone(), keys: keys.collect() })?;
+            printer.object(&ShowOutput { profile: config.profile.clone(), keys: keys.collect() })?;
         }
     }
     printer.flush()?;
@@ -286,7 +286,7 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let mut printer = Printer::new();
     for (position, explanation) in wanted.iter().filter_map(|name| config.explain(name)).enumerate() {
         match args.output.output {
-            Output::Json => printer.object(&Explained::from(&explanation))?,
+            Output::Json => printer.object(&KeyExplanation::from(&explanation))?,
             Output::Text if position == 0 => printer.line(explanation)?,
             Output::Text => printer.line(format_args!("\n{explanation}"))?,
         }

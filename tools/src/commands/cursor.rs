@@ -1,7 +1,7 @@
-//! `tidelog cursor`: named places in a partition, which hold its records back.
+//! `tidelog cursor`: named offsets in a partition, which hold its records back.
 
 use super::log::{self, AuthorityArgs, CommonArgs, PartitionArgs};
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::about;
 use serde::Serialize;
@@ -98,7 +98,7 @@ impl CursorLine {
 }
 
 #[derive(Serialize)]
-struct Listed<'a> {
+struct ListedCursor<'a> {
     log: &'a LogName,
     partition: usize,
     #[serde(flatten)]
@@ -111,7 +111,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Delete(args) => change(&args, None),
         Command::List(args) => list(&args),
     };
-    unless_left(done.map(|()| Exit::Done))
+    allow_closed_stdout(done.map(|()| Exit::Done))
 }
 
 /// Sets a cursor to a place, with its expiry, or deletes it.
@@ -143,7 +143,7 @@ fn list(args: &ListArgs) -> Result<(), Failure> {
     })?;
     for (partition, described) in partitions.iter().enumerate() {
         for cursor in described.cursors.iter().map(CursorLine::of) {
-            let line = Listed { log: &args.log, partition, cursor };
+            let line = ListedCursor { log: &args.log, partition, cursor };
             args.common.print(&line, || format!("partition {partition}: {}", line.cursor.words()))?;
         }
     }

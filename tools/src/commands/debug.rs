@@ -5,7 +5,7 @@ use crate::admin_port::http;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
 use crate::output::{Output, OutputArgs, Printer, count};
-use crate::roll_call::{self, Line};
+use crate::roll_call::{self, NodeLine};
 use serde::Serialize;
 use serde_json::json;
 use std::fs::File;
@@ -67,7 +67,7 @@ impl Bundle {
         self.files.push((name, format!("{:#}\n", json!(value)).into_bytes()));
     }
 
-    fn add_node(&mut self, line: &Line) {
+    fn add_node(&mut self, line: &NodeLine) {
         let (status, folder) = (&line.status, format!("node-{}", line.status.node));
         if !line.reachable {
             return self.missing.push(format!(

@@ -126,7 +126,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if let Some(refusal) = DiskSpace::of(&profiled).ok().and_then(|space| space.refusal_of_several(shards)) {
         return Err(Failure::failed(refusal).advise("make room, or name another --dir"));
     }
-    leave_nothing_when_interrupted(base.clone())?;
+    register_clean_up(base.clone())?;
     for path in [&dir, &report_dir] {
         std::fs::create_dir_all(path)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", path.display())))?;
@@ -156,7 +156,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
     let log = client.cluster().create_log(LOG, options).wait();
     let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG}: {error}")))?;
-    let subject = check::Subject { client, log, shards: args.shards };
+    let subject = check::DemoLog { client, log, shards: args.shards };
     let rate = args.rate.unwrap_or(if args.tour { RATE / 4 } else { RATE });
     let outcome = match &source {
         _ if args.tour => tour::run(&args, rate, tls, &subject, &mut cluster, &talk),
@@ -207,7 +207,7 @@ fn load_of(args: &Args, rate: u64, partitions: u32) -> tidelog_bench::Shape {
 
 /// Installs an interruption handler that kills the nodes and removes the temporary directory. A directory named by
 /// --dir or --report stays.
-fn leave_nothing_when_interrupted(base: PathBuf) -> Result<(), Failure> {
+fn register_clean_up(base: PathBuf) -> Result<(), Failure> {
     interrupted::on_interruption(move || {
         tidelog_launcher::kill_all();
         let removed = interrupted::remove(&base);

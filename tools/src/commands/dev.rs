@@ -2,7 +2,7 @@
 
 use super::member::LOOK;
 use crate::failure::{Exit, Failure};
-use crate::output::{OutputArgs, count, unless_gone};
+use crate::output::{OutputArgs, count, ignore_broken_pipe};
 use crate::roll_call::ClusterName;
 use crate::{interrupted, logging, own_nodes};
 use serde_json::json;
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             "is removed".into()
         }
     };
-    unless_gone(
+    ignore_broken_pipe(
         args.output
             .print(&json!({ "event": "stopped" }), format!("the cluster has stopped, and its data {fate}")),
     )?;
@@ -120,7 +120,7 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     started.map_err(Failure::failed)?;
-    unless_gone(announce(args, dir, &cluster))?;
+    ignore_broken_pipe(announce(args, dir, &cluster))?;
     let mut stops = false;
     while !stops {
         std::thread::park_timeout(LOOK);

@@ -48,7 +48,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
         None => (args.dir.clone(), new_node_in(&args.dir)?),
     };
-    interrupted::leave_nothing_in(dir.clone())?;
+    interrupted::clean_up_on_interrupt(dir.clone())?;
     let mut refusals: Vec<String> =
         tidelog_net::internal::refusals(&config).iter().map(ToString::to_string).collect();
     refusals.extend(crate::admin_port::listen(&config).err());

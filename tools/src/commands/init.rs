@@ -22,7 +22,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Created<'a> {
+struct InitOutput<'a> {
     node: u64,
     cluster: &'a str,
     data_dir: &'a str,
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let data_dir = &config.node.data_dir.to_string_lossy();
     let mut out = Printer::new();
     match args.output.output {
-        Output::Json => out.object(&Created { node, cluster, data_dir })?,
+        Output::Json => out.object(&InitOutput { node, cluster, data_dir })?,
         Output::Text => out.line(format!("created {data_dir} for node {node} of cluster {cluster:?}"))?,
     }
     out.flush()?;

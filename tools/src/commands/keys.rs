@@ -1,7 +1,7 @@
 //! `tidelog core`: the key space of the consistent core.
 
 use super::{ClusterArgs, consistent_core};
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, count, escaped};
 use crate::{interrupted, logging};
 use base64::Engine as _;
@@ -129,7 +129,7 @@ pub(crate) struct WatchArgs {
 
 /// The JSON line for a key. Bytes that are not UTF-8 are in base64.
 #[derive(Serialize)]
-struct Line<'a> {
+struct KeyLine<'a> {
     #[serde(flatten)]
     key: Bytes<'a>,
     #[serde(flatten)]
@@ -139,7 +139,7 @@ struct Line<'a> {
 
 /// A key that was deleted.
 #[derive(Serialize)]
-struct Deleted<'a> {
+struct DeletedKeyLine<'a> {
     #[serde(flatten)]
     key: Bytes<'a>,
     deleted: bool,
@@ -166,17 +166,17 @@ impl<'a> Bytes<'a> {
     }
 }
 
-impl<'a> Line<'a> {
-    fn of(key: &'a [u8], value: &'a [u8], version: u64) -> Line<'a> {
+impl<'a> KeyLine<'a> {
+    fn of(key: &'a [u8], value: &'a [u8], version: u64) -> KeyLine<'a> {
         let text = std::str::from_utf8(value);
         let value = text.map_or_else(|_| Value::ValueBase64(STANDARD.encode(value)), Value::Value);
-        Line { key: Bytes::of(key), value, version }
+        KeyLine { key: Bytes::of(key), value, version }
     }
 }
 
 /// A key that is not there.
 #[derive(Serialize)]
-struct Absent<'a> {
+struct AbsentKeyLine<'a> {
     #[serde(flatten)]
     key: Bytes<'a>,
     version: u64,
@@ -184,7 +184,7 @@ struct Absent<'a> {
 
 /// The outcome of a change, as JSON.
 #[derive(Serialize)]
-struct Changed {
+struct ChangeLine {
     outcome: &'static str,
     /// The key's version, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -218,8 +218,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             };
             changed(&args.at, "deleted", done)
         }
-        Command::List(args) => unless_left(list(&args)),
-        Command::Watch(args) => unless_left(watch(&args)),
+        Command::List(args) => allow_closed_stdout(list(&args)),
+        Command::Watch(args) => allow_closed_stdout(watch(&args)),
     }
 }
 
@@ -275,13 +275,13 @@ fn get(args: &KeyArgs) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     let Some(view) = found else {
         if args.output.output == Output::Json {
-            out.object(&Absent { key: Bytes::of(args.key.as_bytes()), version: 0 })?;
+            out.object(&AbsentKeyLine { key: Bytes::of(args.key.as_bytes()), version: 0 })?;
             out.flush()?;
         }
         return Err(Failure::failed(format!("there is no key {:?}", args.key)));
     };
     match args.output.output {
-        Output::Json => out.object(&Line::of(&view.key, &view.value, view.version))?,
+        Output::Json => out.object(&KeyLine::of(&view.key, &view.value, view.version))?,
         Output::Text if out.is_terminal() => {
             let value = view.value.strip_suffix(b"\n").unwrap_or(&view.value);
             value.split(|byte| *byte == b'\n').try_for_each(|line| out.line(escaped(line)))?;
@@ -297,7 +297,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for view in &keys {
         match args.output.output {
-            Output::Json => out.object(&Line::of(&view.key, &view.value, view.version))?,
+            Output::Json => out.object(&KeyLine::of(&view.key, &view.value, view.version))?,
             Output::Text => {
                 let (key, value) = (escaped(&view.key), escaped(&view.value));
                 out.line(format!("{key} = {value}  (version {})", view.version))?;
@@ -320,8 +320,10 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
     loop {
         let Change { version, key, value } = next_change(|| watch.wait_next())?;
         match (of.output.output, &value) {
-            (Output::Json, Some(value)) => out.object(&Line::of(&key, value, version))?,
-            (Output::Json, None) => out.object(&Deleted { key: Bytes::of(&key), deleted: true, version })?,
+            (Output::Json, Some(value)) => out.object(&KeyLine::of(&key, value, version))?,
+            (Output::Json, None) => {
+                out.object(&DeletedKeyLine { key: Bytes::of(&key), deleted: true, version })?
+            }
             (Output::Text, Some(value)) => {
                 let (key, value) = (escaped(&key), escaped(value));
                 out.line(format!("{key} = {value}  (version {version})"))?;
@@ -342,7 +344,7 @@ fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<C
             Err(error @ WatchError::Compacted { .. }) => {
                 return Err(Failure::failed(error).advise("list the keys, and watch from the next change on"));
             }
-            Err(WatchError::Failed(error)) if error.is_passing() => {
+            Err(WatchError::Failed(error)) if error.is_transient() => {
                 logging::say(&format!("warning: no changes are heard: {error}. The watch goes on"));
             }
             Err(error) => return Err(Failure::failed(error)),
@@ -369,7 +371,7 @@ fn changed(
     let mut out = Printer::new();
     if output.output == Output::Json {
         let error = done.as_ref().err().map(ToString::to_string);
-        out.object(&Changed { outcome, version, error })?;
+        out.object(&ChangeLine { outcome, version, error })?;
         out.flush()?;
     }
     let done = done.map_err(|error| match error.outcome() {

@@ -66,7 +66,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Line {
+struct TransferLine {
     partition: u64,
     /// Whether the transfer succeeded. `None` in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -133,12 +133,13 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         for Completed { tag: partition, outcome, .. } in done.drain(..) {
             let Some(took) = begun.get(&partition).map(|since| clock::now().since(*since)) else { continue };
             patient &= took < args.timeout;
-            if patient && may_pass(&outcome, &args) {
+            if patient && is_retryable(&outcome, &args) {
                 refused.push(partition);
                 continue;
             }
             begun.remove(&partition);
-            let line = Line::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
+            let line =
+                TransferLine::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
             moved += usize::from(line.transferred == Some(true));
             match args.output.output {
                 Output::Json => out.object(&line)?,
@@ -164,7 +165,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 /// Whether a retry may succeed. A transfer that timed out has blocked writers, and is not retried.
-fn may_pass(outcome: &Result<Reply, Error>, args: &Args) -> bool {
+fn is_retryable(outcome: &Result<Reply, Error>, args: &Args) -> bool {
     let Err(Error::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
         return false;
     };
@@ -221,7 +222,7 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
             None => "no leader is known: nothing can be transferred".to_owned(),
         };
         match args.output.output {
-            Output::Json => out.object(&Line {
+            Output::Json => out.object(&TransferLine {
                 partition,
                 transferred: None,
                 leader,
@@ -241,9 +242,9 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
     Ok(if leaders.values().all(Option::is_some) { Exit::Done } else { Exit::Failed })
 }
 
-impl Line {
-    fn new(partition: u64, outcome: Result<Reply, Error>, took_ms: u64) -> Line {
-        let line = Line {
+impl TransferLine {
+    fn new(partition: u64, outcome: Result<Reply, Error>, took_ms: u64) -> TransferLine {
+        let line = TransferLine {
             partition,
             transferred: Some(false),
             leader: None,
@@ -252,7 +253,7 @@ impl Line {
             error: None,
         };
         match outcome {
-            Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) => Line {
+            Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) => TransferLine {
                 transferred: Some(true),
                 leader: Some(leader.get()),
                 generation: Some(generation.get()),
@@ -260,9 +261,9 @@ impl Line {
             },
             Ok(_) => {
                 let why = "the node's answer is not that of a transfer: is it of this version?";
-                Line { error: Some(why.into()), ..line }
+                TransferLine { error: Some(why.into()), ..line }
             }
-            Err(error) => Line { error: Some(error.to_string()), ..line },
+            Err(error) => TransferLine { error: Some(error.to_string()), ..line },
         }
     }
 

@@ -4,7 +4,7 @@ mod job;
 mod run;
 
 use super::{ClusterArgs, consistent_core};
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, escaped};
 use crate::{flag, interrupted, logging};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{LEASE_TIME_MS, check_name};
 use tidelog_net::Error;
-use tidelog_net::client::{Claim, ConsistentCore, Held, HeldTask, Outcome, TaskEvent};
+use tidelog_net::client::{Claim, ConsistentCore, HeldTask, Outcome, ResourceHeld, TaskEvent};
 use tidelog_types::Fence;
 
 pub(crate) const LEASE_EXAMPLES: &str = "Examples:
@@ -112,7 +112,7 @@ pub(crate) struct KeepArgs {
     /// The leases: at most 1,024
     #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
     leases: Vec<u64>,
-    /// Go on renewing, until the command is interrupted or one of the leases ends
+    /// Keep renewing, until the command is interrupted or one of the leases ends
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
@@ -169,7 +169,7 @@ pub(crate) struct TasksArgs {
 }
 
 #[derive(Serialize)]
-struct Granted {
+struct GrantLine {
     outcome: &'static str,
     lease: u64,
     token: u64,
@@ -192,13 +192,13 @@ struct NotGranted {
 }
 
 #[derive(Serialize)]
-struct Kept {
+struct RenewalLine {
     lease: u64,
     kept: bool,
 }
 
 #[derive(Serialize)]
-struct Listed<'a> {
+struct LeaseLine<'a> {
     lease: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     resource: Option<&'a str>,
@@ -210,7 +210,7 @@ struct Listed<'a> {
 }
 
 #[derive(Serialize)]
-struct Event {
+struct LeaseEventLine {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     task: Option<u32>,
@@ -235,17 +235,19 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
         LeaseCommand::Keep(args) => keep(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(failed)?;
-            args.output
-                .print(&Kept { lease: args.lease, kept: false }, format!("lease {} has ended", args.lease))?;
+            args.output.print(
+                &RenewalLine { lease: args.lease, kept: false },
+                format!("lease {} has ended", args.lease),
+            )?;
             Ok(Exit::Done)
         }
-        LeaseCommand::List(args) => unless_left(list(&args)),
+        LeaseCommand::List(args) => allow_closed_stdout(list(&args)),
     }
 }
 
 pub(crate) fn run_task(command: TaskCommand) -> Result<Exit, Failure> {
     match command {
-        TaskCommand::Join(args) => unless_left(join(&args)),
+        TaskCommand::Join(args) => allow_closed_stdout(join(&args)),
         TaskCommand::List(args) => tasks(&args),
     }
 }
@@ -273,7 +275,7 @@ fn failed(error: Error) -> Failure {
     }
 }
 
-fn taken(resource: &str, held: &Held) -> Failure {
+fn taken(resource: &str, held: &ResourceHeld) -> Failure {
     Failure::failed(format!("{resource:?} is held by {:?}", held.holder)).advise("wait for it with --wait")
 }
 
@@ -288,7 +290,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
         let sent = clock::now();
         let granted = core.grant(args.resource.as_str(), holder.as_str(), args.ttl).wait();
         if args.output.output == Output::Json && !(args.wait && matches!(&granted, Ok(Err(_)))) {
-            tell_refusal(&granted)?;
+            print_refusal(&granted)?;
         }
         let not_granted = |error: Error| match error.outcome() {
             Outcome::Unknown => failed(error)
@@ -322,7 +324,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
 }
 
 /// Prints the reason why a lease was not granted, as JSON.
-fn tell_refusal(granted: &Result<Result<Fence, Held>, Error>) -> std::io::Result<()> {
+fn print_refusal(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
     let refusal = match granted {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(held)) => NotGranted { outcome: "held", holder: Some(held.holder.clone()), error: None },
@@ -344,7 +346,7 @@ fn tell(args: &GrantArgs, Fence { resource, token }: Fence, left: Duration) -> s
         Output::Json => {
             let expires_in_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
             let (lease, resource) = (token, resource.to_string());
-            out.object(&Granted { outcome: "granted", lease, token, fence, resource, expires_in_ms })?;
+            out.object(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms })?;
         }
         Output::Text => out.line(format!("lease {token}: append with --fence {fence}"))?,
     }
@@ -355,7 +357,7 @@ fn keep(args: &KeepArgs) -> Result<Exit, Failure> {
     let (core, sent) = (consistent_core(&args.cluster)?, clock::now());
     let tell = |lease: u64, kept: bool| {
         args.output.print(
-            &Kept { lease, kept },
+            &RenewalLine { lease, kept },
             format!("lease {lease} {}", if kept { "was kept" } else { "has ended" }),
         )
     };
@@ -408,7 +410,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         let name = resource.or(group).unwrap_or_default();
         match args.output.output {
             Output::Json => {
-                out.object(&Listed { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
+                out.object(&LeaseLine { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
             }
             Output::Text => out.line(format!(
                 "{}: {what} {}, held by {}, {} s, {keys} keys",
@@ -468,7 +470,9 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
     let mut say = |event: &'static str, task: Option<HeldTask>| -> Result<(), Failure> {
         let fence = task.map(|task| format!("{}#{}:{}", args.group, task.number, task.fence.token));
         match (args.output.output, task) {
-            (Output::Json, _) => out.object(&Event { event, task: task.map(|task| task.number), fence })?,
+            (Output::Json, _) => {
+                out.object(&LeaseEventLine { event, task: task.map(|task| task.number), fence })?
+            }
             (Output::Text, Some(task)) => {
                 out.line(format!("{event} task {}, fence {}", task.number, fence.unwrap_or_default()))?;
             }

@@ -1,9 +1,9 @@
 //! `tidelog log`: creates, changes, describes and deletes logs. Other commands find their partition through this module.
 
 use super::ClusterArgs;
-use super::append::{Fenced, fence};
+use super::append::{FenceArg, fence};
 use super::cursor::CursorLine;
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, about, count};
 use serde::Serialize;
@@ -241,7 +241,7 @@ pub(crate) struct SealArgs {
 pub(super) struct AuthorityArgs {
     /// Act under this fence, as with `tidelog append`. An outdated token is refused
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
-    fence: Option<Fenced>,
+    fence: Option<FenceArg>,
     /// Act without a token, even if a writer or a consumer holds one
     #[arg(long, conflicts_with = "fence")]
     force: bool,
@@ -283,13 +283,13 @@ pub(crate) struct PartitionArgs {
 
 /// A partition, with the names that the user knows it by.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct NamedPartition {
     pub(crate) log: LogName,
     pub(crate) number: u64,
     pub(crate) partition: Partition,
 }
 
-impl std::fmt::Display for Found {
+impl std::fmt::Display for NamedPartition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.log.as_str() {
             LogName::DEFAULT => write!(f, "partition {}", PartitionId(self.number)),
@@ -299,9 +299,9 @@ impl std::fmt::Display for Found {
 }
 
 impl PartitionArgs {
-    pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<Found, Failure> {
+    pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
         let number = self.partition.unwrap_or(0);
-        let by_id = || Found {
+        let by_id = || NamedPartition {
             log: self.log.clone(),
             number,
             partition: cluster.partition_by_id(PartitionId(number)),
@@ -393,7 +393,7 @@ pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Resu
     }
 }
 
-fn found_in(log: &Log, name: &LogName, number: u64) -> Result<Found, Failure> {
+fn found_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
     let partition =
         u32::try_from(number).ok().and_then(|number| log.get_partition(number)).ok_or_else(|| {
             let partitions = count(log.partition_count().into(), "partition");
@@ -401,7 +401,7 @@ fn found_in(log: &Log, name: &LogName, number: u64) -> Result<Found, Failure> {
                 "the log {name} has no partition {number}: it has {partitions}, numbered from 0"
             ))
         })?;
-    Ok(Found { log: name.clone(), number, partition })
+    Ok(NamedPartition { log: name.clone(), number, partition })
 }
 
 /// The JSON form of a log.
@@ -565,7 +565,7 @@ fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    unless_left(carry_out(command))
+    allow_closed_stdout(carry_out(command))
 }
 
 fn carry_out(command: Command) -> Result<Exit, Failure> {

@@ -1,7 +1,7 @@
 //! `tidelog completions` and `tidelog man`: the help of the commands, for shells and for `man`.
 
 use crate::failure::{Exit, Failure};
-use crate::output::{OutputArgs, count, unless_gone};
+use crate::output::{OutputArgs, count, ignore_broken_pipe};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,7 @@ pub(crate) fn completions(args: &CompletionsArgs, mut program: clap::Command) ->
     // The generator panics if it cannot write.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut program, "tidelog", &mut script);
-    unless_gone(std::io::stdout().write_all(&script))?;
+    ignore_broken_pipe(std::io::stdout().write_all(&script))?;
     Ok(Exit::Done)
 }
 

@@ -13,7 +13,7 @@ use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::progress::Wait;
+use crate::progress::WaitIndicator;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::cell::RefCell;
@@ -129,7 +129,7 @@ impl Members {
 
 /// The members of a partition, as reported by its leader.
 #[derive(Clone, Debug, Serialize)]
-struct View {
+struct MembersView {
     partition: u64,
     /// The partition's log, which is empty for the consistent core, and its number there.
     log: String,
@@ -145,16 +145,16 @@ struct View {
 
 /// The output of a dry run.
 #[derive(Serialize)]
-struct Plan<'a> {
+struct DryRunOutput<'a> {
     #[serde(flatten)]
-    view: &'a View,
+    view: &'a MembersView,
     next: &'a Members,
 }
 
-impl View {
-    fn of(status: &PartitionStatus, leader: u64) -> View {
+impl MembersView {
+    fn of(status: &PartitionStatus, leader: u64) -> MembersView {
         let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
-        View {
+        MembersView {
             partition: status.partition.get(),
             log: status.log.clone(),
             number: status.number,
@@ -186,7 +186,7 @@ impl View {
 }
 
 /// The partitions among `wanted` that have no view, in words; empty if there are none.
-fn without(wanted: &BTreeSet<u64>, views: &[View]) -> String {
+fn without(wanted: &BTreeSet<u64>, views: &[MembersView]) -> String {
     let led: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
     let missing: Vec<String> = wanted.difference(&led).map(|id| PartitionId(*id).to_string()).collect();
     match &missing[..] {
@@ -207,17 +207,17 @@ fn names(nodes: &Nodes) -> String {
 }
 
 /// A client of the cluster, with a cache of the partitions' leaders.
-pub(crate) struct Cluster<'a> {
+pub(crate) struct MembersClient<'a> {
     pub(crate) client: Client,
     args: &'a ClusterArgs,
     /// The last known leader of each partition.
     leaders: RefCell<BTreeMap<u64, u64>>,
 }
 
-impl Cluster<'_> {
-    pub(crate) fn connect(args: &ClusterArgs) -> Result<Cluster<'_>, Failure> {
+impl MembersClient<'_> {
+    pub(crate) fn connect(args: &ClusterArgs) -> Result<MembersClient<'_>, Failure> {
         let client = Client::connect(args.options()?).map_err(Failure::failed)?;
-        Ok(Cluster { client, args, leaders: RefCell::default() })
+        Ok(MembersClient { client, args, leaders: RefCell::default() })
     }
 
     /// Returns every partition of the cluster, including those without a leader. The consistent core comes last.
@@ -277,7 +277,7 @@ impl Cluster<'_> {
 
     /// Returns the members of one partition. Asks the last known leader first, because asking all nodes takes a second
     /// if one does not answer.
-    fn look(&self, partition: u64) -> Result<Option<View>, Failure> {
+    fn look(&self, partition: u64) -> Result<Option<MembersView>, Failure> {
         let before = self.leaders.borrow().get(&partition).copied();
         if let Some(leader) = before {
             let status = ClientRequest::status_from(Target::Node(NodeId(leader)), PartitionId(partition));
@@ -287,7 +287,7 @@ impl Cluster<'_> {
                     .iter()
                     .find(|p| p.partition.get() == partition && p.role == ReplicaRole::Leader);
                 if let Some(own) = own {
-                    return Ok(Some(View::of(own, leader)));
+                    return Ok(Some(MembersView::of(own, leader)));
                 }
             }
         }
@@ -299,7 +299,7 @@ impl Cluster<'_> {
     }
 
     /// The partitions that some node leads: all, or those among `only`.
-    fn views(&self, only: Option<&BTreeSet<u64>>) -> Result<Vec<View>, Failure> {
+    fn views(&self, only: Option<&BTreeSet<u64>>) -> Result<Vec<MembersView>, Failure> {
         let nodes = nodes_of(&self.client, &self.args.cluster)?;
         let mut led = BTreeMap::new();
         for node in &nodes {
@@ -308,7 +308,7 @@ impl Cluster<'_> {
             for p in replicas.filter(|p| p.role == ReplicaRole::Leader) {
                 // A leader of an earlier generation is deposed, and does not know it yet.
                 if led.get(&p.partition).is_none_or(|(generation, _)| *generation < p.generation) {
-                    led.insert(p.partition, (p.generation, View::of(p, node.node.get())));
+                    led.insert(p.partition, (p.generation, MembersView::of(p, node.node.get())));
                 }
             }
         }
@@ -326,7 +326,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let only = args.log.ids(&cluster.client, args.partition)?;
     let wanted = only.clone().map_or_else(|| cluster.partitions(), Ok)?;
     // A leadership transfer may be in progress.
@@ -381,12 +381,12 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
 /// Changes the members step by step until each partition has the wanted ones. The change is based on the configuration
 /// `expect`, so it stops if another party changes the members.
 fn reach(
-    cluster: &Cluster<'_>,
+    cluster: &MembersClient<'_>,
     how: &HowArgs,
     partitions: &[u64],
     expect: u64,
     force: bool,
-    wanted: impl Fn(&View) -> Members,
+    wanted: impl Fn(&MembersView) -> Members,
 ) -> Result<Exit, Failure> {
     let until = clock::now().after(how.timeout);
     let mut out = Printer::new();
@@ -434,7 +434,7 @@ fn reach(
                 }
                 (Some(view), Some(Some(next))) if how.dry_run => {
                     match how.output.output {
-                        Output::Json => out.object(&Plan { view: &view, next: &next })?,
+                        Output::Json => out.object(&DryRunOutput { view: &view, next: &next })?,
                         Output::Text => out.line(format!("{}\n  next: {}", view.text(), next.text()))?,
                     }
                     out.flush()?;
@@ -444,8 +444,8 @@ fn reach(
                     own.push(next.clone()); // even if the request gets no answer
                     match ask(&cluster.client, &view, &next, force, until) {
                         Ok(_) => continue,
-                        Err(Refused::Later(reason)) => why = reason,
-                        Err(Refused::Never(reason)) => {
+                        Err(StepRefusal::Later(reason)) => why = reason,
+                        Err(StepRefusal::Never(reason)) => {
                             return Err(Failure::failed(format!("partition {partition}: {reason}")));
                         }
                     }
@@ -457,7 +457,7 @@ fn reach(
                 return Err(Failure::failed(format!("partition {partition}: {why}"))
                     .advise("give the command again: it goes on from there"));
             }
-            wait.get_or_insert_with(Wait::new).tell(&format!("partition {partition}: {why}"), None);
+            wait.get_or_insert_with(WaitIndicator::new).tell(&format!("partition {partition}: {why}"), None);
             std::thread::park_timeout(LOOK);
         }
     }
@@ -465,24 +465,24 @@ fn reach(
 }
 
 /// The reason why a step is not done.
-pub(crate) enum Refused {
+pub(crate) enum StepRefusal {
     Later(String),
     Never(String),
 }
 
-impl Refused {
-    pub(crate) fn mismatched() -> Refused {
-        Refused::Never("the node's answer is of another kind: is it of this version?".into())
+impl StepRefusal {
+    pub(crate) fn mismatched() -> StepRefusal {
+        StepRefusal::Never("the node's answer is of another kind: is it of this version?".into())
     }
 }
 
 fn ask(
     client: &Client,
-    view: &View,
+    view: &MembersView,
     next: &Members,
     force: bool,
     until: clock::Moment,
-) -> Result<Position, Refused> {
+) -> Result<Position, StepRefusal> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
     let (expect, partition) = (Index(view.configuration), PartitionId(view.partition));
     let request =
@@ -492,25 +492,25 @@ fn ask(
 }
 
 /// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.
-fn asked(answer: Result<Reply, Error>, expect: Option<Index>) -> Result<Position, Refused> {
+fn asked(answer: Result<Reply, Error>, expect: Option<Index>) -> Result<Position, StepRefusal> {
     match answer {
         Ok(Reply::Admin(AdminReply::Reconfigured { position })) => Ok(position),
-        Ok(_) => Err(Refused::mismatched()),
+        Ok(_) => Err(StepRefusal::mismatched()),
         // Another party, or an earlier attempt, has changed the configuration meanwhile. Poll again.
         Err(Error::Refused(RequestError::MembersUnchanged { current, why, .. }))
             if expect.is_some_and(|expect| current != expect) =>
         {
-            Err(Refused::Later(why))
+            Err(StepRefusal::Later(why))
         }
         Err(Error::Refused(RequestError::MembersUnchanged { again: true, why, .. })) => {
-            Err(Refused::Later(why))
+            Err(StepRefusal::Later(why))
         }
-        Err(Error::Refused(RequestError::MembersUnchanged { why, .. })) => Err(Refused::Never(why)),
+        Err(Error::Refused(RequestError::MembersUnchanged { why, .. })) => Err(StepRefusal::Never(why)),
         Err(Error::Refused(
             error @ (RequestError::Invalid { .. }
             | RequestError::NoSuchPartition(_)
             | RequestError::LogDeleted),
-        )) => Err(Refused::Never(error.to_string())),
-        Err(error) => Err(Refused::Later(error.to_string())),
+        )) => Err(StepRefusal::Never(error.to_string())),
+        Err(error) => Err(StepRefusal::Later(error.to_string())),
     }
 }

@@ -3,9 +3,9 @@
 pub(super) mod list;
 
 use super::ClusterArgs;
-use super::member::Cluster;
+use super::member::MembersClient;
 use super::member::forecast::{self, DryRunArgs};
-use super::member::orders::{Watch, failure};
+use super::member::orders::{OrderWatch, failure};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 use tidelog::internal::adoption::{Adoption, adopt};
-use tidelog::internal::directory::describe_place;
+use tidelog::internal::directory::describe_file_identity;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
 use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::client::admin::Removal;
@@ -94,7 +94,7 @@ pub(crate) struct UndrainArgs {
 }
 
 #[derive(Serialize)]
-struct Drained {
+struct DrainLine {
     node: u64,
     drained: bool,
     /// The number of partitions that the node leads.
@@ -124,7 +124,7 @@ pub(crate) struct AdoptArgs {
 }
 
 #[derive(Serialize)]
-struct Line {
+struct AdoptionLine {
     directory: String,
     node: u64,
     cluster_name: String,
@@ -183,10 +183,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 /// Drains a node and waits until it leads and holds nothing that others can take, or undrains it.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     if args.plan.dry_run {
         cluster.expect_member(args.node)?;
-        let removal = Watch::new(&cluster, args.timeout).admin(|_| {}).removal(NodeId(args.node));
+        let removal = OrderWatch::new(&cluster, args.timeout).admin(|_| {}).removal(NodeId(args.node));
         if drained && removal.wait().map_err(failure)? == Removal::Last {
             let why =
                 format!("node {} cannot be drained: no other node could take over its partitions", args.node);
@@ -199,7 +199,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
             None,
         );
     }
-    let (watch, node) = (Watch::new(&cluster, args.timeout), args.node);
+    let (watch, node) = (OrderWatch::new(&cluster, args.timeout), args.node);
     watch.nodes()?;
     let (tell, told) = mpsc::channel();
     let admin =
@@ -208,14 +208,14 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
     drop(admin);
     let last = watched.as_ref().ok().copied().or_else(|| told.try_iter().last());
-    let last = last.map(|it| Drained { node, drained, leads: it.leads, holds: it.holds, keeps: it.keeps });
+    let last = last.map(|it| DrainLine { node, drained, leads: it.leads, holds: it.holds, keeps: it.keeps });
     let mut out = Printer::new();
     match (args.output.output, last) {
         (Output::Json, Some(last)) => out.object(&last)?,
         (Output::Text, Some(_)) if watched.is_ok() && !drained => {
             out.line(format!("node {node} may lead again"))?
         }
-        (Output::Text, Some(Drained { keeps, .. })) if watched.is_ok() => {
+        (Output::Text, Some(DrainLine { keeps, .. })) if watched.is_ok() => {
             let keeps = keeps.filter(|keeps| *keeps > 0).map(|keeps| count(keeps, "replica"));
             let keeps =
                 keeps.map(|keeps| format!(". It keeps {keeps}, because no other node could hold them"));
@@ -227,23 +227,23 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
     watched.map(|_| Exit::Done).map_err(failure)
 }
 
-fn line_of(directory: String, adoption: &Adoption) -> Line {
+fn line_of(directory: String, adoption: &Adoption) -> AdoptionLine {
     let Adoption { identity, written, found, in_place, adopted, lifted } = adoption;
-    Line {
+    AdoptionLine {
         directory,
         node: identity.node.get(),
         cluster_name: identity.cluster_name.clone(),
         in_place: *in_place,
         adopted: *adopted,
         lifted: *lifted,
-        written_at: written.map(describe_place),
-        found_at: describe_place(*found),
+        written_at: written.map(describe_file_identity),
+        found_at: describe_file_identity(*found),
         excluded: identity.excluded.map(|excluded| excluded.to_string()),
     }
 }
 
-fn describe(line: &Line, id: Option<ClusterId>) -> String {
-    let Line { directory, node, cluster_name, found_at, .. } = line;
+fn describe(line: &AdoptionLine, id: Option<ClusterId>) -> String {
+    let AdoptionLine { directory, node, cluster_name, found_at, .. } = line;
     let whose = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, id));
     let written = line.written_at.as_deref().unwrap_or("a place that it does not name");
     let what = match (line.in_place, line.adopted) {

@@ -1,7 +1,7 @@
 //! `tidelog read`: prints committed records.
 
 use super::{ClusterArgs, Framing, RecordArgs};
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::framing;
 use crate::output::{Output, OutputArgs, Printer, escaped, iso_time};
@@ -81,7 +81,7 @@ impl PrintArgs {
 
     pub(super) fn record(&self, out: &mut Printer, framing: Framing, record: &Record) -> std::io::Result<()> {
         if self.is_json() {
-            out.object(&Line::of(record))
+            out.object(&RecordLine::of(record))
         } else if self.timestamps {
             out.line(format_args!(
                 "{} {} {}",
@@ -129,7 +129,7 @@ pub(crate) struct Args {
 
 /// The line of one record.
 #[derive(Serialize)]
-struct Line {
+struct RecordLine {
     offset: u64,
     era: u64,
     index: u64,
@@ -138,9 +138,9 @@ struct Line {
     payload: String,
 }
 
-impl Line {
-    fn of(record: &Record) -> Line {
-        Line {
+impl RecordLine {
+    fn of(record: &Record) -> RecordLine {
+        RecordLine {
             offset: record.offset.get(),
             era: record.generation.era().get(),
             index: record.index.get(),
@@ -152,7 +152,7 @@ impl Line {
 }
 
 #[derive(Serialize)]
-struct End {
+struct EndLine {
     event: &'static str,
     /// The offset after the last committed record.
     end: u64,
@@ -163,7 +163,7 @@ struct End {
 }
 
 /// The parameters of a read.
-pub(crate) struct Reading {
+pub(crate) struct ReadParameters {
     pub(crate) partition: PartitionId,
     pub(crate) from: Start,
     pub(crate) to: Option<Offset>,
@@ -177,10 +177,10 @@ pub(crate) struct Reading {
 /// the first answer without its records.
 pub(crate) fn read_all(
     client: &Client,
-    reading: &Reading,
+    reading: &ReadParameters,
     mut each: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
-    let Reading { partition, mut from, mut to, level, .. } = *reading;
+    let ReadParameters { partition, mut from, mut to, level, .. } = *reading;
     let mut first = None;
     loop {
         let read = Request::Read(Read::Records {
@@ -234,7 +234,7 @@ pub(crate) fn read_all(
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    unless_left(read(args))
+    allow_closed_stdout(read(args))
 }
 
 /// The consistency that the flags ask for.
@@ -272,7 +272,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
     let from = args.start.resolve(&found.partition.at(target.clone()).within(args.timeout), level);
-    let reading = Reading {
+    let reading = ReadParameters {
         partition: found.partition.id(),
         from: from.map_err(|error| Failure::failed(format!("{found}: {error}")))?.unwrap_or(Start::First),
         to: args.to.map(Offset),
@@ -288,7 +288,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
         // A linearizable read includes everything from before it began.
         let staleness = if level.is_linearizable() { Some(Duration::ZERO) } else { staleness };
         let staleness_ms = staleness.map(milliseconds);
-        out.object(&End {
+        out.object(&EndLine {
             event: "end",
             end: bounds.end.get(),
             sealed: bounds.sealed,

@@ -55,7 +55,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Ready {
+struct ReadyLine {
     event: &'static str,
     node: u64,
     addresses: Vec<SocketAddr>,
@@ -66,7 +66,7 @@ struct Ready {
 }
 
 #[derive(Serialize)]
-struct Waiting<'a> {
+struct WaitingLine<'a> {
     event: &'static str,
     node: u64,
     why: &'a str,
@@ -101,7 +101,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         tracing::warn!("{warning}");
     }
     let node = config.node.id.get();
-    let stop = Stop::default();
+    let stop = StopHandler::default();
     let asked = stop.clone();
     tidelog_io::signals::on_termination(move |times| asked.asked(times)).map_err(Failure::failed)?;
     if args.until_stdin_closes {
@@ -125,15 +125,17 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     stop.opened(&engine);
     port.opened(&engine)?;
     let ready = engine.ready().clone();
-    let serves = engine.wait_serving(|why| announcer.say(&Waiting { event: "waiting", node, why })).wait();
+    let serves =
+        engine.wait_serving(|why| announcer.say(&WaitingLine { event: "waiting", node, why })).wait();
     let addresses = ready.address.into_iter().collect();
-    let serving = Ready { event: "ready", node, addresses, admin, recovered_ms, recovery: ready.recovery };
+    let serving =
+        ReadyLine { event: "ready", node, addresses, admin, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
     if serves.is_ok() {
         announcer.say(&serving);
     }
     watch(&engine, |why| match why {
-        Some(why) => announcer.say(&Waiting { event: "waiting", node, why }),
+        Some(why) => announcer.say(&WaitingLine { event: "waiting", node, why }),
         None => announcer.say(&serving),
     });
     let ended = engine.join();
@@ -179,9 +181,9 @@ fn hang_up() {
 /// The handler of stop requests. It exits at once while the node is being opened, and stops the node cleanly
 /// afterwards.
 #[derive(Clone, Default)]
-struct Stop(Arc<Mutex<Option<Engine>>>);
+struct StopHandler(Arc<Mutex<Option<Engine>>>);
 
-impl Stop {
+impl StopHandler {
     /// Registers the opened node, so that later stop requests stop it cleanly.
     fn opened(&self, engine: &Engine) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(engine.clone());

@@ -28,7 +28,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Skipped {
+struct SkipOutput {
     outcome: &'static str,
     entry: u64,
 }
@@ -49,7 +49,7 @@ pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failur
     client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
     match output.output {
-        Output::Json => out.object(&Skipped { outcome: "skipped", entry: *entry })?,
+        Output::Json => out.object(&SkipOutput { outcome: "skipped", entry: *entry })?,
         Output::Text => out.line(format!("the consistent core goes on without entry {entry}"))?,
     }
     out.flush()?;

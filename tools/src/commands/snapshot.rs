@@ -47,7 +47,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Line {
+struct SnapshotLine {
     address: String,
     partition: u64,
     taken: bool,
@@ -78,7 +78,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         submit(&mut queue, tag, request.within(args.timeout))?;
     }
     let count = asked.len() as u64;
-    ask_how_they_are(&mut queue, &asked)?;
+    request_statuses(&mut queue, &asked)?;
     let mut progress = Progress::new(args.timeout);
     let mut done = Vec::new();
     let mut out = Printer::new();
@@ -90,7 +90,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
                 node.seen = Some(result);
                 continue;
             }
-            let line = node.line.insert(Line::new(&node.address, partition, result, args.timeout));
+            let line = node.line.insert(SnapshotLine::new(&node.address, partition, result, args.timeout));
             progress.clear();
             match args.output.output {
                 Output::Json => out.object(line)?,
@@ -100,7 +100,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         if progress.is_due() && asked.iter().any(|node| node.line.is_none()) {
             progress.tell(partition, &asked);
-            ask_how_they_are(&mut queue, &asked)?;
+            request_statuses(&mut queue, &asked)?;
         }
     }
     let all = asked.iter().all(|node| node.line.as_ref().is_some_and(|line| line.taken));
@@ -109,7 +109,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 /// Requests the status of the unfinished nodes, for the next line of [`Progress`]. The tags follow those of the
 /// snapshot requests.
-fn ask_how_they_are(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
+fn request_statuses(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
     for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
         submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
     }
@@ -126,7 +126,7 @@ fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> 
 struct AskedNode {
     address: Address,
     /// The result of the snapshot request, once it is known.
-    line: Option<Line>,
+    line: Option<SnapshotLine>,
     /// The result of the latest status request.
     seen: Option<Result<Reply, Error>>,
 }
@@ -202,9 +202,14 @@ impl Progress {
     }
 }
 
-impl Line {
-    fn new(address: &Address, partition: u64, result: Result<Reply, Error>, timeout: Duration) -> Line {
-        let line = Line {
+impl SnapshotLine {
+    fn new(
+        address: &Address,
+        partition: u64,
+        result: Result<Reply, Error>,
+        timeout: Duration,
+    ) -> SnapshotLine {
+        let line = SnapshotLine {
             address: address.to_string(),
             partition,
             taken: false,
@@ -214,7 +219,7 @@ impl Line {
             error: None,
         };
         match result {
-            Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })) => Line {
+            Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })) => SnapshotLine {
                 taken: true,
                 index: Some(covered.index.get()),
                 generation: Some(covered.generation.get()),
@@ -223,16 +228,16 @@ impl Line {
             },
             Ok(_) => {
                 let why = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
-                Line { error: Some(why.into()), ..line }
+                SnapshotLine { error: Some(why.into()), ..line }
             }
             Err(error @ (Error::Unavailable { .. } | Error::Busy { .. })) => {
                 let within = timeout.as_secs_f64();
                 let why = format!(
                     "no answer within {within} s (--timeout); a node that has begun one goes on with it: {error}"
                 );
-                Line { error: Some(why), ..line }
+                SnapshotLine { error: Some(why), ..line }
             }
-            Err(error) => Line { error: Some(error.to_string()), ..line },
+            Err(error) => SnapshotLine { error: Some(error.to_string()), ..line },
         }
     }
 

@@ -4,7 +4,7 @@ use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call::{self, ClusterName, Line};
+use crate::roll_call::{self, ClusterName, NodeLine};
 use std::collections::BTreeMap;
 use tidelog::internal::space::about;
 use tidelog::{FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, SnapshotProgress, WaitStatus};
@@ -63,7 +63,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 /// Sets each replica's lag: the distance of its high-water mark from the highest one seen.
-fn add_lag(lines: &mut [Line]) {
+fn add_lag(lines: &mut [NodeLine]) {
     let mut highest: BTreeMap<PartitionId, Index> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| &line.status.partitions) {
         let mark = highest.entry(p.partition).or_default();
@@ -83,7 +83,7 @@ fn print_bounds(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
     Ok(())
 }
 
-fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
+fn print(out: &mut Printer, line: &NodeLine) -> std::io::Result<()> {
     let s = &line.status;
     if !line.reachable {
         let node = if s.node == NodeId(0) { String::new() } else { format!("node {} at ", s.node) };
@@ -139,7 +139,7 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
     for (shard, scrub) in s.scrub.iter().enumerate() {
         let of = if s.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
         out.line(format!(
-            "  scrubbing{of}: passes {}, {} bytes in this one, {} entries repaired, {} bad places without consequence, {} written again{}{}",
+            "  scrubbing{of}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
             scrub.passes,
             scrub.bytes,
             scrub.repaired,
@@ -299,10 +299,10 @@ mod tests {
     use super::*;
     use tidelog_types::filled;
 
-    fn line(node: u64, high_water: u64) -> Line {
+    fn line(node: u64, high_water: u64) -> NodeLine {
         let partition = filled!(PartitionStatus { partition: PartitionId(3), high_water: Index(high_water) });
         let status = filled!(NodeStatus { node: NodeId(node), partitions: vec![partition] });
-        Line { reachable: true, status, ..Line::default() }
+        NodeLine { reachable: true, status, ..NodeLine::default() }
     }
 
     #[test]

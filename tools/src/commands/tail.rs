@@ -3,7 +3,7 @@
 use super::member::LOOK;
 use super::read::{PrintArgs, StartArgs};
 use super::{ClusterArgs, RecordArgs};
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::Printer;
 use crate::{flag, interrupted, logging};
 use serde::Serialize;
@@ -52,7 +52,7 @@ enum Event {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    unless_left(follow(&args))
+    allow_closed_stdout(follow(&args))
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {

@@ -4,7 +4,7 @@ mod sample;
 mod screen;
 
 use super::ClusterArgs;
-use crate::failure::{Exit, Failure, unless_left};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::roll_call;
@@ -64,7 +64,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     });
     let (view, output) = (View { shards: args.shards, first_row: 0 }, args.output.output);
     if output == Output::Json || args.count.is_some() || !std::io::stdout().is_terminal() {
-        return unless_left(print(
+        return allow_closed_stdout(print(
             samples.iter().take(args.count.map_or(usize::MAX, |count| count as usize)),
             view,
             output,

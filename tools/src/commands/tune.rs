@@ -81,7 +81,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         offered_per_s: args.rate,
         writers: args.writers,
     };
-    interrupted::leave_nothing_in(args.dir.clone())?;
+    interrupted::clean_up_on_interrupt(args.dir.clone())?;
     let tuned = tune(&base, options, &Bar::new())?;
     // The result is printed even if the file cannot be written, and the other way round.
     let written = tuned.profile().and_then(|text| write_whole(&args.out, text.as_bytes()));

@@ -17,7 +17,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use tidelog::EngineError;
 use tidelog::internal::DataDir;
-use tidelog::internal::identity::{Flaw, Found, Identity};
+use tidelog::internal::identity::{CopyDamage, Identity, IdentityFile};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
 use tidelog_wal::inspect::InspectOptions;
@@ -144,7 +144,7 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
         let names = list(io, dir)?;
         let is_shard = names.iter().any(|name| name.ends_with(".wal"));
         let data_dir = dir.parent().filter(|_| is_shard).unwrap_or(dir);
-        if std::fs::read(data_dir.join("identity")).is_ok_and(|file| Found::is_earlier_format(&file))
+        if std::fs::read(data_dir.join("identity")).is_ok_and(|file| IdentityFile::is_earlier_format(&file))
             && let Some(Err(why)) = identity(io, data_dir)?
         {
             return Err(Failure::failed(why));
@@ -189,7 +189,7 @@ fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
 }
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
-fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> InspectOptions {
+fn inspect_options(io: &mut dyn Io, log: &Path, found: Option<&IdentityFile>) -> InspectOptions {
     let identity = found.map(|found| &found.identity);
     InspectOptions {
         cluster_tag: identity
@@ -219,7 +219,7 @@ fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
 ///
 /// # Errors
 /// If the file cannot be read for a reason other than damage, such as its permissions.
-fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, String>>, Failure> {
+fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
     match Identity::load(&mut Foreground::new(io), &DataDir::new(data_dir)) {
         Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.found))),
@@ -237,8 +237,8 @@ fn is_below(dirs: &[PathBuf], log: &Path) -> bool {
 }
 
 /// Describes the damaged copy of an identity, if there is one.
-fn damaged_copy(found: &Found) -> Option<String> {
-    found.flaw.as_ref().map(Flaw::to_string)
+fn damaged_copy(found: &IdentityFile) -> Option<String> {
+    found.flaw.as_ref().map(CopyDamage::to_string)
 }
 
 /// A record's kind in one word.

@@ -27,7 +27,7 @@ pub(crate) struct Ledger {
     pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, NodeId)>,
     /// The first description of the state after each number of records, and its node.
     states: BTreeMap<u64, (String, NodeId)>,
-    pub(crate) nodes: BTreeMap<NodeId, Life>,
+    pub(crate) nodes: BTreeMap<NodeId, MachineRecord>,
     /// The first violation.
     pub(crate) violation: Option<String>,
     pub(crate) installs: u64,
@@ -36,7 +36,7 @@ pub(crate) struct Ledger {
 
 /// The state machine of one node.
 #[derive(Default)]
-pub(crate) struct Life {
+pub(crate) struct MachineRecord {
     /// The number of records that it holds, once it is open.
     pub(crate) end: Option<u64>,
     /// The number of records that its last flush has made durable.
@@ -46,7 +46,7 @@ pub(crate) struct Life {
 }
 
 impl Ledger {
-    pub(crate) fn life(&mut self, node: NodeId) -> &mut Life {
+    pub(crate) fn machine_record(&mut self, node: NodeId) -> &mut MachineRecord {
         self.nodes.entry(node).or_default()
     }
 
@@ -56,7 +56,7 @@ impl Ledger {
 
     /// Compares the state of `node` after `end` records with the reference. `how` says how it came about.
     fn reach(&mut self, node: NodeId, end: u64, state: String, (how, advice): (&str, &str)) {
-        self.life(node).end = Some(end);
+        self.machine_record(node).end = Some(end);
         let (reference, first) = match self.states.entry(end) {
             Place::Vacant(place) => {
                 place.insert((state, node));
@@ -103,20 +103,20 @@ fn only_in(name: &str, state: &str, other: &str) -> String {
 }
 
 /// The parts of a run that its state machines use.
-pub(crate) struct Shared<S> {
+pub(crate) struct RunState<S> {
     pub(crate) subject: S,
     pub(crate) ledger: Mutex<Ledger>,
     pub(crate) files: Mutex<Files>,
 }
 
 /// The program's state machine on one node.
-pub(crate) struct Watched<S: Subject> {
+pub(crate) struct WatchedMachine<S: Subject> {
     pub(crate) node: NodeId,
     pub(crate) machine: Arc<Mutex<S::Machine>>,
-    pub(crate) shared: Arc<Shared<S>>,
+    pub(crate) shared: Arc<RunState<S>>,
 }
 
-impl<S: Subject> Watched<S> {
+impl<S: Subject> WatchedMachine<S> {
     /// Makes a call within which the node may crash.
     fn call<T>(&self, name: &'static str, call: impl FnOnce(&mut S::Machine) -> T) -> T {
         lock(&self.shared.files).calling = Some((self.node, name));
@@ -131,12 +131,13 @@ impl<S: Subject> Watched<S> {
     }
 }
 
-impl<S: Subject> StateMachine for Watched<S> {
+impl<S: Subject> StateMachine for WatchedMachine<S> {
     fn open(&mut self) -> Result<Stored> {
         let (node, opened) = (self.node, self.call("open", StateMachine::open));
         let end = if let Ok(Stored::At(at)) = opened { at.end.0 } else { 0 };
         let mut ledger = lock(&self.shared.ledger);
-        let (flushed, after) = (ledger.life(node).flushed, ledger.life(node).last_end.clone());
+        let (flushed, after) =
+            (ledger.machine_record(node).flushed, ledger.machine_record(node).last_end.clone());
         match &opened {
             Err(tidelog::state_machine::MachineError::RetryAfter(_)) => return opened,
             Err(error) => ledger.violate(format!(
@@ -169,8 +170,8 @@ impl<S: Subject> StateMachine for Watched<S> {
         // A call within which the node has crashed promises nothing.
         if lock(&self.shared.files).struck.is_none() {
             let mut ledger = lock(&self.shared.ledger);
-            let life = ledger.life(self.node);
-            life.flushed = life.end.unwrap_or(0);
+            let machine_record = ledger.machine_record(self.node);
+            machine_record.flushed = machine_record.end.unwrap_or(0);
         }
         Ok(())
     }
@@ -181,7 +182,7 @@ impl<S: Subject> StateMachine for Watched<S> {
 
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         // The node needs no entry that the old state had flushed.
-        lock(&self.shared.ledger).life(self.node).flushed = 0;
+        lock(&self.shared.ledger).machine_record(self.node).flushed = 0;
         self.call("install", |machine| machine.install(at, snapshot))?;
         lock(&self.shared.ledger).installs += 1;
         let advice = "`snapshot` must return the whole state as it is at the call, and `install` must replace the whole state";

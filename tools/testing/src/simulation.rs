@@ -5,7 +5,7 @@
 
 use crate::cluster::{TestCluster, ready};
 use crate::files::{self, Files, Image};
-use crate::ledger::{Ledger, Shared, Watched, lock};
+use crate::ledger::{Ledger, RunState, WatchedMachine, lock};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::Pin;
@@ -127,7 +127,7 @@ impl std::error::Error for Failure {}
 /// # Ok::<(), tidelog_testing::Failure>(())
 /// ```
 pub fn simulate<S: Subject>(subject: S, seeds: impl IntoIterator<Item = u64>) -> Result<Report, Failure> {
-    let shared = Arc::new(Shared { subject, ledger: Mutex::default(), files: Mutex::default() });
+    let shared = Arc::new(RunState { subject, ledger: Mutex::default(), files: Mutex::default() });
     let mut report = Report::default();
     for seed in seeds {
         let fail = |what| Failure { seed, what };
@@ -148,7 +148,7 @@ type Verdict = Result<(), String>;
 type Machines<M> = Arc<Mutex<BTreeMap<NodeId, Weak<Mutex<M>>>>>;
 
 struct Run<'a, S: Subject> {
-    shared: &'a Shared<S>,
+    shared: &'a RunState<S>,
     report: &'a mut Report,
     machines: Machines<S::Machine>,
     cluster: TestCluster,
@@ -163,7 +163,7 @@ struct Run<'a, S: Subject> {
 }
 
 impl<'a, S: Subject> Run<'a, S> {
-    fn new(seed: u64, shared: &'a Arc<Shared<S>>, report: &'a mut Report) -> Run<'a, S> {
+    fn new(seed: u64, shared: &'a Arc<RunState<S>>, report: &'a mut Report) -> Run<'a, S> {
         let machines = Machines::default();
         let (all, parts) = (Arc::clone(&machines), Arc::clone(shared));
         let cluster = TestCluster::with(seed, NODES.len() as u64, &SETTINGS, move |node| {
@@ -173,7 +173,7 @@ impl<'a, S: Subject> Run<'a, S> {
                 std::fs::create_dir_all(&dir).expect("the temporary directory can be written");
                 let machine = Arc::new(Mutex::new(shared.subject.machine(&dir)));
                 lock(&all).insert(node, Arc::downgrade(&machine));
-                Some(Watched { node, machine, shared: Arc::clone(&shared) })
+                Some(WatchedMachine { node, machine, shared: Arc::clone(&shared) })
             })
         });
         let (log, random) = (cluster.client().partition_by_id(PARTITION), Random::new(seed));
@@ -278,7 +278,7 @@ impl<'a, S: Subject> Run<'a, S> {
     /// Gives a node that is down these files.
     fn leave(&mut self, node: NodeId, image: Image, last_end: String) -> Verdict {
         let mut ledger = lock(&self.shared.ledger);
-        (ledger.life(node).end, ledger.life(node).last_end) = (None, last_end);
+        (ledger.machine_record(node).end, ledger.machine_record(node).last_end) = (None, last_end);
         drop(ledger);
         let dir = lock(&self.shared.files).dir(node);
         let restored = files::restore(&dir, &image).and_then(|()| {
@@ -312,7 +312,7 @@ impl<'a, S: Subject> Run<'a, S> {
 
     fn lose_state(&mut self, node: NodeId) -> Verdict {
         self.count("lost states");
-        lock(&self.shared.ledger).life(node).flushed = 0;
+        lock(&self.shared.ledger).machine_record(node).flushed = 0;
         self.leave(node, Image::new(), "after the loss of its files".into())
     }
 
@@ -358,7 +358,7 @@ impl<'a, S: Subject> Run<'a, S> {
             }
             let mut ledger = lock(&run.shared.ledger);
             let end = Some(ledger.records.len() as u64);
-            run.in_flight.is_empty() && NODES.into_iter().all(|node| ledger.life(node).end == end)
+            run.in_flight.is_empty() && NODES.into_iter().all(|node| ledger.machine_record(node).end == end)
         })?;
         self.append_at = append_at;
         if has_settled { Ok(()) } else { Err(self.stuck("the replicas do not reach the same entry")) }
@@ -367,7 +367,7 @@ impl<'a, S: Subject> Run<'a, S> {
     fn stuck(&self, what: &str) -> String {
         let mut ledger = lock(&self.shared.ledger);
         let held = NODES
-            .map(|node| ledger.life(node).end.map_or("no state".into(), |end| end.to_string()))
+            .map(|node| ledger.machine_record(node).end.map_or("no state".into(), |end| end.to_string()))
             .join(", ");
         let (seconds, records) = (CALM.as_secs(), ledger.records.len());
         format!("{what} within {seconds} simulated seconds. Of {records} records, the nodes hold: {held}")

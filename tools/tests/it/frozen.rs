@@ -4,7 +4,7 @@
 //! `tools/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
 
 use crate::clock::wait_for;
-use crate::command::{PROGRAM, Said, run};
+use crate::command::{PROGRAM, ProgramOutput, run};
 use crate::node::{self, Process, ProcessExt, free_address};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -70,7 +70,7 @@ impl Release {
         nodes
     }
 
-    fn said(&self, line: &str) -> Said {
+    fn said(&self, line: &str) -> ProgramOutput {
         run(&mut self.command(&format!("{line} --output json")), b"again\n".to_vec())
     }
 

@@ -2,7 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, Running, Said, run, tidelog};
+use crate::command::{PROGRAM, ProgramOutput, Running, run, tidelog};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -13,7 +13,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// Runs a command line that may fail.
-fn said(cluster: &Cluster, line: &str) -> Said {
+fn said(cluster: &Cluster, line: &str) -> ProgramOutput {
     cluster.command(&words(line))
 }
 

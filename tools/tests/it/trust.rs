@@ -1,6 +1,6 @@
 //! A real node with certificates. The rules are tested in `net/tests/it/trust`; this shows that the commands fit them.
 
-use crate::command::{PROGRAM, Said, run};
+use crate::command::{PROGRAM, ProgramOutput, run};
 use crate::node::{self, ProcessExt, free_address};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +14,7 @@ fn command(dir: &Path, line: &str) -> Command {
 }
 
 #[track_caller]
-fn expect(said: &Said, code: i32, words: &str) {
+fn expect(said: &ProgramOutput, code: i32, words: &str) {
     assert!(said.code == code && (said.stdout.contains(words) || said.stderr.contains(words)), "{said:?}");
 }
 

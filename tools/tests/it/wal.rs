@@ -9,7 +9,7 @@ use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
     RecordKind, ShardId, Ticket,
 };
-use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
+use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 
 struct Nothing;
 impl Replay for Nothing {
@@ -17,7 +17,7 @@ impl Replay for Nothing {
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, lost: Lost) {
+    fn damaged(&mut self, _: PartitionId, lost: LostEntries) {
         assert!(lost.suspect, "nothing was damaged: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
@@ -457,7 +457,7 @@ fn one_index_and_generation_with_two_contents_is_a_contradiction_and_damage_is_s
 
 /// Adds the identity file of a bootstrapped cluster of `replication` nodes, with each partition on all of them.
 fn with_identity(data_dir: &Path, replication: u64) {
-    use tidelog::internal::bootstrap::{Bootstrapped, Member};
+    use tidelog::internal::bootstrap::{BootstrapRecord, Member};
     let members =
         (1..=replication).map(|node| Member { node: NodeId(node), incarnation: Incarnation(6 + node) });
     let identity = tidelog::internal::identity::Identity {
@@ -466,7 +466,10 @@ fn with_identity(data_dir: &Path, replication: u64) {
         incarnation: Incarnation(7),
         shard_count: 1,
         key_hash: tidelog::internal::MAP_VERSION,
-        bootstrapped: Some(Bootstrapped { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
+        bootstrapped: Some(BootstrapRecord {
+            cluster: tidelog_types::ClusterId(5),
+            members: members.collect(),
+        }),
         wal_epoch: 1,
         openings: Vec::new(),
         place: None,

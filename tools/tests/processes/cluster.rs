@@ -1,7 +1,7 @@
 //! Several nodes that make a cluster, and what clients do with them.
 
 use crate::clock::{Watch, wait_for};
-use crate::command::{PROGRAM, Said, tidelog, tidelog_with};
+use crate::command::{PROGRAM, ProgramOutput, tidelog, tidelog_with};
 use crate::node::{Place, ProcessExt, free_address};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -150,12 +150,12 @@ impl Cluster {
     }
 
     /// Runs a client command against all nodes.
-    pub(crate) fn tidelog(&self, command: &str, args: &[&str]) -> Said {
+    pub(crate) fn tidelog(&self, command: &str, args: &[&str]) -> ProgramOutput {
         self.command(&[&[command], args].concat())
     }
 
     /// Like `tidelog`, for a command of several words with its arguments.
-    pub(crate) fn command(&self, args: &[&str]) -> Said {
+    pub(crate) fn command(&self, args: &[&str]) -> ProgramOutput {
         tidelog(&[args, &["--cluster", &self.contact(), "--output", "json"]].concat())
     }
 
@@ -167,7 +167,7 @@ impl Cluster {
     }
 
     /// Appends lines; a cluster that has just lost a leader has time to find another.
-    pub(crate) fn append(&self, lines: &str, args: &[&str]) -> Said {
+    pub(crate) fn append(&self, lines: &str, args: &[&str]) -> ProgramOutput {
         let contact = self.contact();
         let timeout: &[&str] = if args.contains(&"--timeout") { &[] } else { &["--timeout", "40s"] };
         let fixed = ["append", "--cluster", &contact, "--output", "json"];

@@ -9,13 +9,13 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_tidelog");
 
 /// The exit code and output of one run of the program.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct ProgramOutput {
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Said {
+impl ProgramOutput {
     /// Parses stdout as one JSON object per line.
     pub(crate) fn json(&self) -> Vec<Value> {
         json_lines(&self.stdout)
@@ -39,17 +39,17 @@ pub(crate) fn json_lines(text: &str) -> Vec<Value> {
 }
 
 /// Runs the program to its end.
-pub(crate) fn tidelog(args: &[&str]) -> Said {
+pub(crate) fn tidelog(args: &[&str]) -> ProgramOutput {
     tidelog_with(args, Vec::new())
 }
 
 /// Runs the program to its end with something on its stdin.
-pub(crate) fn tidelog_with(args: &[&str], input: Vec<u8>) -> Said {
+pub(crate) fn tidelog_with(args: &[&str], input: Vec<u8>) -> ProgramOutput {
     run(Command::new(PROGRAM).args(args), input)
 }
 
 /// Runs a command to its end; kills it when it takes too long.
-pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> Said {
+pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> ProgramOutput {
     let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = pipes.spawn().expect("the program starts");
     let mut stdin = child.stdin.take().expect("a pipe");
@@ -59,7 +59,7 @@ pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> Said {
     let (stdout, stderr) = (gather(stdout), gather(stderr));
     let ended = ended_in_time(&mut child);
     writer.join().expect("no panic");
-    let said = Said {
+    let said = ProgramOutput {
         code: ended.and_then(|status| status.code()).unwrap_or(-1),
         stdout: stdout.join().expect("no panic"),
         stderr: stderr.join().expect("no panic"),

@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 
 /// A record and the outcome that its client was told.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Told {
+pub(crate) struct ReportedRecord {
     pub(crate) payload: String,
     pub(crate) outcome: String,
     pub(crate) offset: Option<u64>,
@@ -22,12 +22,12 @@ pub(crate) struct Told {
     pub(crate) generation: Option<u64>,
 }
 
-impl Told {
+impl ReportedRecord {
     /// Pairs a record with its line in the output of `append`.
-    pub(crate) fn of(payload: impl Into<String>, line: &Value) -> Told {
+    pub(crate) fn of(payload: impl Into<String>, line: &Value) -> ReportedRecord {
         let [offset, index, generation] = ["offset", "index", "generation"].map(|field| line[field].as_u64());
         let outcome = line["outcome"].as_str().expect("an outcome").to_owned();
-        Told { payload: payload.into(), outcome, offset, index, generation }
+        ReportedRecord { payload: payload.into(), outcome, offset, index, generation }
     }
 }
 
@@ -106,7 +106,7 @@ impl Load {
     }
 
     /// Ends the input, waits for the outcome of everything, and returns it.
-    pub(crate) fn finish(mut self) -> Vec<Told> {
+    pub(crate) fn finish(mut self) -> Vec<ReportedRecord> {
         self.stop.store(true, Ordering::Relaxed);
         // The feeder may wait for room in the pipe, and the client for an answer. Both waits are bounded.
         wait_for("the load's feeder", || self.feeder.is_finished().then_some(()));
@@ -116,7 +116,7 @@ impl Load {
         let lines = json_lines(&self.reader.join().expect("no panic"));
         let told = |(sequence, line): (u64, &Value)| {
             assert_eq!(line["sequence"], sequence, "a line a record, in order");
-            Told::of(Load::payload(&self.name, sequence), line)
+            ReportedRecord::of(Load::payload(&self.name, sequence), line)
         };
         (1..).zip(&lines).map(told).collect()
     }
@@ -182,7 +182,7 @@ fn record(line: &Value) -> Record {
 /// Checks a log against the outcomes that clients were told. An acknowledged record is there once, unchanged, at its
 /// offset, index and generation. A refused one is absent, an unknown one is there at most once, and there are no others.
 /// Returns how many were acknowledged.
-pub(crate) fn judge(log: &[Record], told: &[Told]) -> usize {
+pub(crate) fn judge(log: &[Record], told: &[ReportedRecord]) -> usize {
     let mut places: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in log {
         places.entry(&record.payload).or_default().push(record);
@@ -212,13 +212,13 @@ pub(crate) fn judge(log: &[Record], told: &[Told]) -> usize {
 }
 
 /// The highest index that was acknowledged.
-pub(crate) fn last_acked(told: &[Told]) -> u64 {
+pub(crate) fn last_acked(told: &[ReportedRecord]) -> u64 {
     told.iter().filter(|one| one.outcome == "acked").filter_map(|one| one.index).max().unwrap_or(0)
 }
 
 /// Waits until every running node has all acknowledged records, and checks each node's own log. The logs must be equal
 /// up to the last acknowledged record.
-pub(crate) fn judge_all(cluster: &Cluster, told: &[Told]) -> usize {
+pub(crate) fn judge_all(cluster: &Cluster, told: &[ReportedRecord]) -> usize {
     let last = last_acked(told);
     // After a restart, the high-water mark rises only once a new leader has committed in its own generation.
     cluster.wait_leader(0);

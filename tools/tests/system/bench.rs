@@ -2,7 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, Said, tidelog};
+use crate::command::{PROGRAM, ProgramOutput, tidelog};
 use crate::commands::{is_empty, processes_below};
 use crate::disk::Disk;
 use crate::node::{self, Process, ProcessExt};
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Runs a workload with small files below `dir`. Neither a file nor a process may stay.
-fn bench(dir: &Path, line: &str) -> Said {
+fn bench(dir: &Path, line: &str) -> ProgramOutput {
     let place =
         ["--dir", dir.to_str().expect("UTF-8"), "--profile", "laptop", "--no-device", "--output", "json"];
     let said = tidelog(&[&["bench"], &Vec::from_iter(line.split(' '))[..], &place].concat());

@@ -2,7 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
-use crate::command::{PROGRAM, Said, run, tidelog, tidelog_with};
+use crate::command::{PROGRAM, ProgramOutput, run, tidelog, tidelog_with};
 use crate::node::ProcessExt;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,11 +25,11 @@ fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-fn check(cluster: &Cluster, node: u64) -> Said {
+fn check(cluster: &Cluster, node: u64) -> ProgramOutput {
     tidelog(&["config", "check", cluster.place(node).config_name()])
 }
 
-fn serve(cluster: &Cluster, node: u64) -> Said {
+fn serve(cluster: &Cluster, node: u64) -> ProgramOutput {
     tidelog(&["serve", "--config", cluster.place(node).config_name()])
 }
 

@@ -3,7 +3,7 @@
 //! Both need a file system of their own, and so root and a loop device.
 
 use crate::cluster::{Cluster, Shape};
-use crate::history::{Told, judge, judge_all, read_local};
+use crate::history::{ReportedRecord, judge, judge_all, read_local};
 use crate::node::ProcessExt;
 use crate::rig::{NEEDS_ROOT, done, mount};
 use serde_json::Value;
@@ -86,7 +86,7 @@ fn filled_and_freed(disk: &Disk) {
         let said = cluster.append(&lines.join("\n"), &["--in-flight", "16", "--timeout", timeout]);
         let outcomes = said.json();
         assert_eq!(outcomes.len(), records);
-        told.extend(outcomes.iter().zip(lines).map(|(line, payload)| Told::of(payload, line)));
+        told.extend(outcomes.iter().zip(lines).map(|(line, payload)| ReportedRecord::of(payload, line)));
         outcomes
     };
     let outcomes = append(&cluster, 0, 250, "1s");
@@ -109,7 +109,7 @@ fn filled_and_freed(disk: &Disk) {
     let said = cluster.append("small\n", &[]);
     assert_eq!(said.code, 0, "{said:?}");
     assert!(count(&append(&cluster, 2, 10, "10s"), "acked") > 5);
-    told.push(Told::of("small", &said.json()[0]));
+    told.push(ReportedRecord::of("small", &said.json()[0]));
     judge_all(&cluster, &told);
     cluster.take(1).kill();
     cluster.start_node(1);

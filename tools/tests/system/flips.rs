@@ -12,7 +12,7 @@ use crate::aim::{Kind, Target, flip, targets, try_flip};
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
-use crate::history::{Told, judge_all};
+use crate::history::{ReportedRecord, judge_all};
 use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -46,7 +46,7 @@ impl Random {
 
 struct Aimed {
     cluster: Cluster,
-    told: Vec<Told>,
+    told: Vec<ReportedRecord>,
     random: Random,
     table: BTreeMap<(Kind, &'static str), BTreeMap<String, usize>>,
 }
@@ -68,7 +68,8 @@ impl Aimed {
         let lines: Vec<String> = (0..records).map(line).collect();
         let said = self.cluster.append(&format!("{}\n", lines.join("\n")), &["--in-flight", "4"]);
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
-        self.told.extend(said.json().iter().zip(lines).map(|(line, payload)| Told::of(payload, line)));
+        self.told
+            .extend(said.json().iter().zip(lines).map(|(line, payload)| ReportedRecord::of(payload, line)));
     }
 
     fn high_water_everywhere(&self) {

@@ -4,7 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::{tidelog, tidelog_with};
 use crate::disk::Disk;
-use crate::history::{Told, judge, judge_all, last_acked, read_local_from};
+use crate::history::{ReportedRecord, judge, judge_all, last_acked, read_local_from};
 use crate::kernel::{sound, with_data_on};
 use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
@@ -15,25 +15,30 @@ use tidelog_net::client::{Level, NodeId, PartitionId, Target};
 use tidelog_net::{Client, ClientOptions, ClientRequest};
 
 /// Appends unique records with a time-out of one second. Returns the outcome and error of each.
-pub(crate) fn append(cluster: &Cluster, name: &str, records: usize, bytes: usize) -> Vec<(Told, String)> {
+pub(crate) fn append(
+    cluster: &Cluster,
+    name: &str,
+    records: usize,
+    bytes: usize,
+) -> Vec<(ReportedRecord, String)> {
     let lines: Vec<String> = (0..records).map(|n| format!("{name}:{n}:{}", "z".repeat(bytes))).collect();
     let said = cluster.append(&lines.join("\n"), &["--in-flight", "4", "--timeout", "1s"]);
     let told = |(line, payload): (&serde_json::Value, String)| {
-        (Told::of(payload, line), line["error"].as_str().unwrap_or_default().to_owned())
+        (ReportedRecord::of(payload, line), line["error"].as_str().unwrap_or_default().to_owned())
     };
     said.json().iter().zip(lines).map(told).collect()
 }
 
 /// Appends one record, with enough time for the cluster to get a leader or space.
-pub(crate) fn one_more(cluster: &Cluster, payload: &str) -> Told {
+pub(crate) fn one_more(cluster: &Cluster, payload: &str) -> ReportedRecord {
     one_more_by(&cluster.contact(), payload)
 }
 
-fn one_more_by(contact: &str, payload: &str) -> Told {
+fn one_more_by(contact: &str, payload: &str) -> ReportedRecord {
     let args = ["append", "--cluster", contact, "--output", "json", "--timeout", "40s"];
     let said = tidelog_with(&args, payload.as_bytes().to_vec());
     assert_eq!(said.code, 0, "writing goes on by itself: {said:?}");
-    Told::of(payload, &said.json()[0])
+    ReportedRecord::of(payload, &said.json()[0])
 }
 
 /// Writes a file that takes all free space.
@@ -59,7 +64,7 @@ pub(crate) fn log_bytes(cluster: &Cluster, node: u64) -> u64 {
 }
 
 /// Appends until an append is refused for a full disk. The prepared segments fill up first.
-pub(crate) fn until_refused(cluster: &Cluster, name: &str, told: &mut Vec<Told>) {
+pub(crate) fn until_refused(cluster: &Cluster, name: &str, told: &mut Vec<ReportedRecord>) {
     let refused = (0..200).find_map(|piece| {
         let outcomes = append(cluster, &format!("{name}:{piece}"), 4, 500_000);
         told.extend(outcomes.iter().map(|(told, _)| told.clone()));
@@ -99,7 +104,7 @@ fn a_disk_filled_and_freed_ten_times() {
     cluster.start_all();
     cluster.wait_leader(0);
     let filler = rig.at.join("filler");
-    let mut told: Vec<Told> = Vec::new();
+    let mut told: Vec<ReportedRecord> = Vec::new();
     let mut sizes = Vec::new();
     let mut start = 0;
     for round in 0..10 {
@@ -148,10 +153,10 @@ fn log_start(cluster: &Cluster) -> u64 {
 }
 
 /// Checks node 1's log from its start on. Earlier records were removed on purpose.
-fn judge_from(cluster: &Cluster, start: u64, told: &[Told]) {
+fn judge_from(cluster: &Cluster, start: u64, told: &[ReportedRecord]) {
     assert_eq!(log_start(cluster), start, "nothing was let go since");
     let log = read_local_from(cluster, 1, Some(start));
-    let told: Vec<Told> =
+    let told: Vec<ReportedRecord> =
         told.iter().filter(|one| one.offset.is_none_or(|offset| offset >= start)).cloned().collect();
     judge(&log, &told);
 }
@@ -234,7 +239,7 @@ fn generation(cluster: &Cluster, node: u64) -> u64 {
 }
 
 /// Appends until a node has used up what it had prepared, and says so.
-fn fill_log(cluster: &mut Cluster, node: u64, name: &str, told: &mut Vec<Told>) {
+fn fill_log(cluster: &mut Cluster, node: u64, name: &str, told: &mut Vec<ReportedRecord>) {
     const SAYS: &str = "no disk space for another segment";
     let times = |cluster: &mut Cluster| cluster.node(node).log().matches(SAYS).count();
     let before = times(cluster);

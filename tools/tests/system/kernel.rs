@@ -4,7 +4,7 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
-use crate::history::{Load, Told, judge_all};
+use crate::history::{Load, ReportedRecord, judge_all};
 use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 
@@ -33,7 +33,7 @@ fn killed_on(system: FileSystem) {
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, ..Shape::default() });
     cluster.start_all();
     cluster.wait_leader(0);
-    let mut told: Vec<Told> = Vec::new();
+    let mut told: Vec<ReportedRecord> = Vec::new();
     for round in 0..rounds(4) {
         let load = Load::start(&cluster, &format!("round{round}"), &LOAD);
         load.wait_acked(300);

@@ -1,14 +1,14 @@
 //! The command `core`. The rules of the key space are tested by scenarios of the simulator.
 
 use crate::cluster::{Cluster, Shape};
-use crate::command::{Running, Said, tidelog, tidelog_with};
+use crate::command::{ProgramOutput, Running, tidelog, tidelog_with};
 use serde_json::{Value, json};
 
-fn core(cluster: &Cluster, args: &[&str]) -> Said {
+fn core(cluster: &Cluster, args: &[&str]) -> ProgramOutput {
     tidelog(&[&["core"], args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
 }
 
-fn line(said: &Said) -> Value {
+fn line(said: &ProgramOutput) -> Value {
     assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
     said.json().remove(0)
 }

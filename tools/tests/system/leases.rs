@@ -4,7 +4,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, Running, Said, tidelog};
+use crate::command::{PROGRAM, ProgramOutput, Running, tidelog};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::sync::mpsc::channel;
@@ -24,7 +24,7 @@ fn client(cluster: &Cluster) -> Client {
     Client::connect(ClientOptions::new(addresses).timeout(Duration::from_secs(40))).expect("a client")
 }
 
-fn append(cluster: &Cluster, fence: &Value) -> Said {
+fn append(cluster: &Cluster, fence: &Value) -> ProgramOutput {
     cluster.append("a record", &["--fence", fence.as_str().expect("a fence")])
 }
 

@@ -2,7 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{Said, tidelog};
+use crate::command::{ProgramOutput, tidelog};
 use serde_json::{Value, json};
 
 /// Five nodes, of which three have the partition.
@@ -22,7 +22,7 @@ fn list(cluster: &Cluster) -> Value {
     })
 }
 
-fn command(contact: &str, args: &[&str]) -> Said {
+fn command(contact: &str, args: &[&str]) -> ProgramOutput {
     tidelog(&[args, &["--cluster", contact, "--output", "json"]].concat())
 }
 

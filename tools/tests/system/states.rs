@@ -5,7 +5,7 @@
 
 use crate::clock::{Deadline, wait_for};
 use crate::cluster::{Cluster, STEADY, Shape};
-use crate::command::{Said, tidelog};
+use crate::command::{ProgramOutput, tidelog};
 use crate::node::{self, Process};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -203,13 +203,13 @@ impl Trial {
         *self.nodes.keys().nth(at).expect("a node")
     }
 
-    fn command(&self, words: &str) -> Said {
+    fn command(&self, words: &str) -> ProgramOutput {
         tidelog(&Vec::from_iter(words.split(' ').chain(["--cluster", &self.contact, "--output", "json"])))
     }
 
     /// Repeats a command until it succeeds.
-    fn insist(&self, words: &str) -> Said {
-        let is_done = |said: &Said| {
+    fn insist(&self, words: &str) -> ProgramOutput {
+        let is_done = |said: &ProgramOutput| {
             eprint!("{}", said.stderr);
             said.code == 0
         };

@@ -12,7 +12,7 @@ fn words(line: &str, dir: &Path) -> Vec<String> {
     line.split(' ').map(|word| word.replace("DIR", dir.to_str().expect("UTF-8"))).collect()
 }
 
-fn run(line: &str, dir: &Path) -> crate::command::Said {
+fn run(line: &str, dir: &Path) -> crate::command::ProgramOutput {
     tidelog(&words(line, dir).iter().map(String::as_str).collect::<Vec<_>>())
 }
 

@@ -10,7 +10,7 @@ const SEND_BYTES: usize = 64;
 
 /// One or more sends in one entry.
 #[derive(Debug)]
-pub(super) struct Pack {
+pub(super) struct PackedSends {
     /// The first send. It is copied only when a second one joins it.
     first: Batch,
     /// The records of all sends, if there are several.
@@ -40,7 +40,7 @@ fn frame(to: &mut Vec<u8>, batch: &Batch) {
     }
 }
 
-impl Pack {
+impl PackedSends {
     /// The batch that the entry carries.
     pub(super) fn batch(&self) -> &Batch {
         assert!(self.framed.is_empty(), "only a frozen pack is sent");
@@ -58,7 +58,7 @@ impl Pack {
 /// The sends that no entry in flight holds yet, in their order.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    packs: VecDeque<Pack>,
+    packs: VecDeque<PackedSends>,
 }
 
 impl Backlog {
@@ -81,13 +81,13 @@ impl Backlog {
             }
             _ => {
                 let (framed, sends) = (Vec::new(), vec![records]);
-                self.packs.push_back(Pack { first: batch, framed, records, expected, sends, cost });
+                self.packs.push_back(PackedSends { first: batch, framed, records, expected, sends, cost });
             }
         }
     }
 
     /// Takes the first pack. Its content never changes again, so every retry is the same entry.
-    pub(super) fn freeze(&mut self) -> Option<Pack> {
+    pub(super) fn freeze(&mut self) -> Option<PackedSends> {
         let mut pack = self.packs.pop_front()?;
         if !pack.framed.is_empty() {
             let payload = std::mem::take(&mut pack.framed).into();

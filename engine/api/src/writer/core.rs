@@ -6,8 +6,8 @@
 //! After a failure the writer waits for the answers to all requests in flight, pauses, and sends the open entries
 //! again in their order. It judges a final refusal only when the entries before it are acknowledged.
 
-use super::backlog::{Backlog, Pack, cost};
-use super::options::{Mode, WriterOptions};
+use super::backlog::{Backlog, PackedSends, cost};
+use super::options::{WriterMode, WriterOptions};
 use crate::Error;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -37,13 +37,13 @@ pub struct WriterCore {
     fence: Option<Fence>,
     end: Option<At>,
     /// The entries that were sent and are not acknowledged, and the sequence number of the first one.
-    open: VecDeque<Entry>,
+    open: VecDeque<InFlightEntry>,
     first: u64,
     backlog: Backlog,
     /// The cost of all sends without an outcome.
     buffered: usize,
     in_flight: usize,
-    retry: Retry,
+    retry: RetryTimer,
     outcomes: VecDeque<Result<Offsets, Error>>,
     failure: Option<Error>,
     /// Whether no send will follow.
@@ -51,15 +51,15 @@ pub struct WriterCore {
 }
 
 #[derive(Debug)]
-struct Entry {
-    pack: Pack,
-    state: State,
+struct InFlightEntry {
+    pack: PackedSends,
+    state: EntryState,
     /// Whether a try has ended with an unknown outcome.
     in_doubt: bool,
 }
 
 #[derive(Debug)]
-enum State {
+enum EntryState {
     Waiting,
     /// In flight. `as_first` says whether all earlier entries were acknowledged when it left.
     Sent {
@@ -71,7 +71,7 @@ enum State {
 
 /// The timing of retries.
 #[derive(Debug)]
-struct Retry {
+struct RetryTimer {
     /// The time of the last progress, or of the first send after an idle time.
     since: Monotonic,
     /// The end of the pause after a failure.
@@ -83,9 +83,9 @@ struct Retry {
     opening_in_doubt: bool,
 }
 
-impl Retry {
-    fn new(since: Monotonic) -> Retry {
-        Retry { since, at: None, pause: BACK_OFF.0, obstacle: None, opening_in_doubt: false }
+impl RetryTimer {
+    fn new(since: Monotonic) -> RetryTimer {
+        RetryTimer { since, at: None, pause: BACK_OFF.0, obstacle: None, opening_in_doubt: false }
     }
 
     /// Begins a pause. The failures of one round count once.
@@ -98,9 +98,9 @@ impl Retry {
     }
 }
 
-impl Entry {
+impl InFlightEntry {
     fn may_be_in_log(&self) -> bool {
-        self.in_doubt || matches!(self.state, State::Sent { .. } | State::Appended(..))
+        self.in_doubt || matches!(self.state, EntryState::Sent { .. } | EntryState::Appended(..))
     }
 
     /// Whether this refusal also holds for every earlier try. A leader looks for the sequence number before it checks
@@ -136,7 +136,7 @@ impl WriterCore {
             backlog: Backlog::default(),
             buffered: 0,
             in_flight: 0,
-            retry: Retry::new(now),
+            retry: RetryTimer::new(now),
             outcomes: VecDeque::new(),
             failure: None,
             is_closing: false,
@@ -249,10 +249,10 @@ impl WriterCore {
         }
         let at = usize::try_from(tag - self.first).expect("few entries are open");
         let entry = &mut self.open[at];
-        let State::Sent { as_first } = entry.state else { panic!("a request is answered once") };
+        let EntryState::Sent { as_first } = entry.state else { panic!("a request is answered once") };
         let answer = answer.and_then(|reply| match reply {
             Reply::Appended { offsets, position, .. } if offsets.len() == entry.pack.batch().len() as u64 => {
-                Ok(State::Appended(offsets, position.generation.era()))
+                Ok(EntryState::Appended(offsets, position.generation.era()))
             }
             _ => Err(Error::mismatched()),
         });
@@ -262,10 +262,10 @@ impl WriterCore {
             let has_overtaken =
                 !as_first && matches!(error.refusal(), Some(RequestError::SequenceGap { .. }));
             if !has_overtaken && !error.is_worth_a_retry() {
-                return State::Refused(error);
+                return EntryState::Refused(error);
             }
             self.retry.failed(error, now);
-            State::Waiting
+            EntryState::Waiting
         });
         self.settle(now);
     }
@@ -279,7 +279,7 @@ impl WriterCore {
         let (partition, key) = (self.partition, self.key);
         let window = u16::try_from(self.options.entries_in_flight).expect("few entries are in flight");
         match self.options.mode {
-            Mode::TakeOver { token } if !self.is_open() => Request::Write(Write::Operate {
+            WriterMode::TakeOver { token } if !self.is_open() => Request::Write(Write::Operate {
                 partition,
                 operation: Operation::TakeOver { key, token, window },
             }),
@@ -311,7 +311,7 @@ impl WriterCore {
             Err(error) => return self.fail(error),
         };
         match self.era.replace(era) {
-            None => self.retry = Retry::new(now),
+            None => self.retry = RetryTimer::new(now),
             // A recovery may have lost acknowledged entries together with the old session.
             Some(before) if before != era => return self.fail(RequestError::SessionExpired.into()),
             Some(_) => {}
@@ -320,21 +320,22 @@ impl WriterCore {
     }
 
     fn next_append(&mut self, session: SessionId) -> Option<(u64, Request)> {
-        let is_due = |entry: &Entry| matches!(entry.state, State::Waiting | State::Refused(_));
+        let is_due =
+            |entry: &InFlightEntry| matches!(entry.state, EntryState::Waiting | EntryState::Refused(_));
         let at = match self.open.iter().position(is_due) {
             Some(at) => at,
             None if self.open.len() < self.options.entries_in_flight => {
                 let pack = self.backlog.freeze()?;
-                self.open.push_back(Entry { pack, state: State::Waiting, in_doubt: false });
+                self.open.push_back(InFlightEntry { pack, state: EntryState::Waiting, in_doubt: false });
                 self.open.len() - 1
             }
             None => return None,
         };
         let (entry, sequence) = (&mut self.open[at], self.first + at as u64);
-        if matches!(entry.state, State::Refused(_)) {
+        if matches!(entry.state, EntryState::Refused(_)) {
             return None;
         }
-        entry.state = State::Sent { as_first: at == 0 };
+        entry.state = EntryState::Sent { as_first: at == 0 };
         let mut options = AppendOptions::new().session(SessionRef { session, sequence: Sequence(sequence) });
         (options.expected, options.fence) = (entry.pack.expected, self.fence);
         Some((sequence, Request::append(self.partition, options, entry.pack.batch().clone())))
@@ -342,30 +343,30 @@ impl WriterCore {
 
     /// Reports the entries at the front that are acknowledged, and judges a refusal behind them.
     fn settle(&mut self, now: Monotonic) {
-        while let Some(&Entry { state: State::Appended(offsets, era), .. }) = self.open.front()
+        while let Some(&InFlightEntry { state: EntryState::Appended(offsets, era), .. }) = self.open.front()
             && let Some(entry) = self.open.pop_front()
         {
             self.report(&entry.pack, Ok(offsets));
             (self.end, self.era) = (Some(At::new(offsets.end, era)), Some(era));
             self.first += 1;
-            self.retry = Retry { at: self.retry.at, ..Retry::new(now) };
+            self.retry = RetryTimer { at: self.retry.at, ..RetryTimer::new(now) };
         }
-        let Some(Entry { state: State::Refused(error), .. }) = self.open.front() else { return };
+        let Some(InFlightEntry { state: EntryState::Refused(error), .. }) = self.open.front() else { return };
         if self.in_flight > 0 {
             return;
         }
         let error = error.clone();
-        if error != RequestError::SessionExpired || self.open.iter().any(Entry::may_be_in_log) {
+        if error != RequestError::SessionExpired || self.open.iter().any(InFlightEntry::may_be_in_log) {
             return self.fail(error);
         }
         // The session was idle, and has expired or was evicted. No open entry is in the log, so none can be doubled.
         (self.session, self.first, self.key) = (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
-        self.open.iter_mut().for_each(|entry| entry.state = State::Waiting);
+        self.open.iter_mut().for_each(|entry| entry.state = EntryState::Waiting);
         self.retry.failed(error, now);
     }
 
     /// Gives each send of a pack its share of the outcome.
-    fn report(&mut self, pack: &Pack, outcome: Result<Offsets, Error>) {
+    fn report(&mut self, pack: &PackedSends, outcome: Result<Offsets, Error>) {
         self.buffered -= pack.cost;
         let mut rest = outcome.map(|offsets| offsets.start);
         self.outcomes.extend(pack.sends.iter().map(|records| {
@@ -381,7 +382,7 @@ impl WriterCore {
             self.retry.obstacle.as_ref().map_or_else(|| "no answer has come".into(), Error::to_string);
         let why = format!("the writer has made no progress for {:?}: {obstacle}", self.options.timeout);
         let may_have_taken_over = !self.is_open()
-            && self.options.mode != Mode::Shared
+            && self.options.mode != WriterMode::Shared
             && (self.retry.opening_in_doubt || self.in_flight > 0);
         self.fail(match self.retry.obstacle {
             _ if may_have_taken_over => Error::Unknown { why },

@@ -55,14 +55,14 @@ use tidelog_types::{At, Fence, Monotonic, Offset, Offsets, Position, SessionKey}
 /// ```
 #[derive(Debug)]
 pub struct Writer {
-    driver: Arc<Driver>,
+    driver: Arc<WriterDriver>,
 }
 
 impl Writer {
     pub(crate) fn open(partition: Partition, options: WriterOptions) -> Pending<Writer> {
         let (responder, answer) = channel();
         let clock = partition.backend().clock();
-        let state = Mutex::new(State {
+        let state = Mutex::new(DriverState {
             core: WriterCore::new(partition.id(), SessionKey(clock.unique()), options, clock.now()),
             answers: answer::queue(options.entries_in_flight),
             waiters: VecDeque::new(),
@@ -73,8 +73,8 @@ impl Writer {
             alive: None,
         });
         let driver = Arc::new_cyclic(|driver| {
-            let waker = Waker::from(Arc::new(Bell(Weak::clone(driver))));
-            Driver { partition, state, waker, is_rung: AtomicBool::new(false) }
+            let waker = Waker::from(Arc::new(DriverWaker(Weak::clone(driver))));
+            WriterDriver { partition, state, waker, is_rung: AtomicBool::new(false) }
         });
         driver.waker.wake_by_ref();
         let opened = Pending::new(answer, |_| Ok(()));
@@ -109,7 +109,7 @@ impl Writer {
         self.driver.with(|state, _| match state.core.failure() {
             Some(failure) => responder.fail(failure.clone()),
             None if state.waiters.is_empty() => drop(responder.finish(Ok(reply(Offsets::default())))),
-            None => state.waiters.push_back(Waiter::Flush(responder)),
+            None => state.waiters.push_back(WriterWaiter::Flush(responder)),
         });
         Pending::new(answer, |_| Ok(()))
     }
@@ -211,61 +211,61 @@ impl Future for Sending<'_> {
 
 /// The part of a writer that all threads share.
 #[derive(Debug)]
-struct Driver {
+struct WriterDriver {
     partition: Partition,
-    state: Mutex<State>,
-    /// Rings the [`Bell`].
+    state: Mutex<DriverState>,
+    /// Rings the [`DriverWaker`].
     waker: Waker,
     /// Whether an answer or a timer waits to be handled.
     is_rung: AtomicBool,
 }
 
 #[derive(Debug)]
-struct State {
+struct DriverState {
     core: WriterCore,
     answers: Answers,
     /// The sends without an outcome, and the flushes between them.
-    waiters: VecDeque<Waiter>,
+    waiters: VecDeque<WriterWaiter>,
     opening: Option<Responder>,
     closing: Option<Responder>,
     wants_room: Option<Waker>,
     timer: Option<Timer>,
     /// Keeps the driver of a dropped writer until its sends have ended and its session is closed.
-    alive: Option<Arc<Driver>>,
+    alive: Option<Arc<WriterDriver>>,
 }
 
 #[derive(Debug)]
-enum Waiter {
+enum WriterWaiter {
     Send(Responder),
     Flush(Responder),
 }
 
 /// The waker of a driver. It never blocks: if another call holds the state, that call does the work.
-struct Bell(Weak<Driver>);
+struct DriverWaker(Weak<WriterDriver>);
 
-impl Wake for Bell {
+impl Wake for DriverWaker {
     fn wake(self: Arc<Self>) {
         if let Some(driver) = self.0.upgrade() {
             driver.is_rung.store(true, Ordering::Relaxed);
-            driver.answer_bell();
+            driver.handle_wakeups();
         }
     }
 }
 
-impl Driver {
+impl WriterDriver {
     /// Calls `change` with the state, and then sends what is due.
-    fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut State, Monotonic) -> T) -> T {
+    fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut DriverState, Monotonic) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.partition.backend().clock().now();
         let result = change(&mut state, now);
         let woken = state.advance(self, now);
         drop(state);
         woken.into_iter().for_each(Waker::wake);
-        self.answer_bell();
+        self.handle_wakeups();
         result
     }
 
-    fn answer_bell(self: &Arc<Self>) {
+    fn handle_wakeups(self: &Arc<Self>) {
         loop {
             // A thread that rings tries the lock afterwards, and one that unlocks reads the flag afterwards. The fence
             // makes one of them see the other.
@@ -288,7 +288,7 @@ impl Driver {
     }
 }
 
-impl State {
+impl DriverState {
     fn send(
         &mut self,
         batch: Batch,
@@ -297,15 +297,15 @@ impl State {
     ) -> Result<Pending<Offsets>, Error> {
         self.core.send(batch, expected, now)?;
         let (responder, answer) = channel();
-        self.waiters.push_back(Waiter::Send(responder));
+        self.waiters.push_back(WriterWaiter::Send(responder));
         Ok(Pending::new(answer, |reply| Ok(appended(reply)?.offsets)))
     }
 
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
-    fn advance(&mut self, driver: &Arc<Driver>, now: Monotonic) -> Vec<Waker> {
+    fn advance(&mut self, driver: &Arc<WriterDriver>, now: Monotonic) -> Vec<Waker> {
         let (backend, via) = (driver.partition.backend(), driver.partition.via());
         while let Some((tag, request)) = self.core.next_request(now) {
-            if let Some(waker) = backend.submit(request, via, self.answers.asker(tag)) {
+            if let Some(waker) = backend.submit(request, via, self.answers.responder_for(tag)) {
                 waker.wake();
             }
         }
@@ -333,13 +333,13 @@ impl State {
         }
         let mut failure = None;
         while let Some(outcome) = self.core.next_outcome() {
-            let Some(Waiter::Send(send)) = self.waiters.pop_front() else {
+            let Some(WriterWaiter::Send(send)) = self.waiters.pop_front() else {
                 panic!("each outcome has its send")
             };
             failure = failure.or_else(|| outcome.as_ref().err().cloned());
             woken.extend(send.finish(outcome.map(reply)));
-            while let Some(Waiter::Flush(flush)) =
-                self.waiters.pop_front_if(|next| matches!(next, Waiter::Flush(_)))
+            while let Some(WriterWaiter::Flush(flush)) =
+                self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
             {
                 woken.extend(flush.finish(failure.clone().map_or(Ok(reply(Offsets::default())), Err)));
             }

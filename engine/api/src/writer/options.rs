@@ -8,7 +8,7 @@ pub(super) const ENTRIES_LIMIT: usize = 1024;
 
 /// The way in which a writer holds its partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Mode {
+pub(super) enum WriterMode {
     Shared,
     TakeOver { token: Option<u64> },
 }
@@ -24,7 +24,7 @@ pub(super) enum Mode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct WriterOptions {
-    pub(super) mode: Mode,
+    pub(super) mode: WriterMode,
     pub(super) timeout: Duration,
     pub(super) entries_in_flight: usize,
     pub(super) buffer_bytes: usize,
@@ -35,7 +35,7 @@ impl WriterOptions {
     /// A writer that shares the partition. The records of other writers may lie between its own.
     pub const fn shared() -> WriterOptions {
         WriterOptions {
-            mode: Mode::Shared,
+            mode: WriterMode::Shared,
             timeout: Duration::from_secs(30),
             entries_in_flight: 8,
             buffer_bytes: 16 << 20,
@@ -45,12 +45,12 @@ impl WriterOptions {
 
     /// A writer that takes the partition over, with a token that the leader chooses.
     pub const fn take_over() -> WriterOptions {
-        WriterOptions { mode: Mode::TakeOver { token: None }, ..WriterOptions::shared() }
+        WriterOptions { mode: WriterMode::TakeOver { token: None }, ..WriterOptions::shared() }
     }
 
     /// A writer that takes the partition over with this token. It is refused unless every earlier token is lower.
     pub const fn take_over_with(token: u64) -> WriterOptions {
-        WriterOptions { mode: Mode::TakeOver { token: Some(token) }, ..WriterOptions::shared() }
+        WriterOptions { mode: WriterMode::TakeOver { token: Some(token) }, ..WriterOptions::shared() }
     }
 
     /// Sets the time without progress after which the writer gives up. The default is 30 s.

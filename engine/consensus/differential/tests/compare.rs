@@ -50,7 +50,7 @@ struct Both {
     groups: Vec<Vec<u64>>,
     removed: Vec<u64>,
     appended: u64,
-    seen: Seen,
+    seen: EventCounts,
 }
 
 impl Both {
@@ -64,7 +64,7 @@ impl Both {
             groups: vec![all],
             removed: Vec::new(),
             appended: 0,
-            seen: Seen::default(),
+            seen: EventCounts::default(),
         }
     }
 
@@ -278,7 +278,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// Counts of runs with each kind of event. Without them, runs in which nothing happens would pass unnoticed.
 #[derive(Default, Debug)]
-struct Seen {
+struct EventCounts {
     /// Two leaders at once.
     disputed: u32,
     /// A new leader truncated entries of an earlier one.
@@ -293,7 +293,7 @@ struct Seen {
 fn the_same_events_lead_to_the_same_logs() {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(1000);
     let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
-    let seen = RefCell::new(Seen::default());
+    let seen = RefCell::new(EventCounts::default());
     let events = proptest::collection::vec(event(), 1..60);
     let judged = TestRunner::new(config).run(&events, |events| {
         let mut both = Both::new();
@@ -317,7 +317,7 @@ fn the_same_events_lead_to_the_same_logs() {
     }
     let seen = seen.into_inner();
     println!("{cases} runs; those with each kind of event: {seen:?}");
-    let Seen { disputed, truncated, by_transfer, removed, refused } = seen;
+    let EventCounts { disputed, truncated, by_transfer, removed, refused } = seen;
     assert!(
         [disputed, truncated, by_transfer, removed, refused].iter().all(|runs| *runs > cases / 100),
         "{seen:?}"

@@ -21,7 +21,7 @@
 //! new directory is another member. A voter must become a learner first.
 
 use super::joined_node::{self, JoinedNode};
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::quorum;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
 use tidelog_types::{Generation, Index, NodeId, Position};
@@ -152,14 +152,14 @@ impl Configuration {
     }
 
     /// Whether there is a single voter, which an entry has added.
-    pub(crate) fn is_of_one(&self) -> bool {
+    pub(crate) fn is_single_added_voter(&self) -> bool {
         !self.is_joint()
             && matches!(self.voters[..], [one] if self.added.iter().any(|(node, _)| *node == one))
     }
 
     /// Whether `next` may directly follow this configuration. If so, every majority of one intersects every majority of
     /// the other.
-    pub fn leads_to(&self, next: &Configuration) -> bool {
+    pub fn may_precede(&self, next: &Configuration) -> bool {
         let directory =
             |of: &Configuration, node| of.joined_node(node).map(|joined_node| joined_node.incarnation);
         let kept = |member: &Member| match self.member(member.node) {
@@ -291,7 +291,7 @@ impl Configuration {
     ///
     /// # Errors
     /// If the bytes are not a valid configuration.
-    pub(crate) fn decode(input: &mut Input<'_>) -> Result<Configuration, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<Configuration, DecodeError> {
         let mut list = |most: usize| {
             let count = input.count(8)?;
             let nodes = (0..count.min(most + 1)).map(|_| input.number().map(NodeId));
@@ -324,7 +324,7 @@ impl Configuration {
     pub(crate) fn is_readable(&self) -> bool {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
-        Configuration::decode(&mut Input::new(&bytes)).is_ok_and(|read| read == *self)
+        Configuration::decode(&mut NumberReader::new(&bytes)).is_ok_and(|read| read == *self)
     }
 
     /// The sets of voters of which each needs a majority of its own.
@@ -468,12 +468,14 @@ mod tests {
     fn a_change_of_voters_goes_through_a_joint_configuration() {
         let old = Configuration::new(nodes(1..=3));
         let with_learner = old.changed(at(5), &nodes(1..=3), &nodes([4]));
-        assert!(!with_learner.is_joint() && old.leads_to(&with_learner));
+        assert!(!with_learner.is_joint() && old.may_precede(&with_learner));
         let joint = with_learner.changed(at(8), &nodes([1, 2, 4]), &nodes([3]));
         assert_eq!((joint.voters(), joint.outgoing()), (&nodes([1, 2, 4])[..], &nodes([1, 2, 3])[..]));
         let new = joint.left();
-        assert!(with_learner.leads_to(&joint) && joint.leads_to(&new) && !with_learner.leads_to(&new));
-        assert!(!joint.leads_to(&joint.changed(at(9), &nodes([5]), &[])), "one change at a time");
+        assert!(
+            with_learner.may_precede(&joint) && joint.may_precede(&new) && !with_learner.may_precede(&new)
+        );
+        assert!(!joint.may_precede(&joint.changed(at(9), &nodes([5]), &[])), "one change at a time");
         assert_eq!((new.voters(), new.learners()), (&nodes([1, 2, 4])[..], &nodes([3])[..]));
         assert_eq!(new.member(NodeId(4)), Some(Member { node: NodeId(4), added: at(5) }));
         assert_eq!(new.member(NodeId(3)), Some(Member::initial(NodeId(3))));
@@ -486,7 +488,7 @@ mod tests {
         let again = without.changed(at(9), &nodes(1..=2), &nodes([3]));
         assert!(!without.names(Member::initial(NodeId(3))) && !again.names(Member::initial(NodeId(3))));
         assert!(again.names(Member { node: NodeId(3), added: at(9) }));
-        assert!(!all.leads_to(&again), "the earlier replica has to leave first");
+        assert!(!all.may_precede(&again), "the earlier replica has to leave first");
     }
 
     fn joined_node(node: u64, incarnation: u64) -> JoinedNode {
@@ -502,7 +504,7 @@ mod tests {
         let demoted = start.changed(at(5), &two, &three).left();
         assert!(demoted.names(Member::initial(NodeId(3))));
         let replaced = demoted.changed_with(at(7), &two, &three, &other);
-        assert!(demoted.leads_to(&replaced) && !replaced.names(Member::initial(NodeId(3))));
+        assert!(demoted.may_precede(&replaced) && !replaced.names(Member::initial(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
         assert_eq!(replaced.joined_nodes(), other);
         // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.
@@ -511,9 +513,9 @@ mod tests {
         assert_eq!(voting.changed(at(12), &two, &[]).left().joined_nodes(), []);
         // Neither another directory under the same replica number nor a replaced voter is a valid successor.
         let same_number = Configuration { joined_nodes: vec![joined_node(3, 78)], ..replaced.clone() };
-        assert!(!replaced.leads_to(&same_number));
+        assert!(!replaced.may_precede(&same_number));
         let voter = Configuration { added: vec![(NodeId(3), at(12))], ..voting.clone() };
-        assert!(!voting.leads_to(&voter));
+        assert!(!voting.may_precede(&voter));
     }
 
     proptest! {
@@ -527,9 +529,9 @@ mod tests {
             prop_assert_eq!(of.joined_nodes(), &named);
             let mut bytes = Vec::new();
             of.encode(&mut bytes);
-            prop_assert_eq!(Configuration::decode(&mut Input::new(&bytes)), Ok(of));
+            prop_assert_eq!(Configuration::decode(&mut NumberReader::new(&bytes)), Ok(of));
             for len in 0..bytes.len() {
-                prop_assert!(Configuration::decode(&mut Input::new(&bytes[..len])).is_err());
+                prop_assert!(Configuration::decode(&mut NumberReader::new(&bytes[..len])).is_err());
             }
         }
 
@@ -541,11 +543,11 @@ mod tests {
             let of = start.changed(at(index), &nodes(2..=of.outgoing.len().min(8) as u64 + 2), if learners { &others } else { &[] });
             let mut bytes = Vec::new();
             of.encode(&mut bytes);
-            let mut input = Input::new(&bytes);
+            let mut input = NumberReader::new(&bytes);
             prop_assert_eq!(Configuration::decode(&mut input), Ok(of));
             prop_assert!(input.is_empty());
             for len in 0..bytes.len() {
-                prop_assert!(Configuration::decode(&mut Input::new(&bytes[..len])).is_err());
+                prop_assert!(Configuration::decode(&mut NumberReader::new(&bytes[..len])).is_err());
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Members on joined nodes: nodes that were not part of the bootstrap.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use tidelog_types::{Incarnation, NodeId};
 
 /// The count of numbers in the encoding of one `JoinedNode`.
@@ -26,7 +26,7 @@ impl JoinedNode {
     ///
     /// # Errors
     /// If the bytes are too short, or the incarnation is 0.
-    pub(super) fn decode(input: &mut Input<'_>) -> Result<JoinedNode, DecodeError> {
+    pub(super) fn decode(input: &mut NumberReader<'_>) -> Result<JoinedNode, DecodeError> {
         match (NodeId(input.number()?), input.number()?) {
             (_, 0) => Err(DecodeError::Contradiction("members")),
             (node, incarnation) => Ok(JoinedNode { node, incarnation: Incarnation(incarnation) }),

@@ -3,7 +3,7 @@
 //! `docs/formats/record.md` has the table.
 
 use super::{Configuration, JoinedNode};
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 const VERSION: u64 = 1;
@@ -42,7 +42,7 @@ impl Reconfiguration {
     /// # Errors
     /// If the payload is not a valid configuration entry.
     pub fn decode(payload: &[u8]) -> Result<Reconfiguration, DecodeError> {
-        let mut input = Input::new(payload);
+        let mut input = NumberReader::new(payload);
         let version = input.number()?;
         if version != VERSION {
             return Err(DecodeError::Version(version));
@@ -53,7 +53,7 @@ impl Reconfiguration {
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
-        if recovers && !configuration.is_of_one() {
+        if recovers && !configuration.is_single_added_voter() {
             return Err(DecodeError::Contradiction("members"));
         }
         Ok(Reconfiguration { replaces, configuration, recovers })
@@ -128,13 +128,13 @@ pub enum ChangeRefused {
         /// The replica that has none, and the reason.
         why: String,
         /// Whether it may get one.
-        may_pass: bool,
+        is_retryable: bool,
     },
 }
 
 impl ChangeRefused {
     /// Whether the same request may succeed a little later.
-    pub const fn may_pass(&self) -> bool {
+    pub const fn is_retryable(&self) -> bool {
         match self {
             ChangeRefused::TooEarly
             | ChangeRefused::Underway { .. }
@@ -142,7 +142,7 @@ impl ChangeRefused {
             | ChangeRefused::NoMajority
             | ChangeRefused::Damaged => true,
             ChangeRefused::Behind { learns, .. } => *learns,
-            ChangeRefused::Copies { may_pass, .. } => *may_pass,
+            ChangeRefused::Copies { is_retryable, .. } => *is_retryable,
             ChangeRefused::NotLeader { .. } | ChangeRefused::Other { .. } | ChangeRefused::Invalid(_) => {
                 false
             }

@@ -5,14 +5,14 @@
 //! depends on entries that a later leader may truncate. It is definite only after a round for the
 //! [`crate::RoundKind::LogEnd`]. Admission sees only the checksum of a payload, not its bytes.
 
-use super::leader::Entry;
+use super::leader::NewEntry;
 use super::overhead::Overhead;
-use super::read_index::Reader;
-use super::rules::Rules;
-use super::{Replica, State};
+use super::read_index::ReadRequester;
+use super::rules::AdmissionRules;
+use super::{Replica, RoleState};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Receipt, Refused};
-use crate::state::sessions::{Room, Standing};
+use crate::state::sessions::{SequenceStatus, SessionSlot};
 use tidelog_types::{
     Clock, Control, Fence, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId,
     SessionKey, SessionRef, SessionTerms, Ticket,
@@ -75,15 +75,15 @@ impl ProposalRun<'_> {
                 {
                     return Ok(Admitted::Known(receipt));
                 }
-                Rules(&replica.log).append(fence, expect)?;
+                AdmissionRules(&replica.log).append(fence, expect)?;
                 let control = Control::None;
-                Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
+                NewEntry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
             }
             _ => match replica.decide(clock, proposal)? {
                 Decision::Enter(control) => {
                     let now = replica.next_timestamp(clock);
                     Overhead(&replica.log).admits(&control, now)?;
-                    Entry::of(control)
+                    NewEntry::of(control)
                 }
                 Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
             },
@@ -155,15 +155,15 @@ impl Replica {
         effects: &mut Effects,
     ) -> Result<Option<Receipt>, Refused> {
         let at = self.next_timestamp(clock);
-        let index = match self.log.sessions().standing(request, at, self.log.newest_state().writer()) {
-            Standing::Next => return Ok(None),
-            Standing::Superseded => {
-                return Rules(&self.log).append(fence, None).and(Err(Refused::SessionExpired));
+        let index = match self.log.sessions().sequence_status(request, at, self.log.newest_state().writer()) {
+            SequenceStatus::Next => return Ok(None),
+            SequenceStatus::Superseded => {
+                return AdmissionRules(&self.log).append(fence, None).and(Err(Refused::SessionExpired));
             }
-            Standing::At(index) => index,
-            Standing::TooOld => return Err(Refused::SequenceTooOld),
-            Standing::Gap { expected } => return Err(Refused::SequenceGap { expected }),
-            Standing::Expired => return Err(self.expired(clock, request.session, at, effects)),
+            SequenceStatus::At(index) => index,
+            SequenceStatus::TooOld => return Err(Refused::SequenceTooOld),
+            SequenceStatus::Gap { expected } => return Err(Refused::SequenceGap { expected }),
+            SequenceStatus::Expired => return Err(self.expired(clock, request.session, at, effects)),
         };
         let first = self.log.sessions().summary(request).ok_or(Refused::SequenceTooOld)?;
         if (first.payload_crc, first.count.get()) != (payload_crc, count) {
@@ -184,7 +184,7 @@ impl Replica {
     #[inline(never)]
     fn decide(&mut self, clock: Clock, proposal: Proposal) -> Result<Decision, Refused> {
         let now = self.next_timestamp(clock);
-        let (rules, state) = (Rules(&self.log), self.log.newest_state());
+        let (rules, state) = (AdmissionRules(&self.log), self.log.newest_state());
         let control = match proposal {
             Proposal::OpenSession { key, terms } => return self.open(key, terms, now),
             Proposal::TakeOver { key, token, window } => return self.take_over(key, token, window, now),
@@ -216,8 +216,12 @@ impl Replica {
         if sessions.is_retired(key, now) {
             return Err(Refused::SessionExpired);
         }
-        let room =
-            Room::find(sessions, now, self.log.high_water(), self.log.newest_state().writer().is_some())?;
+        let room = SessionSlot::find(
+            sessions,
+            now,
+            self.log.high_water(),
+            self.log.newest_state().writer().is_some(),
+        )?;
         let expiry_ms = room.expiry_ms(self.config.session_expiry);
         Ok(Decision::Enter(Control::Session { key, expiry_ms, terms, evicts: room.evicts }))
     }
@@ -243,19 +247,19 @@ impl Replica {
         if sessions.is_retired(key, now) {
             return Err(Refused::TokenTooOld { newest: self.log.newest_state().writer().unwrap_or(0) });
         }
-        let token = Rules(&self.log).writer_token(wanted)?;
-        let expiry_ms = Room::default().expiry_ms(self.config.session_expiry);
+        let token = AdmissionRules(&self.log).writer_token(wanted)?;
+        let expiry_ms = SessionSlot::default().expiry_ms(self.config.session_expiry);
         Ok(Decision::Enter(Control::TakeOver { key, expiry_ms, token, window }))
     }
 
     /// Returns the receipt of a proposal that changes nothing. It holds once the whole log is committed.
     fn unchanged(&self) -> Receipt {
-        Receipt { position: self.log.last(), offset: Rules(&self.log).end(), count: 0, token: 0 }
+        Receipt { position: self.log.last(), offset: AdmissionRules(&self.log).end(), count: 0, token: 0 }
     }
 
     /// Returns the timestamp for an entry created now.
     fn next_timestamp(&mut self, clock: Clock) -> ReplicatedMs {
-        let State::Leader(leader) = &mut self.state else {
+        let RoleState::Leader(leader) = &mut self.state else {
             panic!("only a leader assigns timestamps to entries")
         };
         leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership)
@@ -273,7 +277,7 @@ impl Replica {
     ) -> Refused {
         tidelog_types::Branch::SessionExpired.mark();
         if self.log.sessions().expires_unproven(session, at) {
-            let proof = Entry::of(Control::None);
+            let proof = NewEntry::of(Control::None);
             if self.is_in_final_transfer_stage() {
                 return Refused::Transferring;
             }
@@ -296,7 +300,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> Result<(), Refused> {
         let index = self.log.last().index;
-        let State::Leader(leader) = &mut self.state else {
+        let RoleState::Leader(leader) = &mut self.state else {
             return Err(self.not_leading());
         };
         if leader.refusals.is_full() {
@@ -304,7 +308,7 @@ impl Replica {
         }
         let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
         effects.shard_heartbeat_wanted |= proof.1 > 0;
-        leader.refusals.push(Reader::Own(request), proof, index.max(leader.first));
+        leader.refusals.push(ReadRequester::Own(request), proof, index.max(leader.first));
         self.serve_reads(clock, effects);
         Ok(())
     }
@@ -323,7 +327,7 @@ impl Replica {
     /// Whether another entry of `record_bytes` would exceed the limits on uncommitted entries. One entry is always
     /// admitted when none is uncommitted; otherwise a large record could never be.
     pub(super) fn is_full(&self, record_bytes: u32) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+        let RoleState::Leader(leader) = &self.state else { return false };
         let entries = u64::try_from(leader.uncommitted.len()).unwrap_or(u64::MAX);
         let full = entries >= self.config.uncommitted_entries_max
             || leader.uncommitted_bytes.saturating_add(u64::from(record_bytes))
@@ -334,7 +338,7 @@ impl Replica {
     /// Whether an entry may exceed the limits on uncommitted entries. These may wait for full disks, which only a log
     /// start can free. Deletions of cursors clear the way for it, and must leave room for it.
     fn has_spare_room(&self, control: &Control) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+        let RoleState::Leader(leader) = &self.state else { return false };
         let spare = match control {
             Control::LogStart { .. } | Control::Delete => SPARE_ENTRIES,
             Control::Cursor { offset: None, .. } => SPARE_ENTRIES / 2,
@@ -346,7 +350,7 @@ impl Replica {
 
     /// Sends the uncommitted entries again at once to the peers that have dropped them.
     fn resend_uncommitted(&mut self) {
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         for (_, peer) in leader.progress.iter_mut() {
             if peer.matched() >= self.log.high_water() {
                 peer.resend_now();
@@ -371,7 +375,7 @@ pub(super) mod tests {
     use crate::membership::Configuration;
     use crate::replica::READS_MAX;
     use crate::state::generations::RUNS_BELOW_MAX;
-    use crate::state::restored::Restored;
+    use crate::state::restored::RestoredState;
     use crate::state::sessions::SESSIONS_MAX;
     use core::time::Duration;
     use tidelog_types::{BatchHead, EntryMeta, Monotonic, NodeId, PartitionId, Sequence, WallMs};
@@ -409,7 +413,7 @@ pub(super) mod tests {
     /// Returns a single voter that leads. Its no-op is not durable yet.
     pub(in crate::replica) fn leader() -> (Replica, Ticket, Effects) {
         let (clock, mut effects) = (Clock::default(), Effects::default());
-        let mut replica = Replica::new(config(), Restored::new(), clock);
+        let mut replica = Replica::new(config(), RestoredState::new(), clock);
         replica.tick(clock, &mut effects);
         replica.durable(clock, Ticket(1), &mut effects);
         assert!(replica.is_leader());
@@ -549,7 +553,7 @@ pub(super) mod tests {
         }
         let half = SESSIONS_MAX / 2;
         assert!(
-            lives[..=half].iter().all(|life| *life == 3_600_000),
+            lives[..=half].iter().all(|run_id| *run_id == 3_600_000),
             "half of them live as long as configured"
         );
         assert_eq!((lives[half + half / 2], lives[SESSIONS_MAX - 1]), (1_800_000, 60_000));

@@ -21,18 +21,18 @@
 //! another one: a base that contradicts it is refused.
 
 use super::pending_marks::ReplacedLog;
-use super::{Marks, Replica, State};
+use super::{Marks, Replica, RoleState};
 use crate::PartitionState;
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
-use crate::message::{Append, Entries, Free};
+use crate::message::{Append, Entries, FreeMessage};
 use crate::state::base::{self, Base};
 use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 impl Replica {
     /// Whether this replica can supply a base in place of the entries that it has removed.
-    pub(super) fn gives_base(&self) -> bool {
+    pub(super) fn can_supply_base(&self) -> bool {
         let start = self.base_index();
         !self.restarts_at_snapshot(self.log.committed_state())
             && start > Index::ZERO
@@ -89,31 +89,31 @@ impl Replica {
         clock: Clock,
         peer: NodeId,
         has_room: impl FnOnce() -> bool,
-    ) -> Option<(Free, Option<Base>)> {
-        let State::Leader(leader) = &self.state else { return None };
+    ) -> Option<(FreeMessage, Option<Base>)> {
+        let RoleState::Leader(leader) = &self.state else { return None };
         let progress = leader.progress.get(peer)?;
-        let is_short = progress.next() <= self.log.base().index || progress.wants_base();
-        if is_short && has_room() { self.offer_base(clock, peer) } else { None }
+        let needs_removed_entries = progress.next() <= self.log.base().index || progress.wants_base();
+        if needs_removed_entries && has_room() { self.offer_base(clock, peer) } else { None }
     }
 
     #[cold]
-    fn offer_base(&mut self, clock: Clock, peer: NodeId) -> Option<(Free, Option<Base>)> {
+    fn offer_base(&mut self, clock: Clock, peer: NodeId) -> Option<(FreeMessage, Option<Base>)> {
         let begin = self.log.base().index;
-        let State::Leader(leader) = &mut self.state else { return None };
+        let RoleState::Leader(leader) = &mut self.state else { return None };
         let round = leader.round;
         let progress = leader.progress.get_mut(peer)?;
-        progress.stay_above(begin, clock.now);
+        progress.clamp_next_above(begin, clock.now);
         if !progress.wants_base() {
             return None;
         }
         let base = self.base(Index::ZERO);
         // A snapshot would drop records that the peer is to keep, and there is a base when the own disk has caught up.
-        if base.is_none() && self.gives_base() && self.counted() < self.log.high_water() {
+        if base.is_none() && self.can_supply_base() && self.counted() < self.log.high_water() {
             return None;
         }
-        let State::Leader(leader) = &mut self.state else { return None };
-        leader.progress.get_mut(peer)?.told_base(clock.now);
-        Some((Free::Base { generation: self.generation, round }, base))
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        leader.progress.get_mut(peer)?.note_base_sent(clock.now);
+        Some((FreeMessage::Base { generation: self.generation, round }, base))
     }
 
     /// Handles a base from a leader.
@@ -137,12 +137,12 @@ impl Replica {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
             if let Some(index) = self.log.contradicted_by_base(base) {
-                return self.contradict(from.node, generation, index, effects);
+                return self.report_contradiction(from.node, generation, index, effects);
             }
-            if !self.heed(clock, from.node, generation, effects) {
+            if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
-            self.begin_behind(clock, base, false, effects);
+            self.restart_after(clock, base, false, effects);
             tidelog_types::Branch::BaseInstalled.mark();
         }
         // The rest is handled like an empty append after the base.
@@ -159,7 +159,9 @@ impl Replica {
         generation: Generation,
         effects: &mut Effects,
     ) {
-        if !self.excluded && generation >= self.generation && self.heed(clock, from.node, generation, effects)
+        if !self.excluded
+            && generation >= self.generation
+            && self.accept_leader(clock, from.node, generation, effects)
         {
             self.incidents.needs_snapshot = Some(from);
         }
@@ -175,7 +177,7 @@ impl Replica {
         let is_whole = !self.log.is_damaged() && !self.log.sessions().has_unknown();
         let shared = self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
         if let Some(shared) =
-            shared.filter(|_| is_whole && !self.is_leader() && self.helpers().contains(&from))
+            shared.filter(|_| is_whole && !self.is_leader() && self.repair_sources().contains(&from))
         {
             self.commit(shared.index, effects);
         }
@@ -194,7 +196,7 @@ impl Replica {
             return;
         }
         if self.log.contains(covered) {
-            return self.keep_behind(clock, &base, true, effects);
+            return self.compact_to_base(clock, &base, true, effects);
         }
         if covered.index <= self.log.high_water() {
             return;
@@ -205,13 +207,13 @@ impl Replica {
         }
         // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
         let verified = if self.contact.leader() == Some(from) { covered.index } else { self.verified };
-        self.begin_behind(clock, &base, true, effects);
+        self.restart_after(clock, &base, true, effects);
         self.verified = verified;
         tidelog_types::Branch::SnapshotInstalled.mark();
     }
 
     /// Restarts the log after a base. Each dropped entry is either covered by the base or will never be committed.
-    fn begin_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
+    fn restart_after(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
         let start = base.start;
         // Invariant 8: the base was compared with the committed entries before.
         assert!(
@@ -226,7 +228,7 @@ impl Replica {
         self.tickets.truncate(Index::ZERO);
 
         self.follow_configuration(clock.now);
-        self.need_no_snapshot();
+        self.clear_snapshot_need();
         let ticket =
             self.order(LogOpKind::Base { start, keeps: false, snapshot, base: base.encode() }, effects);
         self.pending.set_base(ticket, snapshot.then_some(start), ReplacedLog { marks, log_start });
@@ -255,12 +257,12 @@ impl Replica {
         if !there || !allowed || !wanted || self.log.contradicted_by_base(base).is_some() {
             return;
         }
-        self.keep_behind(clock, base, false, effects);
+        self.compact_to_base(clock, base, false, effects);
     }
 
     /// Drops all entries up to a base whose entry is in this log, and takes their effects from the base. Does nothing
     /// if the base contradicts the log.
-    fn keep_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
+    fn compact_to_base(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
         let start = base.start;
         if !self.log.recall_base(base) {
             return;
@@ -268,7 +270,7 @@ impl Replica {
         self.commit(self.log.committed_by(base), effects);
         self.follow_configuration(clock.now);
         let first = start.index.next();
-        self.need_no_snapshot();
+        self.clear_snapshot_need();
         let ticket =
             self.order(LogOpKind::Base { start, keeps: true, snapshot, base: base.encode() }, effects);
         if snapshot {
@@ -279,7 +281,7 @@ impl Replica {
     }
 
     /// Records that the log can continue without a peer's snapshot.
-    pub(super) fn need_no_snapshot(&mut self) {
+    pub(super) fn clear_snapshot_need(&mut self) {
         if let Some(incidents) = self.incidents.used() {
             incidents.needs_snapshot = None;
         }

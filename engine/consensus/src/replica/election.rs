@@ -9,24 +9,24 @@
 //! the leader has transferred leadership to the candidate. This module does not know how logs are reconciled
 //! afterwards.
 
-use super::replicated_time::Witness;
-use super::{Replica, State};
+use super::replicated_time::ClockReport;
+use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
-use crate::disk::Health;
-use crate::effects::{Effects, Outgoing, Trouble};
+use crate::disk::DiskHealth;
+use crate::effects::{Effects, Outgoing, TroubleEvent};
 use crate::membership::Member;
-use crate::message::{Asserting, Free, Message};
+use crate::message::{AssertingMessage, FreeMessage, Message};
 use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Votes {
-    granted: Vec<(NodeId, Option<Witness>)>,
+    granted: Vec<(NodeId, Option<ClockReport>)>,
 }
 
 impl Votes {
     /// Counts a vote once.
-    fn grant(&mut self, node: NodeId, witness: Option<Witness>) {
+    fn grant(&mut self, node: NodeId, witness: Option<ClockReport>) {
         if !self.has(node) {
             self.granted.push((node, witness));
         }
@@ -37,7 +37,7 @@ impl Votes {
     }
 
     /// The wall clock of `node`, as it came with its vote.
-    pub(super) fn witness(&self, node: NodeId) -> Option<Witness> {
+    pub(super) fn clock_report(&self, node: NodeId) -> Option<ClockReport> {
         self.granted.iter().find(|(voter, _)| *voter == node).and_then(|(_, witness)| *witness)
     }
 }
@@ -68,17 +68,17 @@ impl Replica {
         if self.excluded {
             return self.await_leader(clock);
         }
-        if !self.may_stand() {
+        if !self.is_electable() {
             self.ask_pre_votes(effects); // it may have been removed, and no member knows that it still exists
             return self.await_leader(clock);
         }
-        if self.environment.disk.health == Health::Stalled && !self.is_alone() {
+        if self.environment.disk.health == DiskHealth::Stalled && !self.is_alone() {
             return self.await_leader(clock); // it could not persist its hard state
         }
         // Undamaged replicas campaign first, because they can lead at once. Replicas with a steady disk also go before
         // those whose disk is likely to stall again.
-        let late = self.log.is_damaged() || self.environment.disk.health == Health::Behind;
-        if late && self.timer.stand_back(clock.now, timeout) {
+        let late = self.log.is_damaged() || self.environment.disk.health == DiskHealth::Behind;
+        if late && self.timer.defer_campaign(clock.now, timeout) {
             return;
         }
         if self.is_alone() {
@@ -88,53 +88,54 @@ impl Replica {
         }
         match &self.state {
             // The previous hard state is not durable yet. Another one would only queue behind it.
-            State::Candidate { ticket, .. } | State::Recovering(ticket, _)
+            RoleState::Candidate { ticket, .. } | RoleState::Recovering(ticket, _)
                 if !self.tickets.is_durable(*ticket) =>
             {
                 return;
             }
-            _ if self.is_alone() => return self.stand(clock, false, effects),
+            _ if self.is_alone() => return self.become_candidate(clock, false, effects),
             _ => {}
         }
         self.ask_pre_votes(effects);
-        if !self.stands() {
+        if !self.may_campaign() {
             return; // it is no candidate; it asks only to learn whether it was removed
         }
         let mut votes = Votes::default();
         votes.grant(self.config.node, None);
         let won = self.membership.configuration().is_won(|node| votes.has(node));
-        self.state = State::PreCandidate(votes);
+        self.state = RoleState::PreCandidate(votes);
         self.contact.forget_leader();
         effects.role_changed = true;
         if won {
-            self.stand(clock, false, effects); // the others are learners
+            self.become_candidate(clock, false, effects); // the others are learners
         }
     }
 
     /// Asks the voters for pre-votes, and after a failed attempt the learners too. A partition that lost its quorum may
     /// have been recovered on a learner, which is then the only node that can report this replica's removal.
     pub(super) fn ask_pre_votes(&self, effects: &mut Effects) {
-        let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };
-        let again = matches!(self.state, State::PreCandidate(_)) || !self.stands();
+        let message = FreeMessage::PreVote { generation: self.generation.next(), last: self.log.last() };
+        let again = matches!(self.state, RoleState::PreCandidate(_)) || !self.may_campaign();
         let asked = self.membership.members().filter(|to| again || self.configuration().is_voter(to.node));
         effects.send_now.extend(asked.map(|to| Outgoing { to, message: message.clone() }));
     }
 
     /// Persists the next generation and asks for votes, after a won pre-vote or a leadership transfer.
-    pub(super) fn stand(&mut self, clock: Clock, by_transfer: bool, effects: &mut Effects) {
+    pub(super) fn become_candidate(&mut self, clock: Clock, by_transfer: bool, effects: &mut Effects) {
         self.save_hard_state(clock, self.generation.next(), Some(self.config.node), effects);
         let ticket = self.hard_state_ticket;
         self.contact.set_successor(by_transfer.then_some(self.config.node));
-        self.state = State::Candidate { votes: Votes::default(), ticket, deciding: None };
+        self.state = RoleState::Candidate { votes: Votes::default(), ticket, deciding: None };
         effects.role_changed = true;
         if self.is_alone() {
             self.timer.expire_at(clock.now.after(self.config.election_timeout));
         } else {
             self.await_leader(clock);
         }
-        let message = Asserting::Vote { generation: self.generation, last: self.log.last(), by_transfer };
+        let message =
+            AssertingMessage::Vote { generation: self.generation, last: self.log.last(), by_transfer };
         for to in self.membership.electors().collect::<Vec<_>>() {
-            self.assert_to(to, ticket, message.clone(), effects);
+            self.send_after_ticket(to, ticket, message.clone(), effects);
         }
     }
 
@@ -154,16 +155,16 @@ impl Replica {
         effects: &mut Effects,
     ) {
         if let Some(by) = self.removal_of(from) {
-            return effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
+            return effects.send_now.push(Outgoing { to: from, message: FreeMessage::Removed { by } });
         }
         self.note_candidate(clock, from.node, generation);
         let granted = generation > self.generation
             && last >= self.log.last()
             && !self.abstains(clock)
-            && self.environment.disk.health != Health::Stalled;
+            && self.environment.disk.health != DiskHealth::Stalled;
         // A refusal carries only the durable generation, so that it may be sent at once.
         let generation = if granted { generation } else { self.tickets.generation() };
-        let message = Free::PreVoteReply { generation, granted };
+        let message = FreeMessage::PreVoteReply { generation, granted };
         effects.send_now.push(Outgoing { to: from, message });
     }
 
@@ -175,11 +176,11 @@ impl Replica {
         granted: bool,
         effects: &mut Effects,
     ) {
-        let State::PreCandidate(votes) = &mut self.state else { return };
+        let RoleState::PreCandidate(votes) = &mut self.state else { return };
         if granted && generation == self.generation.next() {
             votes.grant(from, None);
             if self.membership.configuration().is_won(|node| votes.has(node)) {
-                self.stand(clock, false, effects);
+                self.become_candidate(clock, false, effects);
             }
         } else if !granted && generation > self.generation {
             // This replica is behind. Its next campaign must use a generation that is new to the others.
@@ -197,7 +198,7 @@ impl Replica {
         effects: &mut Effects,
     ) {
         if let Some(by) = self.removal_of(from) {
-            return effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
+            return effects.send_now.push(Outgoing { to: from, message: FreeMessage::Removed { by } });
         }
         self.note_candidate(clock, from.node, generation);
         // Every leader that this node has heard, even before a restart, led the generation before the requested one or
@@ -217,7 +218,7 @@ impl Replica {
                 self.contact.leadership_transferred();
             }
             if granted {
-                self.timer.end_haste(); // the candidate gets a full election wait
+                self.timer.end_expediting(); // the candidate gets a full election wait
                 self.step_down(clock, effects);
                 self.await_leader(clock);
                 if by_transfer {
@@ -226,8 +227,8 @@ impl Replica {
             }
             granted
         };
-        let message = Asserting::VoteReply { generation: self.generation, granted, wall: clock.wall };
-        self.assert_to(from, Ticket(0), message, effects);
+        let message = AssertingMessage::VoteReply { generation: self.generation, granted, wall: clock.wall };
+        self.send_after_ticket(from, Ticket(0), message, effects);
     }
 
     pub(super) fn on_vote_reply(
@@ -239,13 +240,13 @@ impl Replica {
         wall: WallMs,
         effects: &mut Effects,
     ) {
-        if !matches!(self.state, State::Candidate { .. }) {
+        if !matches!(self.state, RoleState::Candidate { .. }) {
             return;
         }
         if generation > self.generation {
             self.save_hard_state(clock, generation, None, effects);
         } else if generation == self.generation && granted {
-            self.count_vote(clock, from, Some(Witness::new(wall, clock.now)), effects);
+            self.count_vote(clock, from, Some(ClockReport::new(wall, clock.now)), effects);
         }
     }
 
@@ -254,10 +255,10 @@ impl Replica {
         &mut self,
         clock: Clock,
         node: NodeId,
-        witness: Option<Witness>,
+        witness: Option<ClockReport>,
         effects: &mut Effects,
     ) {
-        let State::Candidate { votes, ticket, .. } = &mut self.state else { return };
+        let RoleState::Candidate { votes, ticket, .. } = &mut self.state else { return };
         votes.grant(node, witness);
         // The own hard state must be durable too, because a leader asserts its generation at once.
         if self.tickets.is_durable(*ticket) && self.membership.configuration().is_won(|node| votes.has(node))
@@ -268,7 +269,7 @@ impl Replica {
 
     /// Handles a won election.
     pub(super) fn elected(&mut self, clock: Clock, effects: &mut Effects) {
-        let State::Candidate { votes, deciding, .. } = &mut self.state else { return };
+        let RoleState::Candidate { votes, deciding, .. } = &mut self.state else { return };
         // A truncation may have restored an earlier configuration, whose majority is needed too.
         if !self.membership.configuration().is_won(|node| votes.has(node)) {
             return;
@@ -284,7 +285,7 @@ impl Replica {
 
     /// Whether an election could make this replica leader: all its damaged entries are above its high-water mark, and
     /// it knows the members. A replica whose newest configuration may be lost only votes.
-    pub(super) fn may_stand(&self) -> bool {
+    pub(super) fn is_electable(&self) -> bool {
         if self.log.configurations().is_uncertain() || self.environment.lacks_state {
             return false;
         }
@@ -302,7 +303,7 @@ impl Replica {
 
     /// Ignores a message whose generation is too high. The own generation rises as far as the bound allows, so that
     /// replicas which are that far apart still converge.
-    pub(super) fn refuse_jump(
+    pub(super) fn refuse_generation_jump(
         &mut self,
         clock: Clock,
         from: Member,
@@ -311,15 +312,15 @@ impl Replica {
     ) {
         self.incidents.jumps += 1;
         tidelog_types::Branch::GenerationJump.mark();
-        effects.trouble.push(Trouble::Jump { from: from.node, generation: message.generation() });
+        effects.trouble.push(TroubleEvent::Jump { from: from.node, generation: message.generation() });
         // These messages never change the receiver's generation.
         let free = matches!(
             message,
             Message::Free(
-                Free::PreVote { .. }
-                    | Free::PreVoteReply { granted: true, .. }
-                    | Free::Removed { .. }
-                    | Free::ReadIndexReply { .. }
+                FreeMessage::PreVote { .. }
+                    | FreeMessage::PreVoteReply { granted: true, .. }
+                    | FreeMessage::Removed { .. }
+                    | FreeMessage::ReadIndexReply { .. }
             )
         );
         if free {

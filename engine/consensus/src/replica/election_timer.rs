@@ -70,18 +70,18 @@ impl ElectionTimer {
 
     /// Lengthens an expired wait by one time-out, so that other replicas campaign first. Returns false if the wait was
     /// long enough already.
-    pub(super) fn stand_back(&mut self, now: Monotonic, timeout: Duration) -> bool {
-        let is_short = self.wait < timeout * 2;
-        if is_short {
+    pub(super) fn defer_campaign(&mut self, now: Monotonic, timeout: Duration) -> bool {
+        let needs_removed_entries = self.wait < timeout * 2;
+        if needs_removed_entries {
             self.wait += timeout;
             self.deadline = now.after(timeout);
         }
-        is_short
+        needs_removed_entries
     }
 
     /// Expires `within` the given time, and shortens the next waits, because the leader's process has ended. Each of
     /// `turns` voters has a share of that time, and campaigns in its first half, so that no two split the votes.
-    pub(super) fn hasten(&mut self, now: Monotonic, within: Duration, (turn, turns): (u64, u64)) {
+    pub(super) fn expedite(&mut self, now: Monotonic, within: Duration, (turn, turns): (u64, u64)) {
         self.hasty = HASTY_CAMPAIGNS;
         let share = within.as_nanos().min(1 << 40) as u64 / turns;
         let wait = turn * share + self.draw(share / 2);
@@ -89,7 +89,7 @@ impl ElectionTimer {
     }
 
     /// Gives later waits their full length, because there is a leader or a candidate to wait for.
-    pub(super) fn end_haste(&mut self) {
+    pub(super) fn end_expediting(&mut self) {
         self.hasty = 0;
     }
 
@@ -100,7 +100,12 @@ impl ElectionTimer {
     }
 
     /// Restarts the timer after a process pause, unless no leader was `heard` since the last pause that restarted it.
-    pub(super) fn excuse_pause(&mut self, now: Monotonic, heard: Option<Monotonic>, timeout: Duration) {
+    pub(super) fn restart_after_pause(
+        &mut self,
+        now: Monotonic,
+        heard: Option<Monotonic>,
+        timeout: Duration,
+    ) {
         if self.excused.is_none_or(|before| heard.is_some_and(|heard| heard >= before)) {
             self.excused = Some(now);
             self.restart(now, timeout);
@@ -127,7 +132,7 @@ mod tests {
     fn only_a_few_waits_are_short_after_the_leaders_process_ended() {
         let mut timer = ElectionTimer::new(1, at(0));
         timer.restart(at(0), TIMEOUT);
-        timer.hasten(at(0), Duration::from_millis(8), (1, 2));
+        timer.expedite(at(0), Duration::from_millis(8), (1, 2));
         assert!((at(4)..at(6)).contains(&timer.deadline()), "in the first half of its share");
         for _ in 0..HASTY_CAMPAIGNS {
             timer.begin_campaign(at(0), TIMEOUT);
@@ -141,19 +146,19 @@ mod tests {
     fn a_replica_stands_back_once_for_each_wait() {
         let mut timer = ElectionTimer::new(1, at(0));
         timer.restart(at(0), TIMEOUT);
-        assert!(timer.stand_back(at(200), TIMEOUT));
+        assert!(timer.defer_campaign(at(200), TIMEOUT));
         assert_eq!(timer.deadline(), at(300));
-        assert!(!timer.stand_back(at(300), TIMEOUT) && timer.is_due(at(300)));
+        assert!(!timer.defer_campaign(at(300), TIMEOUT) && timer.is_due(at(300)));
     }
 
     #[test]
     fn a_second_pause_is_excused_only_if_a_leader_was_heard_since_the_first() {
         let mut timer = ElectionTimer::new(1, at(0));
-        timer.excuse_pause(at(1000), None, TIMEOUT);
+        timer.restart_after_pause(at(1000), None, TIMEOUT);
         assert!(!timer.is_due(at(1000)));
-        timer.excuse_pause(at(2000), Some(at(999)), TIMEOUT);
+        timer.restart_after_pause(at(2000), Some(at(999)), TIMEOUT);
         assert!(timer.is_due(at(2000)));
-        timer.excuse_pause(at(2000), Some(at(1000)), TIMEOUT);
+        timer.restart_after_pause(at(2000), Some(at(1000)), TIMEOUT);
         assert!(!timer.is_due(at(2000)));
     }
 }

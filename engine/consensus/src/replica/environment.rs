@@ -1,13 +1,13 @@
 //! Facts about a replica's surroundings, which only its shard can know.
 
-use crate::disk::Disk;
+use crate::disk::DiskState;
 
 /// The surroundings of a replica, as its shard reported them last. A change has no effect of its own; the replica reads
 /// the fields when it handles its next input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Environment {
     /// The state of the WAL's disk. If it has changed, set it before a message or a tick.
-    pub disk: Disk,
+    pub disk: DiskState,
     /// The number of the next shard heartbeat, which is sent after all current input. Set it before reads, and before
     /// messages to a leader.
     pub next_shard_heartbeat: u64,

@@ -6,12 +6,12 @@
 //! entries durable. Nothing at or below the high-water mark is ever truncated. A follower does not see the entries'
 //! bytes, which were verified earlier.
 
-use super::{Replica, State};
+use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
 use crate::config::Settings;
-use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
+use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
 use crate::membership::Member;
-use crate::message::{Append, Asserting, Entries, Free};
+use crate::message::{Append, AssertingMessage, Entries, FreeMessage};
 use crate::proposal::Refused;
 use tidelog_types::limits::RECORDS_MAX;
 use tidelog_types::{
@@ -43,14 +43,14 @@ impl Replica {
         }
         if generation < self.generation {
             // The refusal carries the generation that deposes the sender.
-            let message = Asserting::AppendRefused {
+            let message = AssertingMessage::AppendRefused {
                 generation: self.generation,
                 prev: prev.index,
                 hint: Position::ZERO,
                 round: 0,
                 damaged: false,
             };
-            return self.assert_to(from, Ticket(0), message, effects);
+            return self.send_after_ticket(from, Ticket(0), message, effects);
         }
         let base = self.log.base();
         let fits = behind_base(prev, entries, base);
@@ -60,17 +60,17 @@ impl Replica {
             None => Some(base.index),
         };
         if let Some(index) = at {
-            return self.contradict(from.node, generation, index, effects);
+            return self.report_contradiction(from.node, generation, index, effects);
         }
         let Some((prev, entries)) = fits else { return };
-        if !self.heed(clock, from.node, generation, effects) {
+        if !self.accept_leader(clock, from.node, generation, effects) {
             return;
         }
         if !self.log.contains(prev) {
             let hint = self.log.generations().last_within(prev).unwrap_or(base);
             let message =
-                Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: false };
-            return self.assert_to(from, Ticket(0), message, effects);
+                AssertingMessage::AppendRefused { generation, prev: prev.index, hint, round, damaged: false };
+            return self.send_after_ticket(from, Ticket(0), message, effects);
         }
         if !self.take(clock, Entries { metas: entries, ..came }, effects) {
             self.incidents.note_malformed(
@@ -79,10 +79,10 @@ impl Replica {
             return;
         }
         let end = append.prev.index.plus(append.count).max(base.index);
-        self.need_no_snapshot();
+        self.clear_snapshot_need();
         self.verified = self.verified.max(end);
         self.commit(append.high_water.min(self.verified), effects);
-        self.tell_former_members(effects);
+        self.notify_former_members(effects);
         // Confirm only up to this append's end, so that the reply waits for no later writes.
         let (matched, ticket) = self.confirmable(end);
         let message = if matched < prev.index {
@@ -90,11 +90,11 @@ impl Replica {
             // resend from there, which also repairs the damage.
             let hint = self.log.generations().last_within(Position::new(matched, generation)).unwrap_or(base);
             tidelog_types::Branch::AppendBehindDamage.mark();
-            Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
+            AssertingMessage::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
         } else {
-            Asserting::AppendReply { generation, matched, round }
+            AssertingMessage::AppendReply { generation, matched, round }
         };
-        self.assert_to(from, ticket, message, effects);
+        self.send_after_ticket(from, ticket, message, effects);
     }
 
     pub(super) fn on_heartbeat(
@@ -112,22 +112,22 @@ impl Replica {
         let (wall, disk) = (clock.wall, self.environment.disk);
         let message = if generation < self.generation {
             let generation = self.generation;
-            Asserting::HeartbeatReply { generation, round: 0, matched: Index::ZERO, wall, disk }
+            AssertingMessage::HeartbeatReply { generation, round: 0, matched: Index::ZERO, wall, disk }
         } else {
-            if !self.heed(clock, from.node, generation, effects) {
+            if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
             self.commit(high_water.min(self.verified), effects);
-            self.tell_former_members(effects);
+            self.notify_former_members(effects);
             let matched = self.verified.min(self.counted());
-            Asserting::HeartbeatReply { generation, round, matched, wall, disk }
+            AssertingMessage::HeartbeatReply { generation, round, matched, wall, disk }
         };
-        self.assert_to(from, Ticket(0), message, effects);
+        self.send_after_ticket(from, Ticket(0), message, effects);
     }
 
     /// Accepts `from` as the leader of `generation`, which must not be below the own one. Returns false if that
     /// generation already has another leader, which no correct peer claims.
-    pub(super) fn heed(
+    pub(super) fn accept_leader(
         &mut self,
         clock: Clock,
         from: NodeId,
@@ -141,11 +141,11 @@ impl Replica {
             self.incidents.note_malformed("a second leader of one generation");
             return false;
         }
-        self.timer.end_haste();
-        if !matches!(self.state, State::Follower) {
+        self.timer.end_expediting();
+        if !matches!(self.state, RoleState::Follower) {
             self.step_down(clock, effects);
         }
-        if self.contact.hear(from, clock.now) {
+        if self.contact.note_message(from, clock.now) {
             effects.role_changed = true;
             self.await_leader(clock);
         }
@@ -185,7 +185,7 @@ impl Replica {
 
     /// Reports a leader that lacks committed entries, which means that some replica has violated invariant 8. The local
     /// entries are kept.
-    pub(super) fn contradict(
+    pub(super) fn report_contradiction(
         &mut self,
         leader: NodeId,
         generation: Generation,
@@ -195,7 +195,7 @@ impl Replica {
         if self.incidents.contradicted != Some(generation) {
             self.incidents.contradicted = Some(generation);
             let high_water = self.log.high_water();
-            effects.trouble.push(Trouble::Contradicted { leader, generation, index, high_water });
+            effects.trouble.push(TroubleEvent::Contradicted { leader, generation, index, high_water });
         }
     }
 
@@ -232,7 +232,7 @@ impl Replica {
             return;
         }
         self.excluded = true;
-        effects.trouble.push(Trouble::Excluded { confirmed });
+        effects.trouble.push(TroubleEvent::Excluded { confirmed });
         tidelog_types::Branch::ReplicaExcluded.mark();
     }
 
@@ -244,8 +244,8 @@ impl Replica {
 
     /// Returns the leader to ask, if reads are waiting and the leader is known.
     #[inline]
-    fn answerer(&self) -> Option<Member> {
-        let asks = self.follower_reads.wants_index() && matches!(self.state, State::Follower);
+    fn read_index_target(&self) -> Option<Member> {
+        let asks = self.follower_reads.wants_index() && matches!(self.state, RoleState::Follower);
         self.contact
             .leader()
             .filter(|_| asks && !self.excluded)
@@ -253,19 +253,19 @@ impl Replica {
     }
 
     /// Returns the time at which the next request is due.
-    pub(super) fn question_deadline(&self) -> Monotonic {
-        self.answerer().map_or(Monotonic(u64::MAX), |_| self.follower_reads.deadline())
+    pub(super) fn read_index_deadline(&self) -> Monotonic {
+        self.read_index_target().map_or(Monotonic(u64::MAX), |_| self.follower_reads.deadline())
     }
 
     /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
     /// serves all reads of the turn.
     #[inline]
-    pub fn take_read_index_request(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
-        let to = self.answerer()?;
+    pub fn take_read_index_request(&mut self, clock: Clock) -> Option<Outgoing<FreeMessage>> {
+        let to = self.read_index_target()?;
         let Settings { heartbeat, election_timeout, .. } = *self.config;
         let number =
             self.follower_reads.ask(clock.now, to.node, self.generation, heartbeat, election_timeout)?;
-        Some(Outgoing { to, message: Free::ReadIndex { life: self.life, number } })
+        Some(Outgoing { to, message: FreeMessage::ReadIndex { run_id: self.run_id, number } })
     }
 
     /// Handles the answer to a read-index request.
@@ -273,17 +273,17 @@ impl Replica {
         &mut self,
         clock: Clock,
         from: Member,
-        (life, number): (u64, u64),
+        (run_id, number): (u64, u64),
         (generation, index): (Generation, Index),
         effects: &mut Effects,
     ) {
-        if life != self.life
+        if run_id != self.run_id
             || !self.follower_reads.answer(clock.now, from.node, number, index, self.config.heartbeat)
         {
             return;
         }
         // The leader has committed everything up to `index`, so the verified entries up to it are committed.
-        let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(from.node);
+        let follows = matches!(self.state, RoleState::Follower) && self.contact.leader() == Some(from.node);
         if follows && generation == self.generation && !self.excluded {
             self.commit(index.min(self.verified), effects);
         }
@@ -302,8 +302,8 @@ impl Replica {
     /// come from a deposed leader.
     pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
         match &self.state {
-            State::Leader(leader) if self.log.high_water() < leader.first => None,
-            State::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
+            RoleState::Leader(leader) if self.log.high_water() < leader.first => None,
+            RoleState::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
             _ => self.follower_reads.fresh(),
         }
     }

@@ -5,7 +5,7 @@
 //! arrived before it was sent. While a request is in flight, the next one waits for its answer, but only briefly,
 //! because the answer may be lost.
 //!
-//! A request carries an id of this replica's run (`life`) and a number. Neither is ever reused. An answer counts only
+//! A request carries an id of this replica's run (`run_id`) and a number. Neither is ever reused. An answer counts only
 //! for reads that arrived before its request was sent. A late answer, or one for an earlier process of this node, may
 //! be older than the state that a read must reflect.
 //!
@@ -17,7 +17,7 @@ use crate::proposal::Refused;
 use crate::replica::READS_MAX;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
 /// The most requests that await an answer. Beyond it, the oldest are dropped.
@@ -55,7 +55,7 @@ pub(super) struct FollowerReads {
     fresh: Option<Monotonic>,
 }
 
-impl Unused for FollowerReads {
+impl ConstDefault for FollowerReads {
     const UNUSED: &FollowerReads = &FollowerReads {
         asked: 0,
         waiting: BTreeMap::new(),

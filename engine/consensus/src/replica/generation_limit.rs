@@ -8,7 +8,7 @@
 
 use crate::codec::NUMBER_MAX;
 use core::time::Duration;
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Generation, Monotonic, NodeId};
 
 /// The most that peers can raise the generation in one election time-out. A replica that missed a million elections
@@ -22,12 +22,12 @@ pub(super) struct GenerationLimit {
     from: Generation,
     since: Monotonic,
     /// The generations beyond the limit that members have reported, highest first.
-    reported: Rare<Vec<(NodeId, Generation)>>,
+    reported: LazyBox<Vec<(NodeId, Generation)>>,
 }
 
 impl GenerationLimit {
     pub(super) fn new(from: Generation, since: Monotonic) -> GenerationLimit {
-        GenerationLimit { from, since, reported: Rare::NONE }
+        GenerationLimit { from, since, reported: LazyBox::NONE }
     }
 
     /// Returns the highest generation that a replica in `generation` accepts now.

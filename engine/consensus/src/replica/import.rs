@@ -8,8 +8,8 @@
 
 use super::Replica;
 use super::follower::has_valid_content;
-use super::leader::Entry;
-use super::rules::Rules;
+use super::leader::NewEntry;
+use super::rules::AdmissionRules;
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::Refused;
 use crate::state::partition::ImportedState;
@@ -52,7 +52,7 @@ impl Replica {
         }
         self.end_late_transfer(clock, effects);
         let Some(control) = self.judge_import(clock, saved)? else { return Ok(None) };
-        let record_bytes = Entry::bytes(payload_len, control != Control::None);
+        let record_bytes = NewEntry::bytes(payload_len, control != Control::None);
         if self.is_in_final_transfer_stage() {
             return Err(Refused::Transferring);
         } else if self.is_full(record_bytes) {
@@ -60,7 +60,7 @@ impl Replica {
         }
         let &EntryMeta { kind, batch, payload_crc, timestamp, .. } = saved;
         let fence = if let Control::Import(Import::Token(fence)) = control { Some(fence) } else { None };
-        let entry = Entry { kind, session: None, fence, batch, control, record_bytes, payload_crc };
+        let entry = NewEntry { kind, session: None, fence, batch, control, record_bytes, payload_crc };
         let entry = match kind {
             RecordKind::Data => self.extend_at(clock, entry, Some(timestamp)),
             _ => self.extend(clock, entry),
@@ -72,7 +72,7 @@ impl Replica {
 
     /// Returns the content of an imported entry, or `None` if it would change nothing.
     fn judge_import(&self, clock: Clock, saved: &EntryMeta) -> Result<Option<Control>, Refused> {
-        let (rules, state) = (Rules(&self.log), self.log.newest_state());
+        let (rules, state) = (AdmissionRules(&self.log), self.log.newest_state());
         let (end, imported) = (rules.end(), state.imported().unwrap_or_default());
         let require = |holds: bool, why| if holds { Ok(()) } else { Err(Refused::Import(why)) };
         if state.is_deleted() {
@@ -147,7 +147,7 @@ impl Replica {
     /// Returns the timestamp of an entry without records if time stands still for it. A cursor expires in real time, and
     /// follows all records.
     #[cold]
-    pub(super) fn held_time(&self, control: &Control) -> Option<ReplicatedMs> {
+    pub(super) fn frozen_timestamp(&self, control: &Control) -> Option<ReplicatedMs> {
         let stands_still = match control {
             Control::Settings { settings, .. } => settings.is_restoring(),
             Control::Cursor { .. } => false,
@@ -185,7 +185,7 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::replica::admission::tests::config;
-    use crate::{Config, Proposal, Restored};
+    use crate::{Config, Proposal, RestoredState};
     use tidelog_types::{BatchHead, LogSettings, Monotonic, RecordHeader, Suspended, WallMs};
 
     const CLOCK: Clock = Clock { now: Monotonic(0), wall: WallMs(1_000_000) };
@@ -194,7 +194,7 @@ mod tests {
     fn leader(suspended: Suspended) -> Replica {
         let config = Config { uncommitted_entries_max: 99, uncommitted_bytes_max: 9999, ..config() };
         let (mut replica, mut effects) =
-            (Replica::new(config, Restored::default(), CLOCK), Effects::default());
+            (Replica::new(config, RestoredState::default(), CLOCK), Effects::default());
         replica.environment_mut().expects_settings = true;
         replica.campaign_now(CLOCK, &mut effects);
         replica.durable(CLOCK, effects.append[0].ticket, &mut effects);
@@ -260,7 +260,7 @@ mod tests {
         );
         let mut saved = Vec::new();
         replica.log.newest_state().encode(&mut saved);
-        let read = crate::PartitionState::decode(&mut crate::codec::Input::new(&saved));
+        let read = crate::PartitionState::decode(&mut crate::codec::NumberReader::new(&saved));
         assert_eq!(read.as_ref(), Ok(replica.log.newest_state()));
         assert_eq!(verdicts(&mut replica, &[records(2, 1), piece(1), piece(2), records(2, 1)]), "rnrn");
     }

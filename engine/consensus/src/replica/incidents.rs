@@ -2,7 +2,7 @@
 
 use crate::membership::Member;
 use tidelog_types::Generation;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Incidents {
@@ -20,7 +20,7 @@ pub(super) struct Incidents {
     pub(super) informant: Option<Member>,
 }
 
-impl Unused for Incidents {
+impl ConstDefault for Incidents {
     const UNUSED: &Incidents = &Incidents {
         malformed: 0,
         accusation: "",

@@ -97,8 +97,8 @@ impl Replica {
         let steps = effects.append.len();
         match input {
             Input::FirstCampaign => self.campaign_now(clock, effects),
-            Input::AskStrangers(nodes) => self.ask_strangers(nodes.iter().copied(), effects),
-            Input::Misaddressed(from) => self.turn_away(from, effects),
+            Input::AskStrangers(nodes) => self.query_non_members(nodes.iter().copied(), effects),
+            Input::Misaddressed(from) => self.on_misaddressed(from, effects),
             Input::Committed(from, entry) => self.learn_commit(from, entry, effects),
             Input::HighWater(leader, generation, mark) => self.learn_mark(leader, generation, mark, effects),
             Input::RoleEnded(node, generation) => self.role_ended(clock, node, generation, effects),

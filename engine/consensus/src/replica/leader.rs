@@ -21,14 +21,14 @@
 //! The leader does not know about confirmations to other leaders or to an earlier process.
 
 use super::election::Votes;
-use super::progress::{Bounds, Progress, Turn};
-use super::read_index::{Reader, Reads};
-use super::replicated_time::{Timestamps, Witness};
+use super::progress::{InFlightLimits, NextSend, Progress};
+use super::read_index::{ReadIndexQueue, ReadRequester};
+use super::replicated_time::{ClockReport, Timestamps};
 use super::transfer::{StallTransfer, Transfers};
-use super::{Replica, State};
-use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
+use super::{Replica, RoleState};
+use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
 use crate::membership::{Member, Membership, PerNode};
-use crate::message::{Append, Asserting, Free};
+use crate::message::{Append, AssertingMessage, FreeMessage};
 use crate::proposal::Refused;
 use std::collections::VecDeque;
 use tidelog_types::{
@@ -41,7 +41,7 @@ const SAMPLES_MAX: usize = 32;
 
 /// The contents of a new entry, without its position, offset and timestamp.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry {
+pub(super) struct NewEntry {
     pub(super) kind: RecordKind,
     pub(super) session: Option<SessionRef>,
     pub(super) fence: Option<Fence>,
@@ -51,16 +51,16 @@ pub(super) struct Entry {
     pub(super) payload_crc: u32,
 }
 
-impl Entry {
+impl NewEntry {
     /// Returns an entry with the content `control`, or a no-op. It has no payload.
-    pub(super) fn of(control: Control) -> Entry {
-        Entry {
+    pub(super) fn of(control: Control) -> NewEntry {
+        NewEntry {
             kind: control.kind().unwrap_or(RecordKind::Noop),
             session: None,
             fence: None,
             batch: BatchHead::NONE,
             control,
-            record_bytes: Entry::bytes(0, control != Control::None),
+            record_bytes: NewEntry::bytes(0, control != Control::None),
             payload_crc: 0,
         }
     }
@@ -82,9 +82,9 @@ pub(super) struct Leader {
     pub(super) uncommitted: VecDeque<u32>,
     pub(super) uncommitted_bytes: u64,
     timestamps: Timestamps,
-    pub(super) reads: Reads,
+    pub(super) reads: ReadIndexQueue,
     /// Refusals that wait until the entries they are based on can no longer change.
-    pub(super) refusals: Reads,
+    pub(super) refusals: ReadIndexQueue,
 
     /// The newest round begun.
     pub(super) round: u64,
@@ -95,7 +95,7 @@ pub(super) struct Leader {
     pub(super) heartbeat_deadline: Monotonic,
     /// Check-quorum counts silence from this time at the earliest.
     pub(super) grace: Monotonic,
-    /// The end of a process pause that `weigh_pause` has not handled yet.
+    /// The end of a process pause that `handle_pause` has not handled yet.
     pub(super) paused: Option<Monotonic>,
     /// The end of the last pause that was not held against the peers.
     excused: Option<Monotonic>,
@@ -115,8 +115,10 @@ impl Replica {
         tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
         self.begin_leading(clock, votes, effects);
-        let noop =
-            self.extend(clock, Entry { record_bytes: Entry::bytes(0, true), ..Entry::of(Control::None) });
+        let noop = self.extend(
+            clock,
+            NewEntry { record_bytes: NewEntry::bytes(0, true), ..NewEntry::of(Control::None) },
+        );
         self.order(LogOpKind::Make(Box::new(noop)), effects);
         self.begin_round(clock, true, effects);
     }
@@ -129,19 +131,19 @@ impl Replica {
         );
         let last = self.log.last().index;
         let progress = PerNode::new(self.membership.members(), |peer| {
-            let mut progress = Progress::new(last, clock.now, votes.witness(peer.node));
+            let mut progress = Progress::new(last, clock.now, votes.clock_report(peer.node));
             progress.floor =
                 self.confirmed.as_ref().and_then(|of| of.get(peer.node)).copied().unwrap_or(Index::ZERO);
             progress
         });
-        self.state = State::Leader(Box::new(Leader {
+        self.state = RoleState::Leader(Box::new(Leader {
             first: last.next(),
             progress,
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
             timestamps: Timestamps::default(),
-            reads: Reads::default(),
-            refusals: Reads::default(),
+            reads: ReadIndexQueue::default(),
+            refusals: ReadIndexQueue::default(),
             round: 0,
             round_begun: None,
             samples: VecDeque::new(),
@@ -162,17 +164,22 @@ impl Replica {
     }
 
     /// Appends `entry` to the log with the next index, the next offset and a timestamp.
-    pub(super) fn extend(&mut self, clock: Clock, entry: Entry) -> EntryMeta {
-        let held = if entry.kind == RecordKind::Data { None } else { self.held_time(&entry.control) };
+    pub(super) fn extend(&mut self, clock: Clock, entry: NewEntry) -> EntryMeta {
+        let held = if entry.kind == RecordKind::Data { None } else { self.frozen_timestamp(&entry.control) };
         self.extend_at(clock, entry, held)
     }
 
     /// Like `extend`. The entry gets the timestamp `given` instead of the present time, if there is one.
     #[inline(always)]
-    pub(super) fn extend_at(&mut self, clock: Clock, entry: Entry, given: Option<ReplicatedMs>) -> EntryMeta {
-        self.stir(clock);
-        let State::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
-        let Entry { kind, session, fence, batch, control, record_bytes, payload_crc } = entry;
+    pub(super) fn extend_at(
+        &mut self,
+        clock: Clock,
+        entry: NewEntry,
+        given: Option<ReplicatedMs>,
+    ) -> EntryMeta {
+        self.note_activity(clock);
+        let RoleState::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
+        let NewEntry { kind, session, fence, batch, control, record_bytes, payload_crc } = entry;
         let last = self.log.last();
         let entry = EntryMeta {
             position: Position::new(last.index.next(), self.generation),
@@ -199,15 +206,15 @@ impl Replica {
     /// The next index for `peer`, if [`Self::take_append`] has anything to do for it.
     #[inline]
     pub fn next_append(&self, peer: NodeId) -> Option<Index> {
-        let State::Leader(leader) = &self.state else { return None };
+        let RoleState::Leader(leader) = &self.state else { return None };
         let peer = leader.progress.get(peer)?;
         let is_due = peer.next() <= self.log.base().index
-            || peer.turn(self.log.last().index, self.bounds()) != Turn::Wait;
+            || peer.turn(self.log.last().index, self.bounds()) != NextSend::Wait;
         is_due.then(|| peer.next())
     }
 
-    fn bounds(&self) -> Bounds {
-        Bounds {
+    fn bounds(&self) -> InFlightLimits {
+        InFlightLimits {
             messages_max: self.config.in_flight_messages_max,
             bytes_max: self.config.in_flight_bytes_max,
         }
@@ -225,17 +232,17 @@ impl Replica {
         fit: &mut dyn FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
         let bounds = self.bounds();
-        let State::Leader(leader) = &mut self.state else { return None };
+        let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(peer)?;
-        progress.stay_above(self.log.base().index, clock.now);
+        progress.clamp_next_above(self.log.base().index, clock.now);
         let (first, last) = (progress.next(), self.log.last().index);
         let count = match progress.turn(last, bounds) {
-            Turn::Wait => return None,
-            Turn::Probe => {
+            NextSend::Wait => return None,
+            NextSend::Probe => {
                 progress.probed(clock.now);
                 0
             }
-            Turn::Entries { budget } => {
+            NextSend::Entries { budget } => {
                 let (fits, bytes) = fit(first, last, budget)?;
                 assert!(first <= fits && fits <= last, "the shard serves what was asked for");
                 progress.sent(fits, bytes, clock.now);
@@ -260,7 +267,7 @@ impl Replica {
         if let Some(progress) = self.progress_mut(node) {
             progress.channel_down();
         }
-        if let State::Leader(leader) = &mut self.state {
+        if let RoleState::Leader(leader) = &mut self.state {
             leader.transfers.peer_down(node);
         }
     }
@@ -274,19 +281,19 @@ impl Replica {
         if let Some(progress) = self.progress_mut(node) {
             progress.channel_up();
         }
-        self.remind(node);
+        self.queue_removal_notice(node);
     }
 
     /// Records that input arrived. A round begun before it may already have been sent.
     pub(super) fn end_turn_of_round(&mut self) {
-        if let State::Leader(leader) = &mut self.state {
+        if let RoleState::Leader(leader) = &mut self.state {
             leader.round_begun = None;
         }
     }
 
     pub(super) fn progress_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
         match &mut self.state {
-            State::Leader(leader) => leader.progress.get_mut(node),
+            RoleState::Leader(leader) => leader.progress.get_mut(node),
             _ => None,
         }
     }
@@ -294,7 +301,7 @@ impl Replica {
     /// Returns the progress of each peer. Empty if this replica does not lead.
     pub(super) fn progress(&self) -> &[(Member, Progress)] {
         match &self.state {
-            State::Leader(leader) => leader.progress.as_slice(),
+            RoleState::Leader(leader) => leader.progress.as_slice(),
             _ => &[],
         }
     }
@@ -306,14 +313,14 @@ impl Replica {
         request: u64,
         effects: &mut Effects,
     ) -> Result<(), Refused> {
-        self.stir(clock);
-        let State::Leader(leader) = &mut self.state else {
+        self.note_activity(clock);
+        let RoleState::Leader(leader) = &mut self.state else {
             return Err(self.not_leading());
         };
         if leader.reads.is_full() {
             return Err(Refused::Busy);
         }
-        self.push_read(clock, Reader::Own(request), effects);
+        self.push_read(clock, ReadRequester::Own(request), effects);
         Ok(())
     }
 
@@ -322,20 +329,20 @@ impl Replica {
         &mut self,
         clock: Clock,
         from: Member,
-        (life, number): (u64, u64),
+        (run_id, number): (u64, u64),
         effects: &mut Effects,
     ) {
-        let reader = Reader::Peer { to: from, life, number };
-        self.stir(clock);
+        let reader = ReadRequester::Peer { to: from, run_id, number };
+        self.note_activity(clock);
         match &self.state {
-            State::Leader(leader) if leader.reads.is_full() => {}
-            State::Leader(_) => self.push_read(clock, reader, effects),
+            RoleState::Leader(leader) if leader.reads.is_full() => {}
+            RoleState::Leader(_) => self.push_read(clock, reader, effects),
             _ => reader.refuse(effects),
         }
     }
 
-    fn push_read(&mut self, clock: Clock, reader: Reader, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+    fn push_read(&mut self, clock: Clock, reader: ReadRequester, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let index = self.log.high_water().max(leader.first);
         let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
         effects.shard_heartbeat_wanted |= proof.1 > 0;
@@ -345,7 +352,7 @@ impl Replica {
 
     /// Answers the reads that may be answered, and begins a round if others wait for one.
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         if leader.reads.is_empty() && leader.refusals.is_empty() {
             return;
         }
@@ -360,14 +367,14 @@ impl Replica {
         if wanted > leader.round && confirmed == leader.round {
             self.begin_round(clock, true, effects);
         }
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
     }
 
     /// Begins a new round of heartbeats, to `all` peers or only to those that shard heartbeats do not cover. A peer
     /// that lost confirmed entries gets `Lost` instead.
     fn begin_round(&mut self, clock: Clock, all: bool, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         leader.round += 1;
         // A read that arrives in this turn can use this round only if it goes to all peers.
         leader.round_begun = all.then_some(clock.now);
@@ -383,12 +390,12 @@ impl Replica {
         }
         let generation = self.generation;
         let heartbeat =
-            Free::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
+            FreeMessage::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         for (to, peer) in leader.progress.iter_mut() {
             if peer.wants_heartbeat(last, clock.now, timeout) || all {
                 let message = match peer.lost {
-                    Some(confirmed) => Free::Lost { generation, confirmed },
+                    Some(confirmed) => FreeMessage::Lost { generation, confirmed },
                     None => heartbeat.clone(),
                 };
                 effects.send_now.push(Outgoing { to, message });
@@ -397,23 +404,23 @@ impl Replica {
     }
 
     /// Runs the leader's timers.
-    pub(super) fn lead_on(&mut self, clock: Clock, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+    pub(super) fn tick_leader(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
         if clock.now < leader.heartbeat_deadline {
             return;
         }
         let timeout = self.config.election_timeout;
-        leader.weigh_pause(clock.now, &self.membership);
+        leader.handle_pause(clock.now, &self.membership);
         let evidence = leader.evidence(clock.now, &self.membership).max(leader.grace);
         if clock.now.since(evidence) >= timeout {
             tidelog_types::Branch::QuorumUnheard.mark();
             // Check-quorum: let a replica that can reach a quorum lead instead.
             return self.step_down(clock, effects);
         }
-        if self.is_crippled(clock) {
+        if self.is_blocked_by_damage(clock) {
             return self.step_down(clock, effects);
         }
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let last = self.log.last().index;
         let by_shard_heartbeats = |peer: &Progress| peer.is_down() || peer.has_shard_heartbeats;
         let asked = !leader.reads.is_empty() || !leader.refusals.is_empty();
@@ -429,13 +436,19 @@ impl Replica {
         }
         self.begin_round(clock, asked, effects);
         self.serve_reads(clock, effects);
-        self.tell_former_members(effects);
-        self.weigh_disk(clock, effects);
+        self.notify_former_members(effects);
+        self.transfer_if_disk_stalled(clock, effects);
         self.repeat_transfer(clock, effects);
     }
 
     /// Handles the answer to an append or a heartbeat.
-    pub(super) fn on_reply(&mut self, clock: Clock, from: NodeId, reply: Asserting, effects: &mut Effects) {
+    pub(super) fn on_reply(
+        &mut self,
+        clock: Clock,
+        from: NodeId,
+        reply: AssertingMessage,
+        effects: &mut Effects,
+    ) {
         if !self.is_leader() || reply.generation() < self.generation {
             return; // a reply to an earlier leadership
         }
@@ -444,12 +457,12 @@ impl Replica {
         }
         let last = self.log.last().index;
         let (round, matched) = match reply {
-            Asserting::AppendReply { round, matched, .. }
-            | Asserting::HeartbeatReply { round, matched, .. } => (round, matched),
-            Asserting::AppendRefused { round, prev, .. } => (round, prev),
-            Asserting::Vote { .. } | Asserting::VoteReply { .. } => return,
+            AssertingMessage::AppendReply { round, matched, .. }
+            | AssertingMessage::HeartbeatReply { round, matched, .. } => (round, matched),
+            AssertingMessage::AppendRefused { round, prev, .. } => (round, prev),
+            AssertingMessage::Vote { .. } | AssertingMessage::VoteReply { .. } => return,
         };
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
         if round == 0 {
             return; // a refusal to an earlier leadership of this node: no evidence for this one
@@ -460,7 +473,7 @@ impl Replica {
                 .note_malformed("an answer to a round that was not begun, or of entries that were not sent");
         }
         if let Some(lost) = progress.lost {
-            let has_it = !matches!(reply, Asserting::AppendRefused { .. }) && matched >= lost.index;
+            let has_it = !matches!(reply, AssertingMessage::AppendRefused { .. }) && matched >= lost.index;
             if !has_it {
                 return;
             }
@@ -476,26 +489,26 @@ impl Replica {
             }
         }
         let news = match reply {
-            Asserting::AppendRefused { prev, hint, damaged, .. } => {
+            AssertingMessage::AppendRefused { prev, hint, damaged, .. } => {
                 let agree = self.log.generations().last_within(hint).map(|at| at.index);
                 let most = agree.unwrap_or(hint.index);
-                if !damaged && self.is_amnesia(from, round, most) {
+                if !damaged && self.shows_lost_entries(from, round, most) {
                     return self.lose_peer(from, most, effects);
                 }
-                let State::Leader(leader) = &mut self.state else { return };
+                let RoleState::Leader(leader) = &mut self.state else { return };
                 let Some(progress) = leader.progress.get_mut(from) else { return };
                 progress.refuse(prev, agree, self.log.base().index, clock.now);
                 false
             }
-            Asserting::HeartbeatReply { wall, disk, .. } => {
+            AssertingMessage::HeartbeatReply { wall, disk, .. } => {
                 progress.disk = Some(disk);
-                progress.witness = Some(Witness::new(wall, clock.now));
+                progress.witness = Some(ClockReport::new(wall, clock.now));
                 progress.confirm(matched, clock.now)
             }
             _ => progress.confirm(matched, clock.now),
         };
         if news {
-            let State::Leader(leader) = &mut self.state else { return };
+            let RoleState::Leader(leader) = &mut self.state else { return };
             let newest = leader.round;
             if let Some(progress) = leader.progress.get_mut(from) {
                 progress.confirmed_in = newest;
@@ -508,14 +521,14 @@ impl Replica {
         }
         self.serve_reads(clock, effects);
         if news {
-            self.go_on_transferring(clock, effects);
+            self.advance_transfer(clock, effects);
         }
     }
 
     /// Moves the high-water mark to the last entry that a majority has made durable.
     pub(super) fn advance(&mut self, clock: Clock, effects: &mut Effects) {
         let own = self.counted();
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let agreed = leader.agreed(&self.membership, own, Progress::counted);
         // An entry of an earlier generation may be on a quorum and still be replaced by a later leader; one
         // of the own generation cannot, and commits all before it (Raft 5.4.2, figure 8).
@@ -528,15 +541,15 @@ impl Replica {
             leader.uncommitted_bytes -= u64::from(bytes);
         }
         self.commit(agreed, effects);
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
         self.settle_configuration(clock, effects);
     }
 
     /// Whether a refusal shows that `from` lost entries which it had confirmed. The refused append was of round
     /// `round`, and the logs agree at most up to `agree`.
-    pub(super) fn is_amnesia(&self, from: NodeId, round: u64, agree: Index) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+    pub(super) fn shows_lost_entries(&self, from: NodeId, round: u64, agree: Index) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
         let Some(progress) = leader.progress.get(from) else { return false };
         // If the round began after the confirmation arrived, the refusal is newer than the confirmation. An entry that
         // was committed when it was confirmed to an earlier leadership must stay in every log.
@@ -556,13 +569,13 @@ impl Replica {
 
     /// Stops counting `node`, because it lost confirmed entries.
     pub(super) fn lose_peer(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(node) else { return };
         let index = progress.matched().max(progress.floor);
         let Some(generation) = self.log.generations().remembered_generation(index) else { return };
         let confirmed = Position::new(index, generation);
         progress.lost = Some(confirmed);
-        effects.trouble.push(Trouble::PeerLost { node, confirmed, end });
+        effects.trouble.push(TroubleEvent::PeerLost { node, confirmed, end });
         tidelog_types::Branch::PeerLostEntries.mark();
     }
 }
@@ -608,7 +621,7 @@ impl Leader {
     /// Handles a pause of this process, so that check-quorum does not blame the peers for the silence. It runs after
     /// the input that arrived during the pause. A pause is not excused if no quorum has answered anything sent since
     /// the previous one. Otherwise a partitioned leader that is paused repeatedly would lead for ever.
-    fn weigh_pause(&mut self, now: Monotonic, membership: &Membership) {
+    fn handle_pause(&mut self, now: Monotonic, membership: &Membership) {
         if let Some(at) = self.paused.take()
             && self.excused.is_none_or(|before| self.evidence(now, membership) >= before)
         {

@@ -91,7 +91,7 @@ impl LeaderContact {
     }
 
     /// Records a message of `leader`. Returns true if no leader was known.
-    pub(super) fn hear(&mut self, leader: NodeId, now: Monotonic) -> bool {
+    pub(super) fn note_message(&mut self, leader: NodeId, now: Monotonic) -> bool {
         (self.heard, self.heard_on_channel, self.leaderless_since) = (Some(now), true, NEVER);
         self.leader.replace(leader).is_none()
     }
@@ -237,7 +237,7 @@ mod tests {
 
     fn following() -> LeaderContact {
         let mut contact = LeaderContact::new(at(0), Duration::ZERO);
-        assert!(contact.hear(LEADER, at(0)));
+        assert!(contact.note_message(LEADER, at(0)));
         contact
     }
 
@@ -267,7 +267,7 @@ mod tests {
         contact.quiesce(at(1), G);
         contact.promise_lease(at(1), LEADER, at(200), TIMEOUT);
         assert!(!contact.withholds_vote(at(100), TIMEOUT));
-        assert!(!contact.hear(LEADER, at(100)));
+        assert!(!contact.note_message(LEADER, at(100)));
         contact.quiesce(at(100), G);
         assert!(contact.is_led(at(10_000), TIMEOUT));
         assert!(contact.unquiesce_if_due(at(30_100), TIMEOUT) && !contact.is_quiesced());
@@ -277,7 +277,7 @@ mod tests {
     fn a_delayed_message_does_not_quiesce_under_an_ended_leadership() {
         let mut contact = following();
         assert!(contact.leadership_ended(at(1), LEADER, None, G));
-        contact.hear(LEADER, at(2));
+        contact.note_message(LEADER, at(2));
         contact.quiesce(at(2), G);
         assert!(!contact.is_quiesced());
     }

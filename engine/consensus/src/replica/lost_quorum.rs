@@ -18,7 +18,7 @@
 //! - The chosen replica becomes a new member ([`crate::Member`]). Messages to its former identity do not reach it, so
 //!   it neither votes for the lost replicas nor confirms their entries.
 //! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so its new positions differ from all of theirs.
-//! - It tells them that they were removed ([`Replica::turn_away`]). A learner does the same once it has the entry.
+//! - It tells them that they were removed ([`Replica::on_misaddressed`]). A learner does the same once it has the entry.
 //!
 //! The chosen replica may be lost too, before the others have heard from it. So all surviving replicas first persist a
 //! higher generation ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
@@ -28,11 +28,11 @@
 //! nor learn a generation from it.
 
 use super::election::Votes;
-use super::{Replica, State};
+use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
 use crate::membership::{Member, Reconfiguration};
-use crate::message::{Free, Message};
+use crate::message::{FreeMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
@@ -115,7 +115,7 @@ impl Replica {
     /// Whether a recovery is in progress here, and `message` is from before it. An answer would reveal the new
     /// generation to the lost majority. A removal notice from that majority would delete a log that the recovery needs.
     pub(super) fn ignores_for_recovery(&self, message: &Message) -> bool {
-        (self.awaits_recovery() || matches!(self.state, State::Recovering(..)))
+        (self.awaits_recovery() || matches!(self.state, RoleState::Recovering(..)))
             && is_before_recovery(message.generation(), self.generation)
     }
 
@@ -147,7 +147,7 @@ impl Replica {
         if !members.recovered(entry, self.config.node, kept).is_readable() {
             return Err(NoRecovery::TooMany);
         }
-        if !matches!(self.state, State::Recovering(..)) || self.generation != generation {
+        if !matches!(self.state, RoleState::Recovering(..)) || self.generation != generation {
             if self.generation != prepared || !is_before_recovery(self.log.last().generation, prepared) {
                 return Err(NoRecovery::Unprepared(self.generation));
             }
@@ -155,7 +155,7 @@ impl Replica {
             if end != self.log.last() {
                 self.truncate(clock, end.index, effects);
             }
-            self.state = State::Recovering(self.hard_state_ticket, kept.to_vec());
+            self.state = RoleState::Recovering(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);
         }
         Ok(entry)
@@ -208,15 +208,15 @@ impl Replica {
 
     /// Whether a message comes from a replica that a recovery has dropped. That replica must not learn the generation,
     /// because the lost majority could then elect a leader above it.
-    pub(super) fn is_given_up(&self, from: Member, generation: Generation) -> bool {
+    pub(super) fn is_from_dropped_replica(&self, from: Member, generation: Generation) -> bool {
         is_before_recovery(generation, self.log.last().generation) && !self.configuration().names(from)
     }
 
     /// Handles a message from `from` to an earlier replica of this node. If the sender was removed while it was away,
     /// it is told so.
-    pub(super) fn turn_away(&self, from: Member, effects: &mut Effects) {
+    pub(super) fn on_misaddressed(&self, from: Member, effects: &mut Effects) {
         if let Some(by) = self.removal_of(from).filter(|_| !self.removed) {
-            effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
+            effects.send_now.push(Outgoing { to: from, message: FreeMessage::Removed { by } });
         }
     }
 }
@@ -224,7 +224,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Configuration, Restored};
+    use crate::{Config, Configuration, RestoredState};
     use tidelog_types::PartitionId;
 
     /// A recovery kept two voters beside 64 learners. The node could not read that entry, and never started again.
@@ -248,12 +248,13 @@ mod tests {
             seed: 0,
         };
         let (mut clock, effects) = (Clock::default(), &mut Effects::default());
-        let mut replica = Replica::new(config, Restored::new(), clock);
+        let mut replica = Replica::new(config, RestoredState::new(), clock);
         clock.now = clock.now.after(Duration::from_secs(1));
         let prepared = Generation::ZERO.plus_eras(2);
         replica.prepare_recovery(clock, prepared, NodeId(1), effects).unwrap();
-        let mut go_on = |kept| replica.recover_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
-        assert_eq!(go_on(2..=67), Err(NoRecovery::TooMany));
-        assert_eq!(go_on(2..=65), Ok(Position::new(Index(1), prepared.plus_eras(1))));
+        let mut extend_from =
+            |kept| replica.recover_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
+        assert_eq!(extend_from(2..=67), Err(NoRecovery::TooMany));
+        assert_eq!(extend_from(2..=65), Ok(Position::new(Index(1), prepared.plus_eras(1))));
     }
 }

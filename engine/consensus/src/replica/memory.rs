@@ -9,7 +9,7 @@ const SHARED_MAX: usize = 64;
 
 /// Values that many replicas of a shard have in common: see [`crate::Replica::share`].
 #[derive(Debug, Default)]
-pub struct Common {
+pub struct SharedValues {
     settings: Vec<Arc<Settings>>,
     configurations: Vec<Arc<Configuration>>,
     memberships: Vec<Arc<Membership>>,
@@ -23,7 +23,7 @@ fn share<T: PartialEq>(own: &mut Arc<T>, known: &mut Vec<Arc<T>>) {
     }
 }
 
-impl Common {
+impl SharedValues {
     /// Replaces a replica's settings, membership and initial configuration by equal ones that other replicas use.
     pub(super) fn share(&mut self, settings: &mut Arc<Settings>, membership: &mut Arc<Membership>) {
         share(settings, &mut self.settings);

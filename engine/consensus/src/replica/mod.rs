@@ -3,7 +3,7 @@
 //! Inputs are messages, WAL completions, proposals, read requests and time. Effects come out as data. The replica
 //! follows the protocol (`docs/design/replication.md`) for any order of inputs, provided that the shard does three things: it
 //! makes log steps durable in order and reports them by ticket, it holds asserting messages until their ticket is
-//! durable, and after a restart it puts everything that was reported durable into [`Restored`]. The replica does not
+//! durable, and after a restart it puts everything that was reported durable into [`RestoredState`]. The replica does not
 //! know the entries' bytes, files, sockets or clocks. Peers' messages are not trusted: one that no correct peer sends
 //! is dropped and counted. A violation of our own invariants stops the process by an assertion.
 //!
@@ -49,7 +49,7 @@ pub use input::{Input, RoundKind};
 pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
-pub use memory::Common;
+pub use memory::SharedValues;
 pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub use retention::GAIN;
@@ -60,11 +60,11 @@ use crate::codec::NUMBER_MAX;
 use crate::config::{Config, Settings};
 use crate::effects::{Effects, LogOp, LogOpKind, Outgoing};
 use crate::membership::{Member, Membership, PerNode};
-use crate::message::{Asserting, Entries, Free, Message};
+use crate::message::{AssertingMessage, Entries, FreeMessage, Message};
 use crate::state::checkpoint::Checkpoint;
 use crate::state::log::Log;
 use crate::state::partition::PartitionState;
-use crate::state::restored::Restored;
+use crate::state::restored::RestoredState;
 use core::time::Duration;
 use election::Votes;
 use election_timer::ElectionTimer;
@@ -77,10 +77,10 @@ use pending_marks::PendingMarks;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use removal_notices::RemovalNotices;
-use repair::Deciding;
+use repair::DenialTally;
 use std::sync::Arc;
 use tickets::Tickets;
-use tidelog_types::memory::{Prefetch, Rare, Visit};
+use tidelog_types::memory::{LazyBox, Prefetch, VisitPurpose};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, Ticket};
 
 /// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
@@ -110,7 +110,7 @@ impl core::fmt::Display for Role {
 }
 
 #[derive(Clone, Debug)]
-enum State {
+enum RoleState {
     Follower,
     /// Asking for pre-votes. The hard state has not changed yet.
     PreCandidate(Votes),
@@ -119,7 +119,7 @@ enum State {
     Candidate {
         votes: Votes,
         ticket: Ticket,
-        deciding: Option<Box<Deciding>>,
+        deciding: Option<Box<DenialTally>>,
     },
     /// Recovering from a lost quorum: leads alone once the ticket of its hard state is durable. The listed nodes stay
     /// as learners.
@@ -133,7 +133,7 @@ pub struct Replica {
     config: Arc<Settings>,
     partition: PartitionId,
     environment: Environment,
-    state: State,
+    state: RoleState,
 
     /// The current generation. It never falls, and is above [`Tickets::generation`] until its hard state is durable.
     generation: Generation,
@@ -145,7 +145,7 @@ pub struct Replica {
 
     log: Log,
     tickets: Tickets,
-    pending: Rare<PendingMarks>,
+    pending: LazyBox<PendingMarks>,
     /// The last index known to match the leader of `generation`. It is 0 until an append of that leader matches.
     verified: Index,
 
@@ -154,7 +154,7 @@ pub struct Replica {
 
     /// The view of the log's newest configuration.
     membership: Arc<Membership>,
-    notices: Rare<RemovalNotices>,
+    notices: LazyBox<RemovalNotices>,
     /// Whether this replica was removed from the partition.
     removed: bool,
     /// Whether this node lost entries that it had confirmed: see [`leader`].
@@ -162,18 +162,18 @@ pub struct Replica {
     /// The last committed entry that each peer had confirmed to earlier leaderships of this process.
     confirmed: Option<Box<PerNode<Index>>>,
 
-    follower_reads: Rare<FollowerReads>,
+    follower_reads: LazyBox<FollowerReads>,
     /// Identifies this run of the replica in its read-index requests.
-    life: u64,
-    incidents: Rare<Incidents>,
+    run_id: u64,
+    incidents: LazyBox<Incidents>,
 }
 
 impl Replica {
     /// Creates a replica from the state found in its log. It always starts as a follower.
     ///
     /// # Panics
-    /// If the configuration or the log is not valid. The caller must have checked both ([`Restored::check`]).
-    pub fn new(config: Config, restored: Restored, clock: Clock) -> Replica {
+    /// If the configuration or the log is not valid. The caller must have checked both ([`RestoredState::check`]).
+    pub fn new(config: Config, restored: RestoredState, clock: Clock) -> Replica {
         assert!(restored.check().is_ok(), "a replica is not made from a log that contradicts itself");
         assert!(!config.heartbeat.is_zero(), "a leader must send heartbeats");
         assert!(
@@ -182,7 +182,7 @@ impl Replica {
         );
         assert!(config.in_flight_messages_max > 0 && config.in_flight_bytes_max > 0, "something must go out");
 
-        let Restored { mut log, generation, vote, added, removed, ticket, .. } = restored;
+        let RestoredState { mut log, generation, vote, added, removed, ticket, .. } = restored;
         log.finish_replay();
         let seed = config.seed ^ config.node.0.rotate_left(32) ^ config.partition.0;
         let silence = if generation > Generation::ZERO { config.election_timeout } else { Duration::ZERO };
@@ -192,25 +192,25 @@ impl Replica {
             config: settings,
             partition: config.partition,
             environment: Environment::default(),
-            state: State::Follower,
+            state: RoleState::Follower,
             generation,
             vote,
             hard_state_ticket: ticket,
             generation_limit: GenerationLimit::new(generation, clock.now),
             tickets: Tickets::new(log.last().index, generation, ticket),
             log,
-            pending: Rare::NONE,
+            pending: LazyBox::NONE,
             verified: Index::ZERO,
             contact: LeaderContact::new(clock.now, silence),
             timer: ElectionTimer::new(seed, clock.now),
             membership: Arc::new(membership),
-            notices: Rare::NONE,
+            notices: LazyBox::NONE,
             removed,
             excluded: false,
             confirmed: None,
-            follower_reads: Rare::NONE,
-            life: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
-            incidents: Rare::NONE,
+            follower_reads: LazyBox::NONE,
+            run_id: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
+            incidents: LazyBox::NONE,
         };
         replica.follow_configuration(clock.now);
         if !replica.is_alone() || replica.log.is_damaged() {
@@ -247,54 +247,56 @@ impl Replica {
         if self.ignores_for_recovery(&message) {
             return;
         }
-        if self.is_given_up(from, message.generation()) {
-            return self.turn_away(from, effects);
+        if self.is_from_dropped_replica(from, message.generation()) {
+            return self.on_misaddressed(from, effects);
         }
         if message.generation().0 > NUMBER_MAX {
             return self.incidents.note_malformed("its generation is one that no partition reaches");
         }
         self.end_turn_of_round();
-        if self.adopts(&message) && self.tickets.hard_states() >= HARD_STATES_MAX {
+        if self.raises_generation(&message) && self.tickets.hard_states() >= HARD_STATES_MAX {
             return; // the disk is far behind, and ignoring yet another generation is harmless
         }
         if message.generation() > self.generation_max(clock) {
-            return self.refuse_jump(clock, from, &message, effects);
+            return self.refuse_generation_jump(clock, from, &message, effects);
         }
         match message {
-            Message::Free(Free::PreVote { generation, last }) => {
+            Message::Free(FreeMessage::PreVote { generation, last }) => {
                 self.on_pre_vote(clock, from, generation, last, effects);
             }
-            Message::Free(Free::PreVoteReply { generation, granted }) => {
+            Message::Free(FreeMessage::PreVoteReply { generation, granted }) => {
                 self.on_pre_vote_reply(clock, from.node, generation, granted, effects);
             }
-            Message::Asserting(Asserting::Vote { generation, last, by_transfer }) => {
+            Message::Asserting(AssertingMessage::Vote { generation, last, by_transfer }) => {
                 self.on_vote(clock, from, generation, last, by_transfer, effects);
             }
-            Message::Asserting(Asserting::VoteReply { generation, granted, wall }) => {
+            Message::Asserting(AssertingMessage::VoteReply { generation, granted, wall }) => {
                 self.on_vote_reply(clock, from.node, generation, granted, wall, effects);
             }
-            Message::Free(Free::Append(append)) => self.on_append(clock, from, &append, entries, effects),
-            Message::Free(Free::Base { generation, round }) => {
+            Message::Free(FreeMessage::Append(append)) => {
+                self.on_append(clock, from, &append, entries, effects)
+            }
+            Message::Free(FreeMessage::Base { generation, round }) => {
                 self.on_base(clock, from, generation, round, entries.base, effects);
             }
-            Message::Free(Free::Heartbeat { generation, high_water, round }) => {
+            Message::Free(FreeMessage::Heartbeat { generation, high_water, round }) => {
                 self.on_heartbeat(clock, from, generation, high_water, round, effects);
             }
-            Message::Free(Free::TransferLeadership { generation, transfer }) => {
+            Message::Free(FreeMessage::TransferLeadership { generation, transfer }) => {
                 self.on_transfer_leadership(clock, from, generation, transfer, effects);
             }
-            Message::Free(Free::TransferRefused { generation, transfer }) => {
+            Message::Free(FreeMessage::TransferRefused { generation, transfer }) => {
                 self.on_transfer_refused(from.node, generation, transfer, effects);
             }
-            Message::Free(Free::Lost { generation, confirmed }) => {
+            Message::Free(FreeMessage::Lost { generation, confirmed }) => {
                 self.on_lost(from.node, generation, confirmed, effects);
             }
-            Message::Free(Free::Removed { by }) => self.on_removed(clock, from, by, effects),
-            Message::Free(Free::ReadIndex { life, number }) => {
-                self.on_read_index(clock, from, (life, number), effects);
+            Message::Free(FreeMessage::Removed { by }) => self.on_removed(clock, from, by, effects),
+            Message::Free(FreeMessage::ReadIndex { run_id, number }) => {
+                self.on_read_index(clock, from, (run_id, number), effects);
             }
-            Message::Free(Free::ReadIndexReply { generation, life, number, index }) => {
-                self.on_read_index_reply(clock, from, (life, number), (generation, index), effects);
+            Message::Free(FreeMessage::ReadIndexReply { generation, run_id, number, index }) => {
+                self.on_read_index_reply(clock, from, (run_id, number), (generation, index), effects);
             }
             Message::Asserting(reply) => self.on_reply(clock, from.node, reply, effects),
         }
@@ -311,15 +313,15 @@ impl Replica {
         self.log.finish_repairs(ticket);
         self.end_turn_of_round();
         match &self.state {
-            State::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
+            RoleState::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
                 self.count_vote(clock, self.config.node, None, effects);
             }
-            State::Recovering(ticket, kept) if self.tickets.is_durable(*ticket) => {
+            RoleState::Recovering(ticket, kept) if self.tickets.is_durable(*ticket) => {
                 self.lead_alone(clock, &kept.clone(), effects)
             }
-            State::Leader(_) => {
+            RoleState::Leader(_) => {
                 self.advance(clock, effects);
-                self.go_on_transferring(clock, effects);
+                self.advance_transfer(clock, effects);
             }
             _ => {}
         }
@@ -333,9 +335,9 @@ impl Replica {
         if self.contact.unquiesce_if_due(clock.now, self.config.election_timeout) {
             self.await_leader(clock);
         }
-        if matches!(self.state, State::Leader(_)) {
-            self.go_on_transferring(clock, effects);
-            self.lead_on(clock, effects);
+        if matches!(self.state, RoleState::Leader(_)) {
+            self.advance_transfer(clock, effects);
+            self.tick_leader(clock, effects);
         } else if !self.removed && !self.contact.is_quiesced() && self.timer.is_due(clock.now) {
             self.campaign(clock, effects);
         }
@@ -344,16 +346,16 @@ impl Replica {
     /// Returns the time at which [`Self::tick`] is next due.
     pub fn deadline(&self) -> Monotonic {
         match &self.state {
-            State::Leader(_) if self.excluded => Monotonic(0),
+            RoleState::Leader(_) if self.excluded => Monotonic(0),
             // A sole member sends no heartbeats, and learns of damage without a tick.
-            State::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
-            State::Leader(leader) if self.is_quiet() => self.quiet_until(leader),
-            State::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
+            RoleState::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
+            RoleState::Leader(leader) if self.is_quiet() => self.quiet_until(leader),
+            RoleState::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
             _ if self.removed => Monotonic(u64::MAX),
             _ if self.contact.is_quiesced() => {
-                self.contact.quiesced_until(self.config.election_timeout).min(self.question_deadline())
+                self.contact.quiesced_until(self.config.election_timeout).min(self.read_index_deadline())
             }
-            _ => self.timer.deadline().min(self.question_deadline()),
+            _ => self.timer.deadline().min(self.read_index_deadline()),
         }
     }
 
@@ -363,18 +365,18 @@ impl Replica {
     }
 
     /// Whether the message would make this replica adopt a higher generation.
-    fn adopts(&self, message: &Message) -> bool {
+    fn raises_generation(&self, message: &Message) -> bool {
         message.generation() > self.generation
             && !matches!(
                 message,
                 Message::Free(
-                    Free::PreVote { .. }
-                        | Free::PreVoteReply { granted: true, .. }
-                        | Free::TransferLeadership { .. }
-                        | Free::Removed { .. }
-                        | Free::TransferRefused { .. }
-                        | Free::ReadIndex { .. }
-                        | Free::ReadIndexReply { .. }
+                    FreeMessage::PreVote { .. }
+                        | FreeMessage::PreVoteReply { granted: true, .. }
+                        | FreeMessage::TransferLeadership { .. }
+                        | FreeMessage::Removed { .. }
+                        | FreeMessage::TransferRefused { .. }
+                        | FreeMessage::ReadIndex { .. }
+                        | FreeMessage::ReadIndexReply { .. }
                 )
             )
     }
@@ -386,7 +388,7 @@ impl Replica {
 
     /// Whether it leads.
     pub fn is_leader(&self) -> bool {
-        matches!(self.state, State::Leader(_))
+        matches!(self.state, RoleState::Leader(_))
     }
 
     /// The leader of the current generation, as far as known; this node if it leads.
@@ -440,7 +442,7 @@ impl Replica {
     }
 
     /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.
-    pub fn release(&self, message: &Asserting) -> bool {
+    pub fn release(&self, message: &AssertingMessage) -> bool {
         // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal to an
         // earlier leader has round 0.
         let follows = |round: u64| round == 0 || self.contact.leader().is_some();
@@ -452,11 +454,13 @@ impl Replica {
             && !self.excluded
             && !self.removed
             && match *message {
-                Asserting::Vote { .. } => matches!(self.state, State::Candidate { .. }),
-                Asserting::VoteReply { .. } => true,
-                Asserting::AppendReply { matched, round, .. }
-                | Asserting::HeartbeatReply { matched, round, .. } => follows(round) && is_whole(matched),
-                Asserting::AppendRefused { round, .. } => follows(round),
+                AssertingMessage::Vote { .. } => matches!(self.state, RoleState::Candidate { .. }),
+                AssertingMessage::VoteReply { .. } => true,
+                AssertingMessage::AppendReply { matched, round, .. }
+                | AssertingMessage::HeartbeatReply { matched, round, .. } => {
+                    follows(round) && is_whole(matched)
+                }
+                AssertingMessage::AppendRefused { round, .. } => follows(round),
             }
     }
 
@@ -477,7 +481,7 @@ impl Replica {
     }
 
     /// Shares the settings, the initial configuration and the membership with other replicas that have equal ones.
-    pub fn share(&mut self, common: &mut Common) {
+    pub fn share(&mut self, common: &mut SharedValues) {
         common.share(&mut self.config, &mut self.membership);
     }
 
@@ -487,7 +491,7 @@ impl Replica {
         self.log.shrink();
         self.notices.shrink_if(RemovalNotices::is_empty);
         self.pending.shrink_if(PendingMarks::is_empty);
-        if let State::Leader(leader) = &mut self.state {
+        if let RoleState::Leader(leader) = &mut self.state {
             leader.uncommitted.shrink_to_fit();
             leader.samples.shrink_to_fit();
             leader.progress.iter_mut().for_each(|(_, peer)| peer.shrink());
@@ -497,17 +501,17 @@ impl Replica {
     /// Prefetches the memory that a visit touches, `DEPTH` pointers away from the replica: 1 or 2. Each depth reads
     /// the memory of the one before.
     #[inline(always)]
-    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self, visit: Visit) {
-        if DEPTH == 1 && visit == Visit::Append {
+    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self, visit: VisitPurpose) {
+        if DEPTH == 1 && visit == VisitPurpose::Append {
             self.tickets.prefetch::<P>();
             self.log.prefetch::<P>();
         }
-        let State::Leader(leader) = &self.state else { return };
+        let RoleState::Leader(leader) = &self.state else { return };
         if DEPTH == 1 {
             return P::part(&**leader);
         }
         leader.progress.as_slice().iter().for_each(P::part);
-        if visit == Visit::Append {
+        if visit == VisitPurpose::Append {
             P::ends(&leader.uncommitted);
         }
     }
@@ -578,9 +582,9 @@ impl Replica {
             let fresh = self.fresh_since(clock);
             self.follower_reads.note_fresh(fresh);
         }
-        match core::mem::replace(&mut self.state, State::Follower) {
-            State::Follower => return,
-            State::Leader(mut leader) => {
+        match core::mem::replace(&mut self.state, RoleState::Follower) {
+            RoleState::Follower => return,
+            RoleState::Leader(mut leader) => {
                 leader.reads.refuse_all(effects);
                 leader.refusals.refuse_all(effects);
                 self.remember_confirmed(&leader);
@@ -588,13 +592,19 @@ impl Replica {
                 self.contact.forget_leader();
                 self.await_leader(clock);
             }
-            State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => {}
+            RoleState::PreCandidate(_) | RoleState::Candidate { .. } | RoleState::Recovering(..) => {}
         }
         effects.role_changed = true;
     }
 
     /// Queues a message that asserts the current generation and whatever else `ticket` makes durable.
-    fn assert_to(&mut self, to: Member, ticket: Ticket, message: Asserting, effects: &mut Effects) {
+    fn send_after_ticket(
+        &mut self,
+        to: Member,
+        ticket: Ticket,
+        message: AssertingMessage,
+        effects: &mut Effects,
+    ) {
         let ticket = ticket.max(self.hard_state_ticket);
         let ticket = if self.tickets.is_durable(ticket) { Ticket(0) } else { ticket };
         effects.send_when_durable.push((ticket, Outgoing { to, message }));

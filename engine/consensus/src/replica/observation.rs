@@ -3,7 +3,7 @@
 //! An observation has no effects of its own. It may change [`Replica::deadline`], and the handling of later inputs.
 //! `shard_heartbeats.rs` has the rules for quiescing and leases.
 
-use super::{AnsweredHeartbeat, Replica, State};
+use super::{AnsweredHeartbeat, Replica, RoleState};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
@@ -70,7 +70,7 @@ impl Replica {
                     let others = || self.configuration().voters().iter().filter(|voter| **voter != node);
                     let turns = others().count().max(1) as u64;
                     let rank = others().filter(|voter| **voter < self.config.node).count() as u64;
-                    self.timer.hasten(now, within, ((rank + self.partition.0 % turns) % turns, turns));
+                    self.timer.expedite(now, within, ((rank + self.partition.0 % turns) % turns, turns));
                 }
             }
             Observation::Answered(node, heartbeat) => {
@@ -101,16 +101,16 @@ impl Replica {
                 }
             }
             Observation::Paused => {
-                if let State::Leader(leader) = &mut self.state {
+                if let RoleState::Leader(leader) = &mut self.state {
                     leader.paused = Some(now);
                 } else if !self.is_alone() && !self.contact.is_quiesced() {
-                    self.timer.excuse_pause(now, self.contact.heard(), self.config.election_timeout);
+                    self.timer.restart_after_pause(now, self.contact.heard(), self.config.election_timeout);
                 }
             }
             Observation::ReadCancelled(request) => self.follower_reads.cancel(request),
             Observation::Excluded => self.excluded = true,
             Observation::HeartbeatsCrowded(wait) => {
-                if let State::Leader(leader) = &mut self.state {
+                if let RoleState::Leader(leader) = &mut self.state {
                     leader.heartbeat_deadline = now.after(wait);
                 }
             }

@@ -26,11 +26,11 @@ impl Overhead<'_> {
     #[inline]
     pub(super) fn is_releasable(self) -> bool {
         self.0.size().entries_after_data(self.0.base().index.next()) >= RELEASED_FROM
-            && self.is_all_that_is_left()
+            && self.is_only_content()
     }
 
     #[cold]
-    fn is_all_that_is_left(self) -> bool {
+    fn is_only_content(self) -> bool {
         let state = self.0.newest_state();
         // The pieces of a restored snapshot may be the only copy of a state.
         let has_pieces = state.imported().is_some_and(|it| it.pieces > 0 && state.start() <= it.end);
@@ -41,7 +41,7 @@ impl Overhead<'_> {
             && !state.is_deleted()
             && !state.settings().is_restoring()
             && self.records() == 0
-            && self.at_the_end() >= RELEASED_FROM
+            && self.trailing_entries() >= RELEASED_FROM
     }
 
     /// Judges a client's entry. Each kind has a further allowance, so that a restless cursor bars no writer or backup,
@@ -61,9 +61,9 @@ impl Overhead<'_> {
             _ => return Ok(()),
         };
         let all = self.0.last().index.next().0.saturating_sub(self.0.first_kept().0);
-        let entries = all.saturating_sub(self.records()).max(self.at_the_end());
+        let entries = all.saturating_sub(self.records()).max(self.trailing_entries());
         let is_spent = entries >= allowances * ALLOWANCE_MIN.max(limit / ENTRY_BYTES);
-        if !is_spent || self.at_the_end() < allowances * AFTER_A_BATCH {
+        if !is_spent || self.trailing_entries() < allowances * AFTER_A_BATCH {
             Ok(())
         } else if self.is_releasable() {
             Err(Refused::Busy)
@@ -82,7 +82,7 @@ impl Overhead<'_> {
         self.0.end_at_least(self.0.last().index).0.saturating_sub(self.0.newest_state().start().0)
     }
 
-    fn at_the_end(self) -> u64 {
+    fn trailing_entries(self) -> u64 {
         self.0.size().entries_after_data(self.0.first_kept())
     }
 }

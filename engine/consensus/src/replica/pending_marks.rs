@@ -5,7 +5,7 @@
 
 use super::Marks;
 use crate::state::log::Log;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, Position, Ticket};
 
 /// The log that a pending base replaces. The replica reports its marks, because a crash would bring it back.
@@ -23,7 +23,7 @@ pub(super) struct PendingMarks {
     base: Option<Box<(Ticket, ReplacedLog)>>,
 }
 
-impl Unused for PendingMarks {
+impl ConstDefault for PendingMarks {
     const UNUSED: &PendingMarks = &PendingMarks { snapshot: None, low_water: None, base: None };
 }
 

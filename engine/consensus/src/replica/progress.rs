@@ -7,21 +7,21 @@
 //! late or twice at worst causes something to be sent again. This module does not know the log's contents.
 
 use super::AnsweredHeartbeat;
-use super::replicated_time::Witness;
-use crate::disk::{Disk, Health};
+use super::replicated_time::ClockReport;
+use crate::disk::{DiskHealth, DiskState};
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Index, Monotonic, Position};
 
 /// An append in flight.
 #[derive(Clone, Copy, Debug)]
-struct Flight {
+struct InFlightAppend {
     last: Index,
     bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mode {
+enum ProgressMode {
     /// Searching for the last index at which the logs agree. `sent` is the time of the unanswered probe.
     Probe { sent: Option<Monotonic> },
     /// The peer's log agrees below `next`, provided that it received what was sent.
@@ -34,7 +34,7 @@ enum Mode {
 
 /// The message that may be sent now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Turn {
+pub(super) enum NextSend {
     /// Nothing.
     Wait,
     /// An empty append after the entry before [`Progress::next`].
@@ -48,7 +48,7 @@ pub(super) enum Turn {
 
 /// Limits on the messages in flight to one peer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
+pub(super) struct InFlightLimits {
     pub(super) messages_max: usize,
     pub(super) bytes_max: u64,
 }
@@ -60,8 +60,8 @@ pub(super) struct Progress {
     matched: Index,
     /// First index to send next; `matched < next`.
     next: Index,
-    mode: Mode,
-    flights: VecDeque<Flight>,
+    mode: ProgressMode,
+    flights: VecDeque<InFlightAppend>,
     flight_bytes: u64,
     /// When the peer last confirmed something, or sending to it began.
     moved: Monotonic,
@@ -97,9 +97,9 @@ pub(super) struct Progress {
     /// The newest shard heartbeat that the peer answered while following this leader.
     pub(super) shard_heartbeat: u64,
     /// The peer's wall clock.
-    pub(super) witness: Option<Witness>,
+    pub(super) witness: Option<ClockReport>,
     /// The state of the peer's disk, as last reported.
-    pub(super) disk: Option<Disk>,
+    pub(super) disk: Option<DiskState>,
     catch_up: CatchUp,
 }
 
@@ -122,11 +122,11 @@ const STUCK_AFTER: u32 = 4;
 
 impl Progress {
     /// Creates the progress of a peer for a new leader whose log ends at `last`.
-    pub(super) fn new(last: Index, now: Monotonic, witness: Option<Witness>) -> Progress {
+    pub(super) fn new(last: Index, now: Monotonic, witness: Option<ClockReport>) -> Progress {
         Progress {
             matched: Index::ZERO,
             next: last.next(),
-            mode: Mode::Probe { sent: None },
+            mode: ProgressMode::Probe { sent: None },
             flights: VecDeque::new(),
             flight_bytes: 0,
             moved: now,
@@ -172,7 +172,7 @@ impl Progress {
 
     /// Whether the peer has confirmed everything up to `last`, and nothing is in flight to it.
     pub(super) fn has_all(&self, last: Index) -> bool {
-        self.mode == Mode::Pipeline && self.flights.is_empty() && self.matched >= last
+        self.mode == ProgressMode::Pipeline && self.flights.is_empty() && self.matched >= last
     }
 
     /// Whether the peer has nearly all that the leader has, and was heard within `timeout`.
@@ -205,23 +205,23 @@ impl Progress {
     }
 
     /// Whether the peer needs entries that the leader's log does not have any more.
-    pub(super) fn is_short(&self) -> bool {
+    pub(super) fn needs_removed_entries(&self) -> bool {
         self.short
     }
 
     /// Whether a base is due: the peer needs removed entries, and was not told since its last probe.
     pub(super) fn wants_base(&self) -> bool {
-        matches!(self.mode, Mode::Short { told: false, .. }) && !self.down && self.lost.is_none()
+        matches!(self.mode, ProgressMode::Short { told: false, .. }) && !self.down && self.lost.is_none()
     }
 
     /// Records that a base was sent, or that there is none now. The peer is probed if it does not answer.
-    pub(super) fn told_base(&mut self, now: Monotonic) {
-        (self.mode, self.moved) = (Mode::Short { since: now, told: true }, now);
+    pub(super) fn note_base_sent(&mut self, now: Monotonic) {
+        (self.mode, self.moved) = (ProgressMode::Short { since: now, told: true }, now);
     }
 
     /// Whether the peer answers probes, but has long taken no entries.
     pub(super) fn is_stuck(&self) -> bool {
-        self.mode == Mode::Pipeline && self.repeats >= STUCK_AFTER
+        self.mode == ProgressMode::Pipeline && self.repeats >= STUCK_AFTER
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -238,20 +238,20 @@ impl Progress {
     }
 
     /// The message that may be sent, with the log ending at `last`.
-    pub(super) fn turn(&self, last: Index, bounds: Bounds) -> Turn {
+    pub(super) fn turn(&self, last: Index, bounds: InFlightLimits) -> NextSend {
         match self.mode {
-            _ if self.down => Turn::Wait,
-            Mode::Probe { sent: None } => Turn::Probe,
-            _ if self.lost.is_some() => Turn::Wait,
-            Mode::Probe { sent: Some(_) } | Mode::Short { .. } => Turn::Wait,
-            Mode::Pipeline => {
+            _ if self.down => NextSend::Wait,
+            ProgressMode::Probe { sent: None } => NextSend::Probe,
+            _ if self.lost.is_some() => NextSend::Wait,
+            ProgressMode::Probe { sent: Some(_) } | ProgressMode::Short { .. } => NextSend::Wait,
+            ProgressMode::Pipeline => {
                 let budget = bounds.bytes_max.saturating_sub(self.flight_bytes);
                 // After a resend, only one message is in flight until the peer makes progress.
                 let messages_max = if self.repeats > 0 { 1 } else { bounds.messages_max };
                 if self.next > last || self.flights.len() >= messages_max || budget == 0 {
-                    Turn::Wait
+                    NextSend::Wait
                 } else {
-                    Turn::Entries { budget }
+                    NextSend::Entries { budget }
                 }
             }
         }
@@ -259,7 +259,7 @@ impl Progress {
 
     /// Records that the probe was sent.
     pub(super) fn probed(&mut self, now: Monotonic) {
-        self.mode = Mode::Probe { sent: Some(now) };
+        self.mode = ProgressMode::Probe { sent: Some(now) };
     }
 
     /// Records that the entries from `next` to `last`, of size `bytes`, were sent.
@@ -267,7 +267,7 @@ impl Progress {
         if self.flights.is_empty() {
             self.moved = now;
         }
-        self.flights.push_back(Flight { last, bytes });
+        self.flights.push_back(InFlightAppend { last, bytes });
         self.flight_bytes = self.flight_bytes.saturating_add(bytes);
         self.next = last.next();
     }
@@ -287,8 +287,8 @@ impl Progress {
         }
         match self.mode {
             // A confirmation below the probed index says nothing about that index.
-            Mode::Probe { .. } | Mode::Short { .. } if matched >= self.next.prev() => {
-                self.mode = Mode::Pipeline;
+            ProgressMode::Probe { .. } | ProgressMode::Short { .. } if matched >= self.next.prev() => {
+                self.mode = ProgressMode::Pipeline;
                 self.short = false;
                 self.next = self.matched.next();
                 self.moved = now;
@@ -306,32 +306,32 @@ impl Progress {
             // Confirmed entries cannot be absent: the refusal is older than the confirmation.
             _ if prev <= self.matched => true,
             // Only the answer to the probe that is under way counts.
-            Mode::Probe { .. } => prev != self.next.prev(),
-            Mode::Pipeline => prev >= self.next,
-            Mode::Short { .. } => true,
+            ProgressMode::Probe { .. } => prev != self.next.prev(),
+            ProgressMode::Pipeline => prev >= self.next,
+            ProgressMode::Short { .. } => true,
         };
         if !stale {
-            let searched = !matches!(self.mode, Mode::Pipeline);
+            let searched = !matches!(self.mode, ProgressMode::Pipeline);
             let agree = agree.unwrap_or(Index::ZERO).min(prev.prev()).max(self.matched);
             self.probe_from(agree.next());
-            self.stay_above(base, now);
+            self.clamp_next_above(base, now);
             // Reset the back-off while the search continues. A peer that needs removed entries keeps its growing
             // pauses.
-            if searched && !matches!(self.mode, Mode::Short { .. }) {
+            if searched && !matches!(self.mode, ProgressMode::Short { .. }) {
                 self.repeats = 0;
             }
         }
     }
 
     /// Keeps `next` above the leader's `base`. A peer that needs earlier entries gets a base, or nothing for now.
-    pub(super) fn stay_above(&mut self, base: Index, now: Monotonic) {
+    pub(super) fn clamp_next_above(&mut self, base: Index, now: Monotonic) {
         if self.next > base {
             return;
         }
         // A peer that was already sent a base may still confirm it.
         let mode = match self.mode {
-            Mode::Short { .. } => self.mode,
-            _ => Mode::Short { since: now, told: false },
+            ProgressMode::Short { .. } => self.mode,
+            _ => ProgressMode::Short { since: now, told: false },
         };
         self.probe_from(base.next());
         self.mode = mode;
@@ -339,7 +339,7 @@ impl Progress {
     }
 
     fn probe_from(&mut self, next: Index) {
-        self.mode = Mode::Probe { sent: None };
+        self.mode = ProgressMode::Probe { sent: None };
         self.next = next;
         self.flights.clear();
         self.flight_bytes = 0;
@@ -348,7 +348,7 @@ impl Progress {
     /// Restarts probing from the confirmed index.
     fn restart(&mut self) {
         // A peer that has confirmed nothing yet is probed where it was: its log may be long and unknown.
-        let next = if self.mode == Mode::Pipeline { self.matched.next() } else { self.next };
+        let next = if self.mode == ProgressMode::Pipeline { self.matched.next() } else { self.next };
         self.probe_from(next);
     }
 
@@ -375,11 +375,15 @@ impl Progress {
             now.since(since) >= wait.saturating_mul(1 << self.repeats.min(DOUBLINGS_MAX))
         };
         match self.mode {
-            Mode::Probe { sent: Some(sent) } if over(sent, probe_after) => {
-                self.mode = Mode::Probe { sent: None };
+            ProgressMode::Probe { sent: Some(sent) } if over(sent, probe_after) => {
+                self.mode = ProgressMode::Probe { sent: None };
             }
-            Mode::Short { since, .. } if over(since, resend_after) => self.mode = Mode::Probe { sent: None },
-            Mode::Pipeline if !self.flights.is_empty() && over(self.moved, resend_after) => self.restart(),
+            ProgressMode::Short { since, .. } if over(since, resend_after) => {
+                self.mode = ProgressMode::Probe { sent: None }
+            }
+            ProgressMode::Pipeline if !self.flights.is_empty() && over(self.moved, resend_after) => {
+                self.restart()
+            }
             _ => return,
         }
         self.repeats = self.repeats.saturating_add(1);
@@ -387,7 +391,7 @@ impl Progress {
 
     /// Ends the wait for the next resend, because the peer may now take entries that it has dropped.
     pub(super) fn resend_now(&mut self) {
-        if self.mode == Mode::Pipeline && self.repeats > 0 {
+        if self.mode == ProgressMode::Pipeline && self.repeats > 0 {
             self.restart();
         }
     }
@@ -408,7 +412,7 @@ impl Progress {
         if self.follows && self.lost.is_none() {
             self.evidence = self.evidence.max(heartbeat.sent);
             self.shard_heartbeat = self.shard_heartbeat.max(heartbeat.number);
-            self.witness = Some(Witness::new(heartbeat.wall, heartbeat.answered));
+            self.witness = Some(ClockReport::new(heartbeat.wall, heartbeat.answered));
             self.disk = Some(heartbeat.disk);
             if heartbeat.number >= self.follows_from {
                 self.lease_promised_until = self.lease_promised_until.max(heartbeat.lease_promised_until);
@@ -460,12 +464,12 @@ impl Progress {
             && self.round > 0
             && now.since(self.evidence) < timeout
             && self.disk.is_some_and(|disk| {
-                disk.health != Health::Stalled && Duration::from_millis(disk.oldest_ms) < oldest_max
+                disk.health != DiskHealth::Stalled && Duration::from_millis(disk.oldest_ms) < oldest_max
             })
     }
 
     /// Records that `mark` is sent with a shard heartbeat. Returns false if the peer was sent that mark before.
-    pub(super) fn tell_mark(&mut self, mark: Index) -> bool {
+    pub(super) fn note_mark_sent(&mut self, mark: Index) -> bool {
         core::mem::replace(&mut self.told, mark) < mark
     }
 }
@@ -474,7 +478,7 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const BOUNDS: Bounds = Bounds { messages_max: 2, bytes_max: 100 };
+    const BOUNDS: InFlightLimits = InFlightLimits { messages_max: 2, bytes_max: 100 };
     const T0: Monotonic = Monotonic(0);
     const LAST: Index = Index(20);
 
@@ -488,34 +492,34 @@ mod tests {
     #[test]
     fn a_new_peer_is_probed_once_at_a_time() {
         let mut p = Progress::new(LAST, T0, None);
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(21)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(21)));
         p.probed(T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait);
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait);
         p.retry(Monotonic(5), Duration::from_nanos(10), Duration::MAX);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait);
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait);
         p.retry(Monotonic(10), Duration::from_nanos(10), Duration::MAX);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Probe, "a lost probe is sent again");
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Probe, "a lost probe is sent again");
         p.refuse(Index(20), Some(Index(9)), Index::ZERO, T0);
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(10)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(10)));
         p.probed(T0);
         assert!(p.confirm(Index(9), T0));
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Entries { budget: 100 }, Index(10)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Entries { budget: 100 }, Index(10)));
     }
 
     #[test]
     fn flights_are_bounded_by_count_and_bytes() {
         let mut p = pipelined(4);
         p.sent(Index(5), 60, T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 40 });
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Entries { budget: 40 });
         p.sent(Index(6), 10, T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait, "two messages");
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait, "two messages");
         p.confirm(Index(5), T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 90 });
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Entries { budget: 90 });
         p.sent(Index(7), 200, T0);
         p.confirm(Index(6), T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait, "one message of more than the bytes");
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait, "one message of more than the bytes");
         p.confirm(Index(7), T0);
-        assert_eq!(p.turn(Index(7), BOUNDS), Turn::Wait, "nothing to send");
+        assert_eq!(p.turn(Index(7), BOUNDS), NextSend::Wait, "nothing to send");
     }
 
     #[test]
@@ -528,7 +532,7 @@ mod tests {
         p.refuse(Index(4), Some(Index(2)), Index::ZERO, T0);
         p.refuse(Index(8), Some(Index(2)), Index::ZERO, T0);
         assert_eq!((p.matched(), p.next()), (Index(8), Index(9)));
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 100 });
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Entries { budget: 100 });
     }
 
     #[test]
@@ -537,12 +541,12 @@ mod tests {
         p.sent(Index(8), 10, T0);
         p.sent(Index(12), 10, T0);
         p.refuse(Index(8), Some(Index(4)), Index::ZERO, T0); // the first one was lost
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(5)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(5)));
         p.probed(T0);
         p.refuse(Index(12), Some(Index(4)), Index::ZERO, T0); // a later append is refused too; that does not answer this probe
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait);
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait);
         p.confirm(Index(4), T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 100 });
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Entries { budget: 100 });
     }
 
     #[test]
@@ -562,7 +566,7 @@ mod tests {
         let mut p = Progress::new(LAST, T0, None);
         p.probed(T0);
         p.confirm(Index(0), T0); // from a heartbeat: nothing is verified yet
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Wait, Index(21)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Wait, Index(21)));
     }
 
     #[test]
@@ -572,14 +576,14 @@ mod tests {
         p.retry(Monotonic(9), Duration::MAX, Duration::from_nanos(10));
         assert_eq!(p.next(), Index(9));
         p.retry(Monotonic(10), Duration::MAX, Duration::from_nanos(10));
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(5)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(5)));
         p.channel_down();
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait);
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait);
         p.channel_up();
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(5)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(5)));
         p.channel_down();
         p.confirm(Index(4), T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 100 }, "who answers is not down");
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Entries { budget: 100 }, "who answers is not down");
     }
 
     #[test]
@@ -588,31 +592,38 @@ mod tests {
         let mut p = Progress::new(LAST, T0, None);
         p.probed(T0);
         p.refuse(Index(20), None, base, T0);
-        assert_eq!((p.turn(LAST, BOUNDS), p.next(), p.is_short()), (Turn::Wait, Index(11), true));
+        assert_eq!(
+            (p.turn(LAST, BOUNDS), p.next(), p.needs_removed_entries()),
+            (NextSend::Wait, Index(11), true)
+        );
         p.retry(Monotonic(9), ms, ms);
         p.refuse(Index(20), Some(Index(3)), base, T0);
-        assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait, "an answer that came twice");
+        assert_eq!(p.turn(LAST, BOUNDS), NextSend::Wait, "an answer that came twice");
         p.retry(Monotonic(10), ms, ms);
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(11)));
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(11)));
         p.probed(Monotonic(10));
         p.refuse(Index(10), Some(Index(3)), base, Monotonic(10));
-        assert_eq!((p.turn(LAST, BOUNDS), p.is_short()), (Turn::Wait, true));
+        assert_eq!((p.turn(LAST, BOUNDS), p.needs_removed_entries()), (NextSend::Wait, true));
         p.retry(Monotonic(20), ms, ms);
         p.probed(Monotonic(20));
         p.confirm(Index(12), Monotonic(20));
-        assert_eq!((p.next(), p.is_short()), (Index(13), false), "a snapshot has brought it on");
+        assert_eq!((p.next(), p.needs_removed_entries()), (Index(13), false), "a snapshot has brought it on");
     }
 
     #[test]
     fn a_base_that_rises_over_a_peer_stops_it() {
         let mut p = pipelined(4);
-        p.stay_above(Index(4), T0);
-        assert_eq!((p.next(), p.is_short()), (Index(5), false), "the base itself can be compared with");
-        p.stay_above(Index(5), T0);
-        assert_eq!((p.turn(LAST, BOUNDS), p.is_short()), (Turn::Wait, true));
+        p.clamp_next_above(Index(4), T0);
+        assert_eq!(
+            (p.next(), p.needs_removed_entries()),
+            (Index(5), false),
+            "the base itself can be compared with"
+        );
+        p.clamp_next_above(Index(5), T0);
+        assert_eq!((p.turn(LAST, BOUNDS), p.needs_removed_entries()), (NextSend::Wait, true));
         p.channel_down();
         p.channel_up();
-        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(6)));
-        assert!(p.is_short());
+        assert_eq!((p.turn(LAST, BOUNDS), p.next()), (NextSend::Probe, Index(6)));
+        assert!(p.needs_removed_entries());
     }
 }

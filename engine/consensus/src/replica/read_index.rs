@@ -10,7 +10,7 @@
 
 use crate::effects::{Effects, Outgoing, ReadOutcome};
 use crate::membership::Member;
-use crate::message::Free;
+use crate::message::FreeMessage;
 use std::collections::VecDeque;
 use tidelog_types::{Generation, Index};
 
@@ -19,21 +19,21 @@ pub const READS_MAX: usize = 16 << 10;
 
 /// The requester of a read index.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Reader {
+pub(super) enum ReadRequester {
     /// The local caller, with its request number.
     Own(u64),
     /// A follower, with the id of its request ([`super::follower_reads`]).
-    Peer { to: Member, life: u64, number: u64 },
+    Peer { to: Member, run_id: u64, number: u64 },
 }
 
-impl Reader {
+impl ReadRequester {
     /// Answers with `index`, which this leader of `generation` has committed, and which covers everything acknowledged
     /// before the request arrived.
     fn answer(self, generation: Generation, index: Index, effects: &mut Effects) {
         match self {
-            Reader::Own(request) => effects.reads.push((request, ReadOutcome::At(index))),
-            Reader::Peer { to, life, number } => {
-                let message = Free::ReadIndexReply { generation, life, number, index };
+            ReadRequester::Own(request) => effects.reads.push((request, ReadOutcome::At(index))),
+            ReadRequester::Peer { to, run_id, number } => {
+                let message = FreeMessage::ReadIndexReply { generation, run_id, number, index };
                 effects.send_now.push(Outgoing { to, message });
             }
         }
@@ -42,15 +42,15 @@ impl Reader {
     /// Answers that this replica is not the leader.
     pub(super) fn refuse(self, effects: &mut Effects) {
         match self {
-            Reader::Own(request) => effects.reads.push((request, ReadOutcome::NotLeader)),
-            Reader::Peer { .. } => self.answer(Generation::ZERO, Index::ZERO, effects),
+            ReadRequester::Own(request) => effects.reads.push((request, ReadOutcome::NotLeader)),
+            ReadRequester::Peer { .. } => self.answer(Generation::ZERO, Index::ZERO, effects),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Read {
-    reader: Reader,
+struct PendingReadIndex {
+    reader: ReadRequester,
     /// The first round begun after the request.
     round: u64,
     /// The first shard heartbeat sent after the request, or 0 if only the round can confirm it.
@@ -61,13 +61,13 @@ struct Read {
 
 /// The pending requests in order of arrival. Their rounds and indexes ascend.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reads {
-    waiting: VecDeque<Read>,
+pub(super) struct ReadIndexQueue {
+    waiting: VecDeque<PendingReadIndex>,
     /// The highest round awaited by a request that no shard heartbeat can confirm.
     by_round: u64,
 }
 
-impl Reads {
+impl ReadIndexQueue {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -78,11 +78,11 @@ impl Reads {
     }
 
     /// Queues `reader` until `round` or `shard_heartbeat` is confirmed, and `index` is committed.
-    pub(super) fn push(&mut self, reader: Reader, (round, shard_heartbeat): (u64, u64), index: Index) {
+    pub(super) fn push(&mut self, reader: ReadRequester, (round, shard_heartbeat): (u64, u64), index: Index) {
         if shard_heartbeat == 0 {
             self.by_round = round;
         }
-        self.waiting.push_back(Read { reader, round, shard_heartbeat, index });
+        self.waiting.push_back(PendingReadIndex { reader, round, shard_heartbeat, index });
     }
 
     /// Returns the highest round that a request needs. With `by_shard_heartbeats`, a majority answers shard heartbeats, and
@@ -99,8 +99,9 @@ impl Reads {
         (generation, high_water): (Generation, Index),
         effects: &mut Effects,
     ) {
-        let is_led =
-            |read: &Read| read.round <= round || (1..=shard_heartbeat).contains(&read.shard_heartbeat);
+        let is_led = |read: &PendingReadIndex| {
+            read.round <= round || (1..=shard_heartbeat).contains(&read.shard_heartbeat)
+        };
         while let Some(read) = self.waiting.front().filter(|read| is_led(read) && read.index <= high_water) {
             read.reader.answer(generation, read.index, effects);
             self.waiting.pop_front();
@@ -124,10 +125,10 @@ mod tests {
 
     #[test]
     fn a_request_needs_its_round_and_its_index() {
-        let (mut reads, mut effects) = (Reads::default(), Effects::default());
-        reads.push(Reader::Own(1), (5, 0), Index(3));
-        reads.push(Reader::Own(2), (5, 0), Index(3));
-        reads.push(Reader::Own(3), (6, 0), Index(4));
+        let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
+        reads.push(ReadRequester::Own(1), (5, 0), Index(3));
+        reads.push(ReadRequester::Own(2), (5, 0), Index(3));
+        reads.push(ReadRequester::Own(3), (6, 0), Index(4));
         assert_eq!(reads.round_wanted(true), Some(6));
         reads.answer((5, 0), at(2), &mut effects);
         reads.answer((4, 9), at(3), &mut effects);
@@ -142,14 +143,14 @@ mod tests {
 
     #[test]
     fn an_answered_beat_serves_as_well_as_a_round() {
-        let (mut reads, mut effects) = (Reads::default(), Effects::default());
-        reads.push(Reader::Own(1), (5, 70), Index(3));
+        let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
+        reads.push(ReadRequester::Own(1), (5, 70), Index(3));
         assert_eq!((reads.round_wanted(true), reads.round_wanted(false)), (Some(0), Some(5)));
         reads.answer((4, 69), at(3), &mut effects);
         assert!(effects.reads.is_empty());
         reads.answer((4, 70), at(3), &mut effects);
         assert_eq!(effects.reads, [(1, ReadOutcome::At(Index(3)))]);
-        reads.push(Reader::Own(2), (5, 71), Index(3));
+        reads.push(ReadRequester::Own(2), (5, 71), Index(3));
         reads.answer((5, 0), at(3), &mut effects);
         assert_eq!(effects.reads.len(), 2);
     }

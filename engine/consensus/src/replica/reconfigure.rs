@@ -10,13 +10,13 @@
 //! and a majority of the future voters answers and has nearly all of the log. (Ongaro, "Consensus: Bridging Theory and
 //! Practice", chapter 4.)
 
-use super::leader::Entry;
+use super::leader::NewEntry;
 use super::progress::Progress;
-use super::{Replica, State};
-use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
+use super::{Replica, RoleState};
+use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
 use crate::membership::{Change, ChangeRefused, Configuration, Member, Reconfiguration};
-use crate::message::Free;
-use crate::state::configurations::Placed;
+use crate::message::FreeMessage;
+use crate::state::configurations::ConfigurationEntry;
 use core::cmp::Reverse;
 use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
@@ -29,7 +29,7 @@ impl Replica {
     }
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten.
-    pub(super) fn configuration_at(&self, index: Index) -> Option<Placed> {
+    pub(super) fn configuration_at(&self, index: Index) -> Option<ConfigurationEntry> {
         self.log.configurations().at(index, self.membership.initial())
     }
 
@@ -41,8 +41,8 @@ impl Replica {
     /// Whether this replica campaigns. A voter does. So does a former voter, until the configuration that demotes it is
     /// known to be committed: it may be the only replica with that entry, and then no other can be elected. Its own
     /// vote does not count, and it steps down when the entry is committed.
-    pub(super) fn stands(&self) -> bool {
-        if self.log.last().index < self.log.sessions().told_to() {
+    pub(super) fn may_campaign(&self) -> bool {
+        if self.log.last().index < self.log.sessions().covered_to() {
             return false; // it lacks entries that it knows to be committed
         }
         if self.awaits_recovery() {
@@ -71,7 +71,7 @@ impl Replica {
             confirmed.follow(self.membership.members(), |_| Index::ZERO);
         }
         let last = self.log.last().index;
-        if let State::Leader(leader) = &mut self.state {
+        if let RoleState::Leader(leader) = &mut self.state {
             leader.progress.follow(self.membership.members(), |_| Progress::new(last, now, None));
         }
     }
@@ -90,7 +90,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> Result<Position, ChangeRefused> {
         let Change { expect, ref voters, ref learners, ref joined_nodes, renews } = *change;
-        let State::Leader(leader) = &self.state else {
+        let RoleState::Leader(leader) = &self.state else {
             return Err(ChangeRefused::NotLeader { hint: self.contact.leader() });
         };
         if self.log.high_water() < leader.first {
@@ -140,7 +140,7 @@ impl Replica {
 
     /// Whether a member has nearly all of this leader's log, and was heard recently.
     pub fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+        let RoleState::Leader(leader) = &self.state else { return false };
         let timeout = self.config.election_timeout;
         node == self.config.node
             || leader.progress.get(node).is_some_and(|peer| peer.is_close(clock.now, timeout))
@@ -162,11 +162,11 @@ impl Replica {
         assert!(content.is_readable(), "a configuration that cannot be read back is refused before");
         let payload = content.encode();
         let opens_generation = self.log.last().generation < self.generation;
-        let entry = Entry {
+        let entry = NewEntry {
             kind: RecordKind::Configuration,
-            record_bytes: Entry::bytes(payload.len(), opens_generation),
+            record_bytes: NewEntry::bytes(payload.len(), opens_generation),
             payload_crc: tidelog_types::checksum(&payload),
-            ..Entry::of(tidelog_types::Control::None)
+            ..NewEntry::of(tidelog_types::Control::None)
         };
         let entry = self.extend(clock, entry);
         self.log.configure(entry.position, content.configuration);
@@ -180,7 +180,7 @@ impl Replica {
     /// removed members, and steps down if it is no longer a voter.
     pub(super) fn settle_configuration(&mut self, clock: Clock, effects: &mut Effects) {
         let at = self.log.configured_at();
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         if at.index > self.log.high_water()
             || self.log.high_water() < leader.first
             || leader.settled == Some(at.index)
@@ -195,7 +195,7 @@ impl Replica {
             return;
         }
         for to in self.former_members() {
-            effects.send_now.push(Outgoing { to, message: Free::Removed { by: at } });
+            effects.send_now.push(Outgoing { to, message: FreeMessage::Removed { by: at } });
         }
         if !self.membership.is_voting() {
             self.retire(clock, at, effects);
@@ -215,17 +215,17 @@ impl Replica {
     }
 
     /// Queues a removal notice if `node`, whose channel came up, is a former member. It may have missed its removal.
-    pub(super) fn remind(&mut self, node: NodeId) {
+    pub(super) fn queue_removal_notice(&mut self, node: NodeId) {
         if self.log.configured_at() == Position::ZERO {
             return; // the initial members have never changed
         }
         let former = self.former_members().into_iter().filter(|member| member.node == node);
-        self.notices.owe(former);
+        self.notices.queue_notices(former);
     }
 
     /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
     /// Called when a heartbeat is due at the leader or arrives at a follower.
-    pub(super) fn tell_former_members(&mut self, effects: &mut Effects) {
+    pub(super) fn notify_former_members(&mut self, effects: &mut Effects) {
         let at = self.log.configured_at();
         if at == Position::ZERO
             || at.index > self.log.high_water()
@@ -240,18 +240,18 @@ impl Replica {
         let Some(notices) = self.notices.used() else { return };
         // Some were queued under a configuration that has since been truncated, and may be members again.
         let now = self.membership.configuration();
-        let owed = notices.take_owed().filter(|member| !now.names(*member));
-        effects.send_now.extend(owed.map(|to| Outgoing { to, message: Free::Removed { by: at } }));
+        let owed = notices.take_queued().filter(|member| !now.names(*member));
+        effects.send_now.extend(owed.map(|to| Outgoing { to, message: FreeMessage::Removed { by: at } }));
     }
 
     /// Steps down, because a configuration in which this leader is no voter is committed. The most up-to-date voter is
     /// asked to campaign at once.
     fn retire(&mut self, clock: Clock, by: Position, effects: &mut Effects) {
         tidelog_types::Branch::LeaderRetires.mark();
-        let State::Leader(leader) = &self.state else { return };
+        let RoleState::Leader(leader) = &self.state else { return };
         let voters = leader.progress.iter().filter(|(peer, _)| self.configuration().is_voter(peer.node));
         if let Some((to, _)) = voters.max_by_key(|(peer, progress)| (progress.counted(), Reverse(*peer))) {
-            let message = Free::TransferLeadership { generation: self.generation, transfer: 0 };
+            let message = FreeMessage::TransferLeadership { generation: self.generation, transfer: 0 };
             effects.send_now.push(Outgoing { to, message });
         }
         self.step_down(clock, effects);
@@ -307,12 +307,12 @@ impl Replica {
     /// have left while it was away.
     ///
     /// The request is a pre-vote addressed to the node's initial replica. A later replica answers it too
-    /// ([`Self::turn_away`]). A pre-vote that such a node grants does not count.
-    pub(super) fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
+    /// ([`Self::on_misaddressed`]). A pre-vote that such a node grants does not count.
+    pub(super) fn query_non_members(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
         if self.excluded || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
         }
-        let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };
+        let message = FreeMessage::PreVote { generation: self.generation.next(), last: self.log.last() };
         for node in
             nodes.filter(|node| *node != self.config.node && self.configuration().member(*node).is_none())
         {
@@ -354,7 +354,7 @@ impl Replica {
 
     fn leave(&mut self, by: Position, effects: &mut Effects) {
         if !core::mem::replace(&mut self.removed, true) {
-            effects.trouble.push(Trouble::Removed { by });
+            effects.trouble.push(TroubleEvent::Removed { by });
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::membership::Member;
 use core::time::Duration;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Monotonic, NodeId, Position};
 
 /// The number of election time-outs for which a report counts. A replica without a leader asks at least every second
@@ -25,7 +25,7 @@ pub(super) struct RemovalNotices {
     announced: Position,
 }
 
-impl Unused for RemovalNotices {
+impl ConstDefault for RemovalNotices {
     const UNUSED: &RemovalNotices = &RemovalNotices {
         reports: Vec::new(),
         removed_by: Position::ZERO,
@@ -61,7 +61,7 @@ impl RemovalNotices {
     }
 
     /// Queues a notice for each of `members`.
-    pub(super) fn owe(&mut self, members: impl Iterator<Item = Member>) {
+    pub(super) fn queue_notices(&mut self, members: impl Iterator<Item = Member>) {
         self.owed.extend(members);
         self.owed.sort_unstable();
         self.owed.dedup();
@@ -77,11 +77,11 @@ impl RemovalNotices {
         (self.announced, self.owed) = (at, former);
     }
 
-    pub(super) fn owes_any(&self) -> bool {
+    pub(super) fn has_queued(&self) -> bool {
         !self.owed.is_empty()
     }
 
-    pub(super) fn take_owed(&mut self) -> impl Iterator<Item = Member> {
+    pub(super) fn take_queued(&mut self) -> impl Iterator<Item = Member> {
         self.owed.drain(..)
     }
 

@@ -17,7 +17,7 @@
 //! Storage", FAST 2018.)
 
 use super::follower::has_valid_content;
-use super::{Replica, State};
+use super::{Replica, RoleState};
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
 use crate::message::Entries;
@@ -26,7 +26,7 @@ use tidelog_types::{Clock, EntryMeta, Generation, Index, NodeId, Position, Recor
 
 /// The denials that an elected candidate with damage has collected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Deciding {
+pub(super) struct DenialTally {
     /// The damaged entry that was denied.
     at: Index,
     /// The voters that denied it.
@@ -49,7 +49,7 @@ impl Replica {
         tidelog_types::Branch::LeaderDamaged.mark_if(self.is_leader());
         // A leader stays in office. It does not count itself for damaged entries, and fetches them from peers. A sole
         // member has no peer to fetch from.
-        if self.is_alone() || !matches!(self.state, State::Leader(_)) {
+        if self.is_alone() || !matches!(self.state, RoleState::Leader(_)) {
             self.step_down(clock, effects);
         }
         if self.is_alone() {
@@ -80,7 +80,7 @@ impl Replica {
             if run == 0 {
                 continue;
             }
-            let fits = these.iter().take_while(|entry| self.heal_meta(entry, came)).count();
+            let fits = these.iter().take_while(|entry| self.apply_repaired_meta(entry, came)).count();
             let Some(last) = fits.checked_sub(1).and_then(|at| these.get(at)) else {
                 self.incidents.note_malformed("an entry that contradicts the log around it");
                 continue;
@@ -105,7 +105,7 @@ impl Replica {
     }
 
     /// Applies the metadata of a repaired entry. Returns false if it contradicts the surrounding log.
-    fn heal_meta(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
+    fn apply_repaired_meta(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
         let change = came.change_at(entry.position.index);
         if (entry.kind == RecordKind::Configuration) != change.is_some() || !has_valid_content(entry) {
             return false;
@@ -136,7 +136,7 @@ impl Replica {
 
     /// Returns the replicas to ask for the first damaged entry: the current members, then the voters at that entry,
     /// whose denials count. Some of them may be gone and never answer.
-    pub fn helpers(&self) -> Vec<Member> {
+    pub fn repair_sources(&self) -> Vec<Member> {
         let mut helpers: Vec<Member> = self.membership.members().collect();
         helpers.sort_unstable();
         let first = self.repair_wanted(Index(1)).and_then(|lost| self.configuration_at(lost.first));
@@ -166,7 +166,7 @@ impl Replica {
 
     /// Returns the last index up to which this replica can supply the requested entries, which must be durable,
     /// undamaged and of `generation`. Returns `None` if it cannot supply `first`.
-    fn can_give(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
+    fn suppliable_up_to(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
         if self.log.generation_at(first) != Some(generation) || first <= self.log.base().index {
             return None;
         }
@@ -184,7 +184,7 @@ impl Replica {
         if let Some((_, end)) = self.log.damage().run_from(from).filter(|(lost, _)| *lost == from) {
             from = end.next();
         }
-        self.can_give(from, last, generation).map(|last| (from, last))
+        self.suppliable_up_to(from, last, generation).map(|last| (from, last))
     }
 
     /// The last index that this replica may count as durable here: damage above the high-water mark holds it
@@ -204,7 +204,7 @@ impl Replica {
 
     /// Whether a leader has had unrepaired damage above its high-water mark for an election time-out. Nothing after the
     /// damage can be sent or committed, so another replica should lead, with or without these entries.
-    pub(super) fn is_crippled(&mut self, clock: Clock) -> bool {
+    pub(super) fn is_blocked_by_damage(&mut self, clock: Clock) -> bool {
         let since = self.log.blocked_since(clock.now);
         since.is_some_and(|since| clock.now.since(since) >= self.config.election_timeout)
     }
@@ -229,9 +229,9 @@ impl Replica {
         if !configuration.names(from) {
             return;
         }
-        let State::Candidate { deciding: Some(deciding), .. } = &mut self.state else { return };
+        let RoleState::Candidate { deciding: Some(deciding), .. } = &mut self.state else { return };
         if deciding.at != entry.index {
-            **deciding = Deciding { at: entry.index, by: Vec::new() };
+            **deciding = DenialTally { at: entry.index, by: Vec::new() };
         }
         if !deciding.by.contains(&from.node) {
             deciding.by.push(from.node);
@@ -272,12 +272,12 @@ mod tests {
     use super::*;
     use crate::fixtures::entry;
     use crate::replica::admission::tests::config;
-    use crate::state::restored::Restored;
+    use crate::state::restored::RestoredState;
     use tidelog_types::{Era, Offset};
 
     /// Returns a single voter whose entry 2 was found suspect by an earlier run, with entries up to `last`.
     fn reopened(last: u64, is_configuration: bool) -> Replica {
-        let mut restored = Restored::new();
+        let mut restored = RestoredState::new();
         restored.hard_state(Generation(1), Some(NodeId(1)));
         restored.entry(&entry(1, 1, 0));
         restored.suspect(DamagedRange { first: Index(2), last: Index(2), generation: Generation(1) });

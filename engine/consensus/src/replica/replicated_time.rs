@@ -14,14 +14,14 @@ use tidelog_types::{Clock, Monotonic, NodeId, ReplicatedMs, SLEW_PART, WallMs};
 
 /// A voter's reported wall clock, and the time at which the report arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Witness {
+pub(super) struct ClockReport {
     wall: WallMs,
     heard: Monotonic,
 }
 
-impl Witness {
-    pub(super) fn new(wall: WallMs, heard: Monotonic) -> Witness {
-        Witness { wall, heard }
+impl ClockReport {
+    pub(super) fn new(wall: WallMs, heard: Monotonic) -> ClockReport {
+        ClockReport { wall, heard }
     }
 
     /// The time that this clock should show now.
@@ -47,7 +47,7 @@ impl Timestamps {
         clock: Clock,
         last: ReplicatedMs,
         membership: &Membership,
-        witness: impl Fn(NodeId) -> Option<Witness>,
+        witness: impl Fn(NodeId) -> Option<ClockReport>,
     ) -> ReplicatedMs {
         if let Some((at, timestamp)) = self.made
             && at == clock.now
@@ -87,7 +87,7 @@ mod tests {
 
     fn timestamp(clock: Clock, last: u64, walls: &[u64]) -> u64 {
         let wall = |peer: NodeId| walls[peer.0 as usize - 1];
-        let witness = |peer| (wall(peer) > 0).then(|| Witness::new(WallMs(wall(peer)), Monotonic(0)));
+        let witness = |peer| (wall(peer) > 0).then(|| ClockReport::new(WallMs(wall(peer)), Monotonic(0)));
         Timestamps::default().timestamp(clock, ReplicatedMs(last), &leader(walls.len() as u64), witness).0
     }
 

@@ -12,9 +12,9 @@
 //! log without clients' entries is never shortened by age, because each log start would sooner or later cause the next
 //! one.
 
-use super::leader::Entry;
+use super::leader::NewEntry;
 use super::overhead::Overhead;
-use super::{Replica, State};
+use super::{Replica, RoleState};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
@@ -27,7 +27,7 @@ impl Replica {
     /// Whether this leader's entries from `first` on lead to an uncommitted log start that releases [`GAIN`] times
     /// their bytes.
     pub(super) fn leads_to_log_start(&self, first: Index) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+        let RoleState::Leader(leader) = &self.state else { return false };
         let Some((at, start)) = self.log.starts().newest_pending() else { return false };
         let between = |from, to| self.log.bytes_from(from).saturating_sub(self.log.bytes_from(to));
         // The samples of a long log are far apart, but the leader knows the size of its own uncommitted entries.
@@ -139,7 +139,7 @@ impl Replica {
         }
         // A trim may have moved the start into a later entry than its log start names.
         let offset = offset.max(state.start());
-        let entry = self.extend(clock, Entry::of(Control::LogStart { index, offset }));
+        let entry = self.extend(clock, NewEntry::of(Control::LogStart { index, offset }));
         self.order(LogOpKind::Make(Box::new(entry)), effects);
         Some(entry)
     }
@@ -161,7 +161,7 @@ impl Replica {
 
     /// Returns the current replicated time, or `None` if this replica does not lead.
     pub fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
-        let State::Leader(leader) = &mut self.state else { return None };
+        let RoleState::Leader(leader) = &mut self.state else { return None };
         Some(leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership))
     }
 }
@@ -173,11 +173,11 @@ mod tests {
     use crate::fixtures::{entry, session, with};
     use crate::membership::Configuration;
     use crate::state::damage::DamagedRange;
-    use crate::state::restored::{RestoreFault, Restored};
+    use crate::state::restored::{RestoreFault, RestoredState};
     use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionRef};
 
-    fn two_entries() -> Restored {
-        let mut r = Restored::new();
+    fn two_entries() -> RestoredState {
+        let mut r = RestoredState::new();
         r.hard_state(Generation(1), Some(NodeId(3)));
         r.entry(&entry(1, 1, 0));
         r.entry(&entry(2, 1, 1));
@@ -204,8 +204,8 @@ mod tests {
     }
 
     /// Entry 2 opens a session, entry 3 is its first request, a snapshot covers both.
-    fn opened(lost: bool) -> Restored {
-        let mut r = Restored::new();
+    fn opened(lost: bool) -> RestoredState {
+        let mut r = RestoredState::new();
         r.hard_state(Generation(1), Some(NodeId(3)));
         r.entry(&entry(1, 1, 0));
         let open = with(session(7), entry(2, 1, 1));
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_tells_what_a_lost_entry_below_the_low_water_mark_did() {
-        let new = |r: Restored| Replica::new(config(3), r, Clock::default());
+        let new = |r: RestoredState| Replica::new(config(3), r, Clock::default());
         let meta = new(opened(false)).snapshot_meta_at(Index(3)).unwrap();
         let other = {
             let mut r = two_entries();
@@ -237,9 +237,9 @@ mod tests {
         assert!(r.check().is_ok());
         let mut replica = new(r);
         assert_eq!((replica.log.damaged_entries(), replica.log.unknown_from(Index(1))), (0, Some(Index(2))));
-        assert!(!replica.may_stand(), "it does not know its sessions");
+        assert!(!replica.is_electable(), "it does not know its sessions");
         assert!(!replica.recall(&other), "of another log");
-        assert!(replica.recall(&meta) && replica.may_stand());
+        assert!(replica.recall(&meta) && replica.is_electable());
         assert_eq!(replica.log.unknown_from(Index(1)), None);
         assert_eq!(
             *replica.log.sessions(),
@@ -277,7 +277,7 @@ mod tests {
         r.high_water(Index(2));
         let replica = Replica::new(config(3), r, Clock::default());
         let meta = replica.snapshot_meta_at(Index(2)).unwrap();
-        let mut again = Restored::behind(SnapshotMeta::decode(&meta.encode()).unwrap(), Position::ZERO);
+        let mut again = RestoredState::behind(SnapshotMeta::decode(&meta.encode()).unwrap(), Position::ZERO);
         assert_eq!(
             (again.last(), again.log.high_water(), again.log.newest_timestamp()),
             (meta.position(), Index(2), ReplicatedMs(20))

@@ -16,9 +16,9 @@ const TOKEN_BITS: u32 = 48;
 
 /// The rules of a leader's log.
 #[derive(Clone, Copy)]
-pub(super) struct Rules<'a>(pub(super) &'a Log);
+pub(super) struct AdmissionRules<'a>(pub(super) &'a Log);
 
-impl Rules<'_> {
+impl AdmissionRules<'_> {
     /// The offset of the next record. A leader knows it.
     pub(super) fn end(self) -> Offset {
         self.0.end_at_least(self.0.last().index)
@@ -47,7 +47,7 @@ impl Rules<'_> {
             }
         }
         if let Some(quota) = state.settings().quota_bytes
-            && self.fills(quota.get())
+            && self.reaches_quota(quota.get())
         {
             return Err(Refused::QuotaExceeded { quota: quota.get() });
         }
@@ -56,7 +56,7 @@ impl Rules<'_> {
 
     /// Whether the log has reached `quota`. A retention that fits the quota may leave a little more than its size, and
     /// only further appends make it go on. That remainder does not count.
-    fn fills(self, quota: u64) -> bool {
+    fn reaches_quota(self, quota: u64) -> bool {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
         let is_retained =
             |bytes: u64| bytes <= quota && log.size().first_after_excess(bytes) <= log.first_kept().next();

@@ -39,8 +39,8 @@
 
 use super::leader::Leader;
 use super::leader_contact::QUIET_TIMEOUTS;
-use super::{Replica, State};
-use crate::disk::{Disk, Health};
+use super::{Replica, RoleState};
+use crate::disk::{DiskHealth, DiskState};
 use crate::effects::Effects;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, WallMs};
 
@@ -56,7 +56,7 @@ pub struct AnsweredHeartbeat {
     /// The responder's wall clock.
     pub wall: WallMs,
     /// The state of the disk under the responder's WAL.
-    pub disk: Disk,
+    pub disk: DiskState,
     /// The end of the responder's lease promise, by this node's clock. Until then its replicas help to elect no other
     /// leader. The time is in the past if there is no promise.
     pub lease_promised_until: Monotonic,
@@ -84,7 +84,7 @@ impl Replica {
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
         let (last, mark, generation) = (self.log.last().index, self.log.high_water(), self.generation);
         let peer = self.progress_mut(node).filter(|peer| last == mark && peer.is_settled(last))?;
-        peer.tell_mark(mark).then_some((generation, mark))
+        peer.note_mark_sent(mark).then_some((generation, mark))
     }
 
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
@@ -95,10 +95,10 @@ impl Replica {
         mark: Index,
         effects: &mut Effects,
     ) {
-        let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(leader);
+        let follows = matches!(self.state, RoleState::Follower) && self.contact.leader() == Some(leader);
         if follows && generation == self.generation && !self.excluded {
             self.commit(mark.min(self.verified), effects);
-            self.tell_former_members(effects);
+            self.notify_former_members(effects);
         }
     }
 
@@ -147,10 +147,10 @@ impl Replica {
 
     /// Records new activity at a leader. If it was quiet, its heartbeats resume one interval from now, because the new
     /// message is sent at once and serves as a heartbeat.
-    pub(super) fn stir(&mut self, clock: Clock) {
+    pub(super) fn note_activity(&mut self, clock: Clock) {
         let is_late = |leader: &Leader| clock.now >= leader.heartbeat_deadline;
-        let quiet = matches!(&self.state, State::Leader(leader) if is_late(leader)) && self.is_quiet();
-        if let State::Leader(leader) = &mut self.state
+        let quiet = matches!(&self.state, RoleState::Leader(leader) if is_late(leader)) && self.is_quiet();
+        if let RoleState::Leader(leader) = &mut self.state
             && quiet
         {
             leader.heartbeat_deadline = clock.now.after(self.config.heartbeat);
@@ -166,7 +166,7 @@ impl Replica {
 
     /// Whether this replica leads and has nothing to send.
     pub fn is_quiet(&self) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
+        let RoleState::Leader(leader) = &self.state else { return false };
         let last = self.log.last().index;
         if last != self.log.high_water() {
             return false;
@@ -177,9 +177,9 @@ impl Replica {
             && leader.refusals.is_empty()
             && leader.paused.is_none()
             && !leader.transfers.is_under_way()
-            && self.environment.disk.health != Health::Stalled
+            && self.environment.disk.health != DiskHealth::Stalled
             && !self.log.is_damaged()
-            && !self.notices.owes_any()
+            && !self.notices.has_queued()
             && !configuration.is_joint()
             && leader.progress.iter().all(|(_, peer)| peer.is_down() || peer.is_settled(last))
             && configuration.is_won(connected)
@@ -187,7 +187,7 @@ impl Replica {
 
     /// Returns this leader's lease, or `None` if it may not serve lease reads.
     pub fn lease(&self) -> Option<Lease> {
-        let State::Leader(leader) = &self.state else { return None };
+        let RoleState::Leader(leader) = &self.state else { return None };
         // Before its first own entry is committed, it does not know what its predecessors committed.
         let able = self.log.high_water() >= leader.first && !leader.hands_on;
         able.then(|| Lease { until: leader.lease(&self.membership), high_water: self.log.high_water() })

@@ -1,6 +1,6 @@
 //! The state of a replica and of its peers, as the shard, reports and checkers see it.
 
-use super::{Environment, Replica, Role, State};
+use super::{Environment, Replica, Role, RoleState};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId, PartitionId};
 
@@ -102,13 +102,15 @@ impl Replica {
     /// Returns the state. A caller pays only for the fields that it reads.
     #[inline(always)] // so each field must come from inlined code that neither loops nor panics
     pub fn status(&self) -> Status {
-        let leader = if let State::Leader(leader) = &self.state { Some(leader) } else { None };
+        let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {
             partition: self.partition,
             role: match self.state {
-                State::Follower => Role::Follower,
-                State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => Role::Candidate,
-                State::Leader(_) => Role::Leader,
+                RoleState::Follower => Role::Follower,
+                RoleState::PreCandidate(_) | RoleState::Candidate { .. } | RoleState::Recovering(..) => {
+                    Role::Candidate
+                }
+                RoleState::Leader(_) => Role::Leader,
             },
             environment: self.environment,
             lacks_settings: self.lacks_settings(),
@@ -120,7 +122,7 @@ impl Replica {
             needs_snapshot: self.incidents.needs_snapshot.is_some(),
             election_timeout: self.config.election_timeout,
             durable_generation: self.tickets.generation(),
-            deciding: matches!(self.state, State::Candidate { deciding: Some(_), .. }),
+            deciding: matches!(self.state, RoleState::Candidate { deciding: Some(_), .. }),
             awaits_proof: leader
                 .is_some_and(|leader| !leader.reads.is_empty() || !leader.refusals.is_empty()),
             transferring_to: leader.and_then(|leader| leader.transfers.target()),
@@ -146,7 +148,7 @@ impl Replica {
             next: progress.next(),
             moved: progress.moved(),
             stuck: progress.is_stuck(),
-            needs_snapshot: progress.is_short() && !self.gives_base(),
+            needs_snapshot: progress.needs_removed_entries() && !self.can_supply_base(),
             lost: progress.lost.is_some(),
         })
     }

@@ -6,12 +6,12 @@
 //! checked again before they are sent ([`crate::Replica::release`]).
 
 use std::collections::VecDeque;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{Generation, Index, Ticket};
 
 /// The state of the disk once `ticket` is durable.
 #[derive(Clone, Copy, Debug)]
-struct Pending {
+struct PendingTicket {
     ticket: Ticket,
     /// The last entry that is durable then. A later truncation lowers it.
     last: Index,
@@ -28,9 +28,9 @@ pub(super) struct Tickets {
     generation: Generation,
     /// The unreported tickets, ascending in every field. `last` ascends too, because a truncation lowers it in earlier
     /// tickets.
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingTicket>,
     /// The pending tickets that change the generation.
-    hard_states: Rare<VecDeque<Ticket>>,
+    hard_states: LazyBox<VecDeque<Ticket>>,
     /// The generation of the newest ticket.
     newest: Generation,
 }
@@ -40,14 +40,14 @@ impl Tickets {
     /// that created the replica if that is still pending, and otherwise 0. The hard state of an earlier replica may
     /// then be pending too.
     pub(super) fn new(last: Index, generation: Generation, issued: Ticket) -> Tickets {
-        let begins = (issued > Ticket(0)).then_some(Pending { ticket: issued, last, generation });
+        let begins = (issued > Ticket(0)).then_some(PendingTicket { ticket: issued, last, generation });
         Tickets {
             issued,
             reported: Ticket(0),
             index: last,
             generation: if begins.is_some() { Generation::ZERO } else { generation },
             pending: begins.into_iter().collect(),
-            hard_states: Rare::default(),
+            hard_states: LazyBox::default(),
             newest: generation,
         }
     }
@@ -56,7 +56,7 @@ impl Tickets {
     #[inline]
     pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
-        self.pending.push_back(Pending { ticket: self.issued, last, generation });
+        self.pending.push_back(PendingTicket { ticket: self.issued, last, generation });
         if core::mem::replace(&mut self.newest, generation) != generation {
             self.hard_states.push_back(self.issued);
         }

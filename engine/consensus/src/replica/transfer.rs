@@ -3,7 +3,7 @@
 //! | Stage | Appends | Ends when |
 //! |---|---|---|
 //! | catching up | are admitted | the target has confirmed, within [`ROUND_PART`] of an election time-out, everything that the log held when that time began |
-//! | final stage | are refused as busy | everything is committed and durable at the target, which is then asked to campaign ([`Free::TransferLeadership`]); its vote request ends the leadership |
+//! | final stage | are refused as busy | everything is committed and durable at the target, which is then asked to campaign ([`FreeMessage::TransferLeadership`]); its vote request ends the leadership |
 //!
 //! Each stage takes at most an election time-out. A transfer is aborted if it takes longer, or if its target refuses,
 //! loses its channel or stops answering. The leader then admits appends again. In the final stage a leader creates no
@@ -21,12 +21,12 @@
 //! better.
 
 use super::progress::Progress;
-use super::{Replica, State};
+use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
-use crate::disk::Health;
+use crate::disk::DiskHealth;
 use crate::effects::{Effects, Outgoing};
 use crate::membership::Member;
-use crate::message::Free;
+use crate::message::FreeMessage;
 use crate::no_transfer::NoTransfer;
 use core::cmp::Reverse;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
@@ -38,7 +38,7 @@ const ROUND_PART: u32 = 4;
 const STEADY_PART: u32 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum TransferStage {
     /// The target must confirm the log up to `end`, which was the last index at `since`.
     CatchingUp { since: Monotonic, end: Index },
     /// The final stage, in which the leader creates no entries.
@@ -51,7 +51,7 @@ pub(super) struct Transfer {
     /// The transfer's number in this leadership, so that a late refusal of an earlier transfer does not abort it.
     number: u64,
     to: NodeId,
-    stage: Stage,
+    stage: TransferStage,
     /// When the stage began.
     began: Monotonic,
     /// The channel to the target broke.
@@ -114,7 +114,7 @@ impl Replica {
         to: Option<NodeId>,
         effects: &mut Effects,
     ) -> Result<NodeId, NoTransfer> {
-        let State::Leader(leader) = &self.state else {
+        let RoleState::Leader(leader) = &self.state else {
             return Err(NoTransfer::NotLeader { hint: self.contact.leader() });
         };
         if let Some(running) = &leader.transfers.under_way {
@@ -123,21 +123,21 @@ impl Replica {
         }
         let to = match to {
             Some(to) => to,
-            None => self.best_placed(clock)?,
+            None => self.best_transfer_target(clock)?,
         };
         self.may_take_over(clock, to)?;
         let end = self.log.last().index;
-        let State::Leader(leader) = &mut self.state else { return Err(NoTransfer::Nobody) };
+        let RoleState::Leader(leader) = &mut self.state else { return Err(NoTransfer::Nobody) };
         leader.hands_on = true;
         leader.transfers.count += 1;
         leader.transfers.under_way = Some(Transfer {
             number: leader.transfers.count,
             to,
-            stage: Stage::CatchingUp { since: clock.now, end },
+            stage: TransferStage::CatchingUp { since: clock.now, end },
             began: clock.now,
             lost: false,
         });
-        self.go_on_transferring(clock, effects);
+        self.advance_transfer(clock, effects);
         Ok(to)
     }
 
@@ -167,19 +167,19 @@ impl Replica {
             return Err(NoTransfer::Unsteady(node));
         }
         let entries = self.lag(peer);
-        if peer.is_short() || entries > self.config.uncommitted_entries_max {
+        if peer.needs_removed_entries() || entries > self.config.uncommitted_entries_max {
             return Err(NoTransfer::Behind { node, entries });
         }
         let votes = |voter: NodeId| match progress(voter) {
             Some(peer) => self.answers(clock, peer),
-            None => voter == self.config.node && self.environment.disk.health != Health::Stalled,
+            None => voter == self.config.node && self.environment.disk.health != DiskHealth::Stalled,
         };
         if configuration.is_won(votes) { Ok(()) } else { Err(NoTransfer::NoQuorum) }
     }
 
     /// Returns the voter that is likely to take over soonest, preferring disks that did not stall recently. The
     /// partition's number breaks ties, so that one node's leaderships spread over all others.
-    fn best_placed(&self, clock: Clock) -> Result<NodeId, NoTransfer> {
+    fn best_transfer_target(&self, clock: Clock) -> Result<NodeId, NoTransfer> {
         self.best_of(clock, &|_, _| true).ok_or(NoTransfer::Nobody)
     }
 
@@ -190,7 +190,7 @@ impl Replica {
             wanted(peer.node, progress) && self.may_take_over(clock, peer.node).is_ok()
         });
         let rank = |(at, (_, peer)): &(usize, &(Member, Progress))| {
-            let health = peer.disk.map_or(Health::Behind, |disk| disk.health);
+            let health = peer.disk.map_or(DiskHealth::Behind, |disk| disk.health);
             (Reverse(health), turn(*at))
         };
         able.max_by_key(rank).map(|(_, (peer, _))| peer.node)
@@ -198,16 +198,16 @@ impl Replica {
 
     /// Returns the target for a transfer that is not urgent, among the voters that `wanted` accepts. Only voters that
     /// report a steady disk qualify.
-    pub fn heir(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+    pub fn steady_transfer_target(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         self.best_of(clock, &|node, peer| {
-            wanted(node) && peer.disk.is_some_and(|disk| disk.health == Health::Steady)
+            wanted(node) && peer.disk.is_some_and(|disk| disk.health == DiskHealth::Steady)
         })
     }
 
     /// Whether a transfer is in its final stage, in which the leader creates no entries.
     pub(super) fn is_in_final_transfer_stage(&self) -> bool {
-        let State::Leader(leader) = &self.state else { return false };
-        let last_part = |transfer: &Transfer| matches!(transfer.stage, Stage::Last { .. });
+        let RoleState::Leader(leader) = &self.state else { return false };
+        let last_part = |transfer: &Transfer| matches!(transfer.stage, TransferStage::Last { .. });
         leader.transfers.under_way.as_ref().is_some_and(last_part)
     }
 
@@ -215,13 +215,13 @@ impl Replica {
     /// next tick is late.
     pub(super) fn end_late_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         if clock.now >= self.transfer_deadline() {
-            self.go_on_transferring(clock, effects);
+            self.advance_transfer(clock, effects);
         }
     }
 
     /// Returns the time at which the transfer must be checked even without input.
     pub(super) fn transfer_deadline(&self) -> Monotonic {
-        let State::Leader(leader) = &self.state else { return Monotonic(u64::MAX) };
+        let RoleState::Leader(leader) = &self.state else { return Monotonic(u64::MAX) };
         match &leader.transfers.under_way {
             Some(transfer) if transfer.lost => Monotonic(0),
             Some(transfer) => transfer.began.after(self.config.election_timeout),
@@ -230,21 +230,21 @@ impl Replica {
     }
 
     /// Advances or aborts the transfer, after input or at its deadline.
-    pub(super) fn go_on_transferring(&mut self, clock: Clock, effects: &mut Effects) {
+    pub(super) fn advance_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         let (last, committed) = (self.log.last().index, self.log.high_water());
         let (now, timeout, generation) = (clock.now, self.config.election_timeout, self.generation);
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(transfer) = &mut leader.transfers.under_way else { return };
         let to = transfer.to;
         let late = now.since(transfer.began) >= timeout;
         let matched = leader.progress.get(to).map_or(Index::ZERO, Progress::counted);
         let failed = match &mut transfer.stage {
             _ if transfer.lost => Some(NoTransfer::Lost(to)),
-            Stage::CatchingUp { .. } if late => Some(NoTransfer::TooSlow(to)),
-            Stage::Last { .. } if late => Some(NoTransfer::TimedOut(to)),
-            Stage::CatchingUp { since, end } if matched >= *end => {
+            TransferStage::CatchingUp { .. } if late => Some(NoTransfer::TooSlow(to)),
+            TransferStage::Last { .. } if late => Some(NoTransfer::TimedOut(to)),
+            TransferStage::CatchingUp { since, end } if matched >= *end => {
                 if now.since(*since) <= timeout / ROUND_PART {
-                    (transfer.stage, transfer.began) = (Stage::Last { asked: false }, now);
+                    (transfer.stage, transfer.began) = (TransferStage::Last { asked: false }, now);
                 } else {
                     (*since, *end) = (now, last);
                 }
@@ -259,24 +259,24 @@ impl Replica {
             return;
         }
         // With everything committed, no client of this leader is left without an answer.
-        if let Stage::Last { asked: asked @ false } = &mut transfer.stage
+        if let TransferStage::Last { asked: asked @ false } = &mut transfer.stage
             && matched >= last
             && committed >= last
             && let Some(to) = self.membership.configuration().member(to)
         {
             *asked = true;
-            let message = Free::TransferLeadership { generation, transfer: transfer.number };
+            let message = FreeMessage::TransferLeadership { generation, transfer: transfer.number };
             effects.send_now.push(Outgoing { to, message });
         }
     }
 
     /// Repeats the request to campaign with each heartbeat, because it may have been lost.
     pub(super) fn repeat_transfer(&mut self, clock: Clock, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
-        if let Some(Transfer { stage: Stage::Last { asked }, .. }) = &mut leader.transfers.under_way {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        if let Some(Transfer { stage: TransferStage::Last { asked }, .. }) = &mut leader.transfers.under_way {
             *asked = false;
         }
-        self.go_on_transferring(clock, effects);
+        self.advance_transfer(clock, effects);
     }
 
     /// Handles the target's refusal to campaign.
@@ -287,7 +287,7 @@ impl Replica {
         number: u64,
         effects: &mut Effects,
     ) {
-        let State::Leader(leader) = &mut self.state else { return };
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let this = |transfer: &mut Transfer| transfer.to == from && transfer.number == number;
         if generation == self.generation && leader.transfers.under_way.take_if(this).is_some() {
             effects.transfer_aborted = Some(NoTransfer::Refused(from));
@@ -298,21 +298,21 @@ impl Replica {
     /// Transfers leadership if the own disk has stalled and a transfer would help. Called at each heartbeat, which
     /// repeats the request. The target has one election time-out to send its vote request; then another follower is
     /// asked.
-    pub(super) fn weigh_disk(&mut self, clock: Clock, effects: &mut Effects) {
-        let State::Leader(leader) = &mut self.state else { return };
+    pub(super) fn transfer_if_disk_stalled(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
         if leader.transfers.is_under_way() {
             return; // the planned transfer ends soon, and two targets would split the votes
         }
         let timeout = self.config.election_timeout;
         let oldest_max = self.config.stall_timeout / STEADY_PART;
-        let stalled = self.environment.disk.health == Health::Stalled;
+        let stalled = self.environment.disk.health == DiskHealth::Stalled;
         let steady = leader
             .progress
             .iter()
             .filter(|(_, peer)| stalled && peer.is_steady(clock.now, timeout, oldest_max))
             .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
         // Prefer peers that did not stall recently, and among those the most up-to-date.
-        let health = |peer: &Progress| peer.disk.map_or(Health::Behind, |disk| disk.health);
+        let health = |peer: &Progress| peer.disk.map_or(DiskHealth::Behind, |disk| disk.health);
         let mut steady: Vec<_> =
             steady.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
         steady.sort_unstable();
@@ -334,7 +334,7 @@ impl Replica {
         });
         if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
             leader.hands_on = true;
-            let message = Free::TransferLeadership { generation: self.generation, transfer: 0 };
+            let message = FreeMessage::TransferLeadership { generation: self.generation, transfer: 0 };
             effects.send_now.push(Outgoing { to, message });
             tidelog_types::Branch::StalledTransfer.mark();
         }
@@ -353,18 +353,18 @@ impl Replica {
     ) {
         let follows = generation == self.generation
             && self.contact.leader() == Some(from.node)
-            && matches!(self.state, State::Follower);
-        let able = self.stands()
+            && matches!(self.state, RoleState::Follower);
+        let able = self.may_campaign()
             && !self.log.is_damaged()
-            && self.environment.disk.health != Health::Stalled
-            && self.may_stand()
+            && self.environment.disk.health != DiskHealth::Stalled
+            && self.is_electable()
             && !self.excluded
             && generation.0 < NUMBER_MAX;
         if follows && able {
-            self.stand(clock, true, effects);
+            self.become_candidate(clock, true, effects);
         } else if follows && transfer > 0 {
             // Tell the leader at once, because it accepts no appends meanwhile.
-            let message = Free::TransferRefused { generation, transfer };
+            let message = FreeMessage::TransferRefused { generation, transfer };
             effects.send_now.push(Outgoing { to: from, message });
         }
     }

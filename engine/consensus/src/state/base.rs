@@ -12,9 +12,9 @@
 //! Everything in a base is committed, so it is the same whoever sends it. `docs/formats/record.md` has the
 //! encoding. This module does not know who needs a base, or when one may be installed.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::membership::Configuration;
-use crate::state::configurations::Placed;
+use crate::state::configurations::ConfigurationEntry;
 use crate::state::generations::RUNS_BELOW_MAX;
 use crate::state::partition::PartitionState;
 use crate::state::sessions::Sessions;
@@ -46,7 +46,7 @@ pub struct Base {
     /// log start is not known as committed.
     pub(crate) log_start: Index,
     /// The configuration as of `start`, with the position of its entry.
-    pub(crate) configuration: Placed,
+    pub(crate) configuration: ConfigurationEntry,
     /// The remaining state, as of a committed entry at or after `start`.
     pub(crate) told: SnapshotMeta,
 }
@@ -56,7 +56,7 @@ impl Base {
     pub(crate) fn new(
         start: Position,
         log_start: Index,
-        configuration: Placed,
+        configuration: ConfigurationEntry,
         mut told: SnapshotMeta,
     ) -> Base {
         let after = told.runs.partition_point(|run| run.first <= start.index);
@@ -81,11 +81,11 @@ impl Base {
     }
 
     /// The committed entry up to which the base includes the sessions' requests.
-    pub fn told_to(&self) -> Position {
+    pub fn covered_to(&self) -> Position {
         self.told.position
     }
 
-    /// The generation of an entry up to [`Self::told_to`], if it is remembered.
+    /// The generation of an entry up to [`Self::covered_to`], if it is remembered.
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
         let after = self.told.runs.partition_point(|run| run.first <= index);
         let run = after.checked_sub(1).and_then(|at| self.told.runs.get(at))?;
@@ -112,7 +112,7 @@ impl Base {
     /// # Errors
     /// If the bytes are not a valid base.
     pub fn decode(bytes: &[u8]) -> Result<Base, DecodeError> {
-        let mut input = Input::new(bytes);
+        let mut input = NumberReader::new(bytes);
         let version = input.number()?;
         if version != VERSION {
             return Err(DecodeError::Version(version));

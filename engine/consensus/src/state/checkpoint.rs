@@ -1,13 +1,13 @@
-//! Checkpoints: a replica's state as bytes, equal to [`Restored`] after all records of its log.
+//! Checkpoints: a replica's state as bytes, equal to [`RestoredState`] after all records of its log.
 //! `docs/formats/checkpoint.md` has the table.
 //!
 //! Loading a checkpoint and replaying the records behind it gives the same state as replaying all of them.
 //! This module does not know where the bytes are kept. They were checked there, but they are still bytes from
 //! a disk, and reading them gives a typed error.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::state::log::Log;
-use crate::state::restored::Restored;
+use crate::state::restored::RestoredState;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 const VERSION: u64 = 4;
@@ -52,10 +52,10 @@ impl Checkpoint<'_> {
     }
 }
 
-impl Restored {
+impl RestoredState {
     /// Like [`crate::Replica::save`], for a replica that has left its partition and does not run.
     pub fn save(&self, out: &mut Vec<u8>) {
-        let Restored { generation, vote, ref log, added, removed, .. } = *self;
+        let RestoredState { generation, vote, ref log, added, removed, .. } = *self;
         let (snapshot, base) = (log.snapshot(), log.base().index);
         Checkpoint { generation, vote, log, snapshot, base, added, removed }.encode(out);
     }
@@ -64,8 +64,8 @@ impl Restored {
     ///
     /// # Errors
     /// If the bytes are not a valid state of a replica.
-    pub fn load(bytes: &[u8]) -> Result<Restored, LoadError> {
-        let mut input = Input::new(bytes);
+    pub fn load(bytes: &[u8]) -> Result<RestoredState, LoadError> {
+        let mut input = NumberReader::new(bytes);
         let version = input.number()?;
         if version != VERSION {
             return Err(LoadError::Version(version));
@@ -84,7 +84,15 @@ impl Restored {
             return Err(LoadError::Contradiction("marks"));
         }
         let vote = (vote != 0).then_some(NodeId(vote));
-        Ok(Restored { log, generation, vote, added, removed, hint: high_water, ..Restored::default() })
+        Ok(RestoredState {
+            log,
+            generation,
+            vote,
+            added,
+            removed,
+            hint: high_water,
+            ..RestoredState::default()
+        })
     }
 }
 
@@ -96,14 +104,14 @@ mod tests {
     use proptest::prelude::*;
     use tidelog_types::{EntryMeta, Fence, ReplicatedMs, ResourceId, Sequence, SessionId, SessionRef};
 
-    fn save(restored: &Restored) -> Vec<u8> {
+    fn save(restored: &RestoredState) -> Vec<u8> {
         let mut out = Vec::new();
         restored.save(&mut out);
         out
     }
 
     /// One event of a log, chosen by numbers.
-    fn act(restored: &mut Restored, (what, number): (u8, u64), sessions: &mut Vec<u64>) {
+    fn act(restored: &mut RestoredState, (what, number): (u8, u64), sessions: &mut Vec<u64>) {
         let last = restored.last();
         let mut entry = EntryMeta {
             fence: (what.is_multiple_of(2))
@@ -153,8 +161,8 @@ mod tests {
                     let session = SessionId(*id);
                     let next = (1..).find(|n| {
                         let request = SessionRef { session, sequence: Sequence(*n) };
-                        restored.log.sessions().standing(request, ReplicatedMs(0), None)
-                            == crate::state::sessions::Standing::Next
+                        restored.log.sessions().sequence_status(request, ReplicatedMs(0), None)
+                            == crate::state::sessions::SequenceStatus::Next
                     });
                     entry.session = next.map(|n| SessionRef { session, sequence: Sequence(n) });
                 }
@@ -170,13 +178,13 @@ mod tests {
             acts in proptest::collection::vec((0u8..10, 0u64..60), 0..80),
             at in 0usize..80,
         ) {
-            let mut restored = Restored::new();
+            let mut restored = RestoredState::new();
             let mut sessions = Vec::new();
             let mut loaded = None;
             let mut loaded_sessions = Vec::new();
             for (i, step) in acts.iter().enumerate() {
                 if i == at {
-                    loaded = Some(Restored::load(&save(&restored)).unwrap());
+                    loaded = Some(RestoredState::load(&save(&restored)).unwrap());
                     loaded_sessions.clone_from(&sessions);
                 }
                 act(&mut restored, *step, &mut sessions);
@@ -194,21 +202,21 @@ mod tests {
                 bytes[..17].fill(0);
                 bytes[..8].copy_from_slice(&VERSION.to_le_bytes());
             }
-            let _ = Restored::load(&bytes);
+            let _ = RestoredState::load(&bytes);
         }
     }
 
     #[test]
     fn what_is_cut_short_is_refused() {
-        let mut restored = Restored::new();
+        let mut restored = RestoredState::new();
         let mut sessions = Vec::new();
         for step in [(0, 1), (3, 0), (4, 0), (5, 1), (1, 2)] {
             act(&mut restored, step, &mut sessions);
         }
         let bytes = save(&restored);
         for len in 0..bytes.len() {
-            assert!(Restored::load(&bytes[..len]).is_err(), "{len} of {}", bytes.len());
+            assert!(RestoredState::load(&bytes[..len]).is_err(), "{len} of {}", bytes.len());
         }
-        assert_eq!(Restored::load(&[9, 0, 0, 0, 0, 0, 0, 0]).err(), Some(LoadError::Version(9)));
+        assert_eq!(RestoredState::load(&[9, 0, 0, 0, 0, 0, 0, 0]).err(), Some(LoadError::Version(9)));
     }
 }

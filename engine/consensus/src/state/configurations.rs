@@ -7,7 +7,7 @@
 //! Committed configurations are forgotten when the log's beginning has passed them, and when there are more
 //! than [`KEPT_MAX`].
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::membership::{Configuration, Reconfiguration};
 use crate::state::index_set::IndexSet;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use tidelog_types::{Generation, Index, Position};
 const KEPT_MAX: usize = 64;
 
 /// A configuration with the position of its entry.
-pub(crate) type Placed = (Position, Arc<Configuration>);
+pub(crate) type ConfigurationEntry = (Position, Arc<Configuration>);
 
 /// The configurations of one log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Configurations {
     /// Ascending by index. Empty if there is only the initial configuration.
-    entries: Vec<Placed>,
+    entries: Vec<ConfigurationEntry>,
     /// Whether configurations before the first one were forgotten. Otherwise the initial configuration precedes it.
     shortened: bool,
     /// Configuration entries whose bytes are lost.
@@ -32,7 +32,7 @@ pub(crate) struct Configurations {
 
 impl Configurations {
     /// Creates the configurations of a log that begins after an entry at which `placed` is in force.
-    pub(crate) fn from(placed: Placed) -> Configurations {
+    pub(crate) fn from(placed: ConfigurationEntry) -> Configurations {
         let initial = placed.0 == Position::ZERO;
         let entries = if initial { Vec::new() } else { vec![placed] };
         Configurations { shortened: !initial, entries, unknown: IndexSet::default() }
@@ -44,7 +44,7 @@ impl Configurations {
     }
 
     /// The newest known configuration, or `None` if that is the initial one.
-    pub(crate) fn newest(&self) -> Option<&Placed> {
+    pub(crate) fn newest(&self) -> Option<&ConfigurationEntry> {
         self.entries.last()
     }
 
@@ -61,7 +61,7 @@ impl Configurations {
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `initial` is the initial
     /// configuration.
-    pub(crate) fn at(&self, index: Index, initial: &Arc<Configuration>) -> Option<Placed> {
+    pub(crate) fn at(&self, index: Index, initial: &Arc<Configuration>) -> Option<ConfigurationEntry> {
         let after = self.entries.partition_point(|(at, _)| at.index <= index);
         let placed = match after.checked_sub(1).and_then(|last| self.entries.get(last)) {
             Some(placed) => placed.clone(),
@@ -83,7 +83,7 @@ impl Configurations {
             return true; // its predecessor may be lost
         }
         let before = self.newest().map(|(_, configuration)| &**configuration).or(initial);
-        let follows = |before: &Configuration| next.recovers || before.leads_to(&next.configuration);
+        let follows = |before: &Configuration| next.recovers || before.may_precede(&next.configuration);
         next.replaces == self.newest_at() && before.is_none_or(follows)
     }
 
@@ -121,7 +121,7 @@ impl Configurations {
     }
 
     /// Takes the configuration at `covered` from a snapshot. Unknown entries up to there no longer matter.
-    pub(crate) fn recall(&mut self, placed: &Placed, covered: Index) {
+    pub(crate) fn recall(&mut self, placed: &ConfigurationEntry, covered: Index) {
         if self.unknown.first_from(Index(1)).is_some_and(|(first, _)| first <= covered) {
             self.unknown.remove(Index(1), covered);
             if placed.0 != Position::ZERO {
@@ -164,13 +164,13 @@ impl Configurations {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Configurations, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<Configurations, DecodeError> {
         let shortened = match input.number()? {
             0 => false,
             1 => true,
             _ => return Err(DecodeError::Contradiction("configurations")),
         };
-        let mut entries: Vec<Placed> = Vec::new();
+        let mut entries: Vec<ConfigurationEntry> = Vec::new();
         for _ in 0..input.count(16)? {
             let at = Position::new(Index(input.number()?), Generation(input.number()?));
             let before = entries.last().map_or(Position::ZERO, |(at, _)| *at);
@@ -253,8 +253,8 @@ mod tests {
         assert_eq!([7, 8].map(|index| learners_at(&all, index)), [None, Some(2)]);
         let mut bytes = Vec::new();
         all.encode(&mut bytes);
-        let read = Configurations::decode(&mut Input::new(&bytes), Index(9)).unwrap();
+        let read = Configurations::decode(&mut NumberReader::new(&bytes), Index(9)).unwrap();
         assert_eq!([7, 8].map(|index| learners_at(&read, index)), [None, Some(2)]);
-        assert!(Configurations::decode(&mut Input::new(&bytes), Index(7)).is_err());
+        assert!(Configurations::decode(&mut NumberReader::new(&bytes), Index(7)).is_err());
     }
 }

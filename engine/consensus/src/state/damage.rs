@@ -10,10 +10,10 @@
 //! A *suspect* entry is damaged, and it cannot be told whether it was ever durable. This module does not know
 //! where the bytes come from; `replica/repair.rs` does.
 
-use crate::codec::{DecodeError, Input};
+use crate::codec::{DecodeError, NumberReader};
 use crate::state::index_set::IndexSet;
 use std::collections::VecDeque;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Generation, Index, Monotonic, Ticket};
 
 /// Entries of one generation without their bytes.
@@ -28,7 +28,7 @@ pub struct DamagedRange {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Repair {
+struct PendingRepair {
     ticket: Ticket,
     first: Index,
     last: Index,
@@ -43,7 +43,7 @@ pub(crate) struct Damage {
     /// The entries among `all` that are known to remove records.
     trims: IndexSet,
     /// The repairs that are not durable yet, in ticket order.
-    repairs: VecDeque<Repair>,
+    repairs: VecDeque<PendingRepair>,
     /// The time since which a leader has had damage above its high-water mark, which blocks replication.
     since: Option<Monotonic>,
     /// The first suspect entry of the write that was torn when the previous run ended. Nothing after it was ever proven
@@ -51,7 +51,7 @@ pub(crate) struct Damage {
     pub(crate) torn: Option<Index>,
 }
 
-impl Unused for Damage {
+impl ConstDefault for Damage {
     const UNUSED: &Damage = &Damage {
         all: IndexSet::EMPTY,
         suspect: IndexSet::EMPTY,
@@ -114,7 +114,7 @@ impl Damage {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Damage, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<Damage, DecodeError> {
         let all = IndexSet::decode(input, last)?;
         let suspect = IndexSet::decode(input, last)?;
         let trims = IndexSet::decode(input, last)?;
@@ -134,7 +134,7 @@ impl Damage {
     }
 
     /// Drops the damage below `first`, where entries are no longer kept.
-    pub(crate) fn let_go(&mut self, first: Index) {
+    pub(crate) fn discard_below(&mut self, first: Index) {
         if first > Index(1) {
             self.remove(Index(1), first.prev());
         }
@@ -173,12 +173,12 @@ impl Damage {
 
     /// Records that the step `ticket` rewrites these entries.
     pub(crate) fn repair(&mut self, ticket: Ticket, first: Index, last: Index) {
-        self.repairs.push_back(Repair { ticket, first, last });
+        self.repairs.push_back(PendingRepair { ticket, first, last });
     }
 
     /// Returns the time at which a call first saw the current damage at or after `from`, or `None` if there is no such
     /// damage.
-    pub(crate) fn lasts_from(&mut self, from: Index, now: Monotonic) -> Option<Monotonic> {
+    pub(crate) fn first_seen_at(&mut self, from: Index, now: Monotonic) -> Option<Monotonic> {
         match self.first_from(from) {
             Some(_) => Some(*self.since.get_or_insert(now)),
             None => {
@@ -188,7 +188,7 @@ impl Damage {
         }
     }
 
-    fn repairing(&self, index: Index) -> Option<&Repair> {
+    fn repairing(&self, index: Index) -> Option<&PendingRepair> {
         self.repairs.iter().find(|repair| repair.first <= index && index <= repair.last)
     }
 

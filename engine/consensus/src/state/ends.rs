@@ -3,11 +3,11 @@
 //! The leader writes the first offset and the count into every entry. A replica only checks that each entry begins
 //! where the one before it ends. It never derives an offset by counting.
 //!
-//! Consecutive entries with the same count share one [`Span`], so appends of single records take no memory. A
+//! Consecutive entries with the same count share one [`OffsetSpan`], so appends of single records take no memory. A
 //! truncation and a commit need every end from the high-water mark on. A snapshot needs a few older ones, because the
 //! applied entries may lag behind the committed ones. An unknown entry leaves a gap until it is repaired.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use std::collections::VecDeque;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{EntryMeta, Index, Offset, Position};
@@ -20,14 +20,14 @@ const WRONG: DecodeError = DecodeError::Contradiction("offsets");
 
 /// The end of the entry `after`, and of the next `entries` entries, which have `count` records each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Span {
+struct OffsetSpan {
     after: Index,
     end: Offset,
     entries: u64,
     count: u32,
 }
 
-impl Span {
+impl OffsetSpan {
     fn last(&self) -> Index {
         self.after.plus(self.entries)
     }
@@ -41,14 +41,14 @@ impl Span {
 
 /// The known ends of a log's entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Ends {
+pub(crate) struct EndOffsets {
     /// Ascending. Two neighbours share at most the entry at which they meet.
-    spans: VecDeque<Span>,
+    spans: VecDeque<OffsetSpan>,
     /// A committed entry that a base has named and the log does not have yet, with its end.
     ahead: Option<Box<(Position, Offset)>>,
 }
 
-impl Ends {
+impl EndOffsets {
     /// Returns the number of spans that begin at or before `index`.
     #[inline]
     fn spans_to(&self, index: Index) -> usize {
@@ -59,7 +59,7 @@ impl Ends {
     }
 
     #[inline]
-    fn span_at(&self, index: Index) -> Option<&Span> {
+    fn span_at(&self, index: Index) -> Option<&OffsetSpan> {
         let newest = self.spans.back().filter(|newest| newest.after <= index);
         newest.or_else(|| self.spans.get(self.spans_to(index).checked_sub(1)?))
     }
@@ -130,7 +130,7 @@ impl Ends {
                 (span.entries, span.count) = (span.entries + 1, count);
             }
             _ => {
-                self.spans.insert(at, Span { after, end: entry.offset, entries: 1, count });
+                self.spans.insert(at, OffsetSpan { after, end: entry.offset, entries: 1, count });
                 if self.spans.len() > SETTLED_MAX {
                     self.spans.drain(..self.surplus(high_water, SETTLED_MAX));
                 }
@@ -141,7 +141,7 @@ impl Ends {
     /// Records the end of the entry `index` of this log, as a base or a snapshot states it.
     pub(crate) fn note(&mut self, index: Index, end: Offset) {
         if self.after(index).is_none() {
-            self.spans.insert(self.spans_to(index), Span { after: index, end, entries: 0, count: 0 });
+            self.spans.insert(self.spans_to(index), OffsetSpan { after: index, end, entries: 0, count: 0 });
         }
     }
 
@@ -199,8 +199,8 @@ impl Ends {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Ends, DecodeError> {
-        let mut ends = Ends::default();
+    pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<EndOffsets, DecodeError> {
+        let mut ends = EndOffsets::default();
         for _ in 0..input.count(32)? {
             let (after, end, entries) = (Index(input.number()?), Offset(input.number()?), input.number()?);
             let count = u32::try_from(input.number()?).map_err(|_| WRONG)?;
@@ -209,7 +209,7 @@ impl Ends {
             if !follows || after.0.checked_add(entries).is_none_or(|index| index > last.0) {
                 return Err(WRONG);
             }
-            ends.spans.push_back(Span { after, end, entries, count });
+            ends.spans.push_back(OffsetSpan { after, end, entries, count });
         }
         if input.flag("offsets")? {
             ends.expect(input.position()?, Offset(input.number()?));
@@ -232,15 +232,15 @@ mod tests {
         }
     }
 
-    fn of(entries: &[EntryMeta]) -> Ends {
-        let mut ends = Ends::default();
+    fn of(entries: &[EntryMeta]) -> EndOffsets {
+        let mut ends = EndOffsets::default();
         entries.iter().for_each(|entry| ends.insert(entry, Index::ZERO));
         ends
     }
 
     #[test]
     fn an_entry_must_begin_where_the_log_ends() {
-        assert_eq!(Ends::default().check_next(&entry(1, 1, 1)), Err(Offset(0)));
+        assert_eq!(EndOffsets::default().check_next(&entry(1, 1, 1)), Err(Offset(0)));
         let ends = of(&[entry(1, 0, 0), entry(2, 0, 3)]);
         let verdicts = [2, 3, 4].map(|offset| ends.check_next(&entry(3, offset, 1)));
         assert_eq!(verdicts, [Err(Offset(3)), Ok(()), Err(Offset(3))]);
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn single_records_take_no_memory_and_batches_a_bounded_amount() {
-        let mut ends = Ends::default();
+        let mut ends = EndOffsets::default();
         (1..=1000).for_each(|index| ends.insert(&entry(index, index - 1, 1), Index(index - 1)));
         assert_eq!(ends.spans.len(), 1);
         for index in 1001..=2000 {
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn a_base_tells_the_end_of_an_entry_that_is_damaged_later() {
         let at = |index, generation| Position::new(Index(index), Generation(generation));
-        let mut ends = Ends::default();
+        let mut ends = EndOffsets::default();
         ends.expect(at(7, 2), Offset(40));
         ends.skip(at(6, 1), Index(7));
         assert_eq!(ends.after(Index(7)), None, "that is another entry");
@@ -288,7 +288,7 @@ mod tests {
         /// the end of each known entry from the high-water mark on is known.
         #[test]
         fn the_ends_are_a_function_of_the_log(steps in proptest::collection::vec((0u8..10, 0u64..40), 1..90)) {
-            let (mut ends, mut high_water) = (Ends::default(), 0);
+            let (mut ends, mut high_water) = (EndOffsets::default(), 0);
             let mut log: Vec<(EntryMeta, bool)> = Vec::new();
             for (what, number) in steps {
                 let last = log.len() as u64;
@@ -302,7 +302,7 @@ mod tests {
                     2 => {
                         let mut bytes = Vec::new();
                         ends.encode(Index(high_water), &mut bytes);
-                        ends = Ends::decode(&mut Input::new(&bytes), Index(last)).unwrap();
+                        ends = EndOffsets::decode(&mut NumberReader::new(&bytes), Index(last)).unwrap();
                     }
                     3 => {
                         if let Some((entry, known)) = log.get_mut((number % last.max(1)) as usize) {

@@ -15,7 +15,7 @@ pub(crate) const RUNS_BELOW_MAX: usize = 1024;
 
 /// Entries of one generation: they begin here and end before the next run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct GenerationStart {
     pub(crate) first: Index,
     pub(crate) generation: Generation,
 }
@@ -24,9 +24,9 @@ pub(crate) struct Run {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Generations {
     /// Ascending in both fields, strictly. One of them holds the base, unless that is index 0.
-    runs: Vec<Run>,
+    runs: Vec<GenerationStart>,
     /// A copy of the last run, or zeros. Nearly every question is about it, and the list is a cache miss away.
-    newest: Run,
+    newest: GenerationStart,
     /// The entry before the first one kept.
     base: Position,
     last: Index,
@@ -34,14 +34,14 @@ pub(crate) struct Generations {
 
 impl Generations {
     /// Creates a log without entries after `base`. `runs` are the known runs up to and including the base's.
-    pub(crate) fn at(base: Position, runs: Vec<Run>) -> Generations {
+    pub(crate) fn at(base: Position, runs: Vec<GenerationStart>) -> Generations {
         let log = Generations { newest: newest(&runs), runs, base, last: base.index };
         assert!(log.last() == base, "the base is the last entry that the runs tell of");
         log
     }
 
     /// Rebuilds a saved log. Returns `None` if the parts are inconsistent.
-    pub(crate) fn of_saved(runs: Vec<Run>, base: Index, last: Index) -> Option<Generations> {
+    pub(crate) fn of_saved(runs: Vec<GenerationStart>, base: Index, last: Index) -> Option<Generations> {
         let rising = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
         let begins = runs.first().is_none_or(|run| {
             run.first >= Index(1) && run.first <= base.max(Index(1)) && run.generation > Generation::ZERO
@@ -61,7 +61,7 @@ impl Generations {
     }
 
     /// The runs up to `index`, which is in the log or its base.
-    pub(crate) fn runs_to(&self, index: Index) -> &[Run] {
+    pub(crate) fn runs_to(&self, index: Index) -> &[GenerationStart] {
         &self.runs[..self.runs.partition_point(|run| run.first <= index)]
     }
 
@@ -93,7 +93,7 @@ impl Generations {
         self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
     }
 
-    fn run_at_or_before(&self, index: Index) -> Option<&Run> {
+    fn run_at_or_before(&self, index: Index) -> Option<&GenerationStart> {
         let after = self.runs.partition_point(|run| run.first <= index);
         after.checked_sub(1).and_then(|at| self.runs.get(at))
     }
@@ -130,7 +130,7 @@ impl Generations {
         assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);
         assert!(entry.generation >= last.generation, "generations never fall: {:?} after {:?}", entry, last);
         assert!(entry.generation > Generation::ZERO, "every entry has a leader");
-        self.newest = Run { first: entry.index, generation: entry.generation };
+        self.newest = GenerationStart { first: entry.index, generation: entry.generation };
         self.runs.push(self.newest);
     }
 
@@ -151,7 +151,7 @@ impl Generations {
     }
 
     /// Moves the base to `base`. The base only rises.
-    pub(crate) fn begin_behind(&mut self, base: Index) {
+    pub(crate) fn restart_after(&mut self, base: Index) {
         let generation = self.generation_at(base).expect("the base is an entry of the log");
         self.base = Position::new(base, generation);
         let below = self.runs.partition_point(|run| run.first <= base).saturating_sub(1);
@@ -160,13 +160,13 @@ impl Generations {
 
     /// Restores the generations before the oldest remembered one. `told` are the runs of the same log from a base or a
     /// snapshot, up to an entry at or after this log's base.
-    pub(crate) fn recall(&mut self, told: &[Run]) {
+    pub(crate) fn recall(&mut self, told: &[GenerationStart]) {
         let Some(&oldest) = self.runs.first() else { return };
         let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
         if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
             self.runs.splice(..1, earlier.iter().copied());
             self.newest = newest(&self.runs);
-            self.begin_behind(self.base.index);
+            self.restart_after(self.base.index);
         }
     }
 
@@ -176,7 +176,7 @@ impl Generations {
     }
 }
 
-fn newest(runs: &[Run]) -> Run {
+fn newest(runs: &[GenerationStart]) -> GenerationStart {
     runs.last().copied().unwrap_or_default()
 }
 
@@ -210,10 +210,12 @@ mod tests {
     #[test]
     fn forgotten_generations_are_recalled() {
         let whole = log(&[1, 1, 4, 4, 4, 6]);
-        let mut log =
-            Generations::at(position(4, 4), vec![Run { first: Index(4), generation: Generation(4) }]);
+        let mut log = Generations::at(
+            position(4, 4),
+            vec![GenerationStart { first: Index(4), generation: Generation(4) }],
+        );
         log.push(position(5, 4));
-        log.recall(&[Run { first: Index(1), generation: Generation(3) }]);
+        log.recall(&[GenerationStart { first: Index(1), generation: Generation(3) }]);
         assert_eq!(log.remembered_generation(Index(2)), None, "those are of another log");
         log.recall(whole.runs_to(Index(6)));
         assert_eq!((log.runs_to(Index(5)), log.last()), (whole.runs_to(Index(5)), position(5, 4)));
@@ -232,7 +234,7 @@ mod tests {
     #[test]
     fn what_lies_below_the_base_cannot_be_compared_with() {
         let mut log = log(&[1, 1, 4, 4, 4, 6]);
-        log.begin_behind(Index(4));
+        log.restart_after(Index(4));
         assert_eq!(log.base(), position(4, 4));
         assert_eq!((log.generation_at(Index(3)), log.generation_at(Index(4))), (None, Some(Generation(4))));
         assert_eq!(log.remembered_generation(Index(1)), Some(Generation(1)), "for retries");
@@ -250,7 +252,7 @@ mod tests {
     fn few_generations_below_the_base_are_remembered() {
         let generations: Vec<u64> = (1..=RUNS_BELOW_MAX as u64 + 3).collect();
         let mut log = log(&generations);
-        log.begin_behind(Index(generations.len() as u64));
+        log.restart_after(Index(generations.len() as u64));
         assert_eq!(log.runs.len(), RUNS_BELOW_MAX + 1);
         assert_eq!(log.remembered_generation(Index(2)), None);
         assert_eq!(log.remembered_generation(Index(3)), Some(Generation(3)));
@@ -261,7 +263,7 @@ mod tests {
     #[should_panic(expected = "below the base")]
     fn a_cut_below_the_base_is_a_bug() {
         let mut log = log(&[1, 1, 1]);
-        log.begin_behind(Index(2));
+        log.restart_after(Index(2));
         log.truncate(Index(1));
     }
 
@@ -290,7 +292,7 @@ mod tests {
                     }
                     7 if number % 4 == 0 => {
                         base = (base + number).min(model.len() as u64);
-                        log.begin_behind(Index(base));
+                        log.restart_after(Index(base));
                     }
                     1 | 2 => generation += number % 3 + 1,
                     _ => {

@@ -7,10 +7,10 @@
 //! Nothing is settled beyond an unknown entry. Until its repair, both states lack its change, and the replica does not
 //! lead. An idle partition has only its committed state.
 
-use crate::codec::{DecodeError, Input, put};
-use crate::state::partition::{Change, PartitionState};
+use crate::codec::{DecodeError, NumberReader, put};
+use crate::state::partition::{PartitionState, StateChange};
 use std::collections::VecDeque;
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{EntryMeta, Index};
 
 /// The most committed changes that stay in the list of a busy log. Tests have short logs.
@@ -18,15 +18,15 @@ const COMMITTED_KEPT: usize = if cfg!(test) { 2 } else { 256 };
 
 /// The changes that are not settled, and the states at both ends of them.
 #[derive(Clone, Debug)]
-struct Recent {
+struct UnsettledChanges {
     settled: PartitionState,
     /// Ascending by index. The first `committed` of them are committed.
-    changes: VecDeque<Change>,
+    changes: VecDeque<StateChange>,
     committed: usize,
     newest: PartitionState,
 }
 
-impl Recent {
+impl UnsettledChanges {
     /// Returns the state after the first `count` changes.
     fn after(&self, count: usize) -> PartitionState {
         let mut state = self.settled.clone();
@@ -42,17 +42,17 @@ impl Recent {
 
 /// The states of one log.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct History {
-    committed: Rare<PartitionState>,
+pub(crate) struct StateHistory {
+    committed: LazyBox<PartitionState>,
     /// The settled state includes the entries up to here. After a base, the log may not have them yet.
     settled_to: Index,
-    recent: Option<Box<Recent>>,
+    recent: Option<Box<UnsettledChanges>>,
 }
 
-impl History {
+impl StateHistory {
     /// Creates a history that begins with `state`, which is as of the committed entry `index`.
-    pub(crate) fn at(state: &PartitionState, index: Index) -> History {
-        History { committed: state.clone().into(), settled_to: index, recent: None }
+    pub(crate) fn at(state: &PartitionState, index: Index) -> StateHistory {
+        StateHistory { committed: state.clone().into(), settled_to: index, recent: None }
     }
 
     pub(crate) fn committed(&self) -> &PartitionState {
@@ -82,19 +82,19 @@ impl History {
     /// Records the change of a new or a repaired entry, unless it is recorded already.
     #[inline]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {
-        if let Some(change) = Change::of(entry) {
+        if let Some(change) = StateChange::of(entry) {
             self.insert_change(change);
         }
     }
 
     #[cold]
-    fn insert_change(&mut self, change: Change) {
+    fn insert_change(&mut self, change: StateChange) {
         if change.index <= self.settled_to {
             return;
         }
         let recent = self.recent.get_or_insert_with(|| {
             let (settled, newest) = ((*self.committed).clone(), (*self.committed).clone());
-            Box::new(Recent { settled, changes: VecDeque::new(), committed: 0, newest })
+            Box::new(UnsettledChanges { settled, changes: VecDeque::new(), committed: 0, newest })
         });
         let at = recent.count_to(change.index.prev());
         match recent.changes.get(at).map(|later| later.index) {
@@ -158,7 +158,7 @@ impl History {
 
     /// Resolves the unknown entries up to the committed entry `index` from `state`, which is as of that entry.
     pub(crate) fn recall(&mut self, state: &PartitionState, index: Index, high_water: Index) {
-        let before = core::mem::replace(self, History::at(state, index));
+        let before = core::mem::replace(self, StateHistory::at(state, index));
         before
             .recent
             .into_iter()
@@ -191,12 +191,12 @@ impl History {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<History, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<StateHistory, DecodeError> {
         let mut before = Index(input.number()?);
-        let mut history = History::at(&PartitionState::decode(input)?, before);
+        let mut history = StateHistory::at(&PartitionState::decode(input)?, before);
         history.committed.shrink_if(|state| *state == PartitionState::default());
         for _ in 0..input.count(96)? {
-            let change = Change::decode(input)?;
+            let change = StateChange::decode(input)?;
             if change.index <= before || change.index > last {
                 return Err(DecodeError::Contradiction("changes"));
             }
@@ -233,13 +233,13 @@ mod tests {
 
     fn state_of(log: &[EntryMeta]) -> PartitionState {
         let mut state = PartitionState::default();
-        log.iter().filter_map(Change::of).for_each(|change| state.apply(&change));
+        log.iter().filter_map(StateChange::of).for_each(|change| state.apply(&change));
         state
     }
 
     #[test]
     fn readers_see_a_change_when_it_is_committed_and_admission_at_once() {
-        let mut history = History::default();
+        let mut history = StateHistory::default();
         history.insert(&entry(5, 1));
         assert_eq!((history.committed().writer(), history.newest().writer()), (None, Some(5)));
         history.truncate(Index(4));
@@ -257,7 +257,7 @@ mod tests {
         /// on no unknown entry is that of the log.
         #[test]
         fn the_states_are_a_function_of_the_log(steps in proptest::collection::vec((0u8..12, 0u64..40), 1..70)) {
-            let (mut history, mut high_water) = (History::default(), 0);
+            let (mut history, mut high_water) = (StateHistory::default(), 0);
             let (mut log, mut unknown) = (Vec::<EntryMeta>::new(), Vec::<Index>::new());
             for (what, number) in steps {
                 let (last, first_unknown) = (log.len() as u64, unknown.first().copied());
@@ -272,7 +272,7 @@ mod tests {
                     3 => {
                         let mut bytes = Vec::new();
                         history.encode(Index(high_water), first_unknown, &mut bytes);
-                        history = History::decode(&mut Input::new(&bytes), Index(last)).unwrap();
+                        history = StateHistory::decode(&mut NumberReader::new(&bytes), Index(last)).unwrap();
                     }
                     4 if last > 0 => {
                         let index = unknown.last().map_or(1 + number % last, |index| index.0);

@@ -1,17 +1,17 @@
 //! A set of indexes, kept as ranges. It is small where little is damaged, whatever the log's length.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use tidelog_types::Index;
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 
 /// A set of indexes: ascending runs (first, last), disjoint and never adjacent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct IndexSet {
-    runs: Rare<Vec<(Index, Index)>>,
+    runs: LazyBox<Vec<(Index, Index)>>,
 }
 
 impl IndexSet {
-    pub(crate) const EMPTY: IndexSet = IndexSet { runs: Rare::NONE };
+    pub(crate) const EMPTY: IndexSet = IndexSet { runs: LazyBox::NONE };
 
     pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
@@ -35,7 +35,7 @@ impl IndexSet {
     ///
     /// # Errors
     /// If the bytes are not such a set.
-    pub(crate) fn decode(input: &mut Input<'_>, end: Index) -> Result<IndexSet, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>, end: Index) -> Result<IndexSet, DecodeError> {
         let mut ranges = IndexSet::default();
         let mut free = Index(1);
         for _ in 0..input.count(16)? {

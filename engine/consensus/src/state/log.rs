@@ -1,30 +1,30 @@
 //! A partition's log as the protocol sees it: everything that follows from its entries, and no bytes.
 //!
 //! The parts must describe the same entries, so only [`Log`] changes them: an append, a truncation, a repair or a base
-//! reaches all of them at once. A running replica and the replay of a WAL ([`crate::Restored`]) use the same
+//! reaches all of them at once. A running replica and the replay of a WAL ([`crate::RestoredState`]) use the same
 //! operations.
 //!
 //! The log includes entries that are not durable yet, and does not know which these are. It does not know the roles
 //! either: the caller decides whether an entry may be appended, committed or truncated.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::membership::{Configuration, Reconfiguration};
 use crate::state::base::Base;
 use crate::state::checkpoint::LoadError;
 use crate::state::configurations::Configurations;
 use crate::state::damage::Damage;
-use crate::state::ends::Ends;
-use crate::state::generations::{Generations, Run};
-use crate::state::history::History;
+use crate::state::ends::EndOffsets;
+use crate::state::generations::{GenerationStart, Generations};
+use crate::state::history::StateHistory;
 use crate::state::index_set::IndexSet;
 use crate::state::log_size::LogSize;
 use crate::state::log_start::LogStarts;
 use crate::state::partition::PartitionState;
-use crate::state::sessions::{Fault, Sessions};
+use crate::state::sessions::{SessionFault, Sessions};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{
     EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
     SessionKey, SessionRef, Ticket,
@@ -34,11 +34,11 @@ use tidelog_types::{
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     generations: Generations,
-    ends: Ends,
-    history: History,
+    ends: EndOffsets,
+    history: StateHistory,
     sessions: Sessions,
     configurations: Configurations,
-    damage: Rare<Damage>,
+    damage: LazyBox<Damage>,
     starts: LogStarts,
     size: LogSize,
     /// An upper bound on the timestamp of every entry that was ever in this log.
@@ -282,7 +282,8 @@ impl Log {
     pub fn recoverable_end(&self) -> Option<Position> {
         let end = self.first_unusable().map_or(self.last().index, Index::prev);
         // After a base, the state includes committed entries that the log may not have yet.
-        let is_whole = end >= self.high_water.max(self.sessions.told_to()) && self.ends.after(end).is_some();
+        let is_whole =
+            end >= self.high_water.max(self.sessions.covered_to()) && self.ends.after(end).is_some();
         Some(Position::new(end, self.generation_at(end).filter(|_| is_whole)?))
     }
 
@@ -355,11 +356,11 @@ impl Log {
     /// Creates a log that begins after a snapshot. Everything up to there is committed.
     pub(crate) fn after_snapshot(meta: SnapshotMeta) -> Log {
         let SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions, end, state } = meta;
-        let mut ends = Ends::default();
+        let mut ends = EndOffsets::default();
         ends.note(position.index, end);
         Log {
             ends,
-            history: History::at(&state, position.index),
+            history: StateHistory::at(&state, position.index),
             sessions,
             configurations: Configurations::from(configuration),
             starts: LogStarts::at(log_start),
@@ -371,9 +372,9 @@ impl Log {
     }
 
     /// Creates a log without entries after `start`, which is committed. `runs` end with that entry's.
-    fn after(start: Position, runs: Vec<Run>) -> Log {
+    fn after(start: Position, runs: Vec<GenerationStart>) -> Log {
         let mut generations = Generations::at(start, runs);
-        generations.begin_behind(start.index);
+        generations.restart_after(start.index);
         Log { generations, high_water: start.index, ..Log::default() }
     }
 
@@ -390,7 +391,7 @@ impl Log {
         }
         *self = Log {
             ends,
-            history: History::at(&told.state, told.position.index),
+            history: StateHistory::at(&told.state, told.position.index),
             size: LogSize::begin(start.index, sessions.time_at(start.index).unwrap_or_default()),
             sessions,
             configurations: Configurations::from(configuration.clone()),
@@ -402,9 +403,9 @@ impl Log {
     }
 
     /// Returns the ends that outlive a restart: only the committed one, so that the end for readers never falls.
-    fn committed_end(&self) -> Ends {
+    fn committed_end(&self) -> EndOffsets {
         let (first, offset) = self.boundary_up_to(self.high_water.next());
-        let mut ends = Ends::default();
+        let mut ends = EndOffsets::default();
         ends.note(first.prev(), offset);
         ends
     }
@@ -413,11 +414,11 @@ impl Log {
     pub(crate) fn restart_unknown(&mut self, start: Position) {
         *self = Log {
             ends: self.committed_end(),
-            history: History::at(self.committed_state(), Index::ZERO),
+            history: StateHistory::at(self.committed_state(), Index::ZERO),
             size: LogSize::begin(start.index, ReplicatedMs::default()),
             timestamp: self.timestamp,
             snapshot: self.snapshot,
-            ..Log::after(start, vec![Run { first: start.index, generation: start.generation }])
+            ..Log::after(start, vec![GenerationStart { first: start.index, generation: start.generation }])
         };
         self.sessions.append_unknown(Index(1), start.index);
         self.configurations.lose(start.index);
@@ -432,8 +433,10 @@ impl Log {
     ///
     /// # Errors
     /// If the entry does not fit its session, or does not begin at the log's end. It is not appended then.
-    pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
-        self.ends.check_next(entry).map_err(|expected| Fault::Offset { expected, found: entry.offset })?;
+    pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
+        self.ends
+            .check_next(entry)
+            .map_err(|expected| SessionFault::Offset { expected, found: entry.offset })?;
         self.sessions.apply(entry, self.high_water)?;
         self.push(entry);
         Ok(())
@@ -534,11 +537,11 @@ impl Log {
 
     /// Drops the entries below `first`, without checking that they are covered.
     pub(crate) fn drop_below(&mut self, first: Index) {
-        self.generations.begin_behind(first.prev());
+        self.generations.restart_after(first.prev());
         self.configurations.forget(first.prev(), self.high_water);
         self.size.begin_at(first);
         if let Some(damage) = self.damage.used() {
-            damage.let_go(first);
+            damage.discard_below(first);
         }
     }
 
@@ -583,10 +586,10 @@ impl Log {
     ///
     /// # Errors
     /// If the copy does not fit its session, or the offsets around it.
-    pub(crate) fn patch(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+    pub(crate) fn patch(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
         self.ends
             .check_repaired(entry)
-            .map_err(|expected| Fault::Offset { expected, found: entry.offset })?;
+            .map_err(|expected| SessionFault::Offset { expected, found: entry.offset })?;
         self.sessions.patch(entry, self.high_water)?;
         self.timestamp = self.timestamp.max(entry.timestamp);
         self.ends.insert(entry, self.high_water);
@@ -620,7 +623,7 @@ impl Log {
 
     /// Returns the time at which a call first saw the present damage above the high-water mark, if there is any.
     pub(crate) fn blocked_since(&mut self, now: Monotonic) -> Option<Monotonic> {
-        self.damage.used()?.lasts_from(self.high_water.next(), now)
+        self.damage.used()?.first_seen_at(self.high_water.next(), now)
     }
 
     /// Restores the effects of unknown entries from this node's durable snapshot. Returns false, and changes nothing,
@@ -661,7 +664,7 @@ impl Log {
             if !self.contains(end) {
                 // The log ends before that entry, or will be truncated before it gets it.
                 self.sessions = Sessions::adopt(&told.sessions, end.index);
-                self.history = History::at(&told.state, end.index);
+                self.history = StateHistory::at(&told.state, end.index);
                 self.ends.expect(end, told.end);
             } else if !self.recall(told, high_water) {
                 return false;
@@ -713,13 +716,16 @@ impl Log {
     }
 
     /// Reads the bytes of `encode`.
-    pub(super) fn decode(input: &mut Input<'_>) -> Result<Log, LoadError> {
+    pub(super) fn decode(input: &mut NumberReader<'_>) -> Result<Log, LoadError> {
         let (high_water, timestamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
         let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
         let (base, last) = (Index(input.number()?), Index(input.number()?));
         let mut runs = Vec::new();
         for _ in 0..input.count(16)? {
-            runs.push(Run { first: Index(input.number()?), generation: Generation(input.number()?) });
+            runs.push(GenerationStart {
+                first: Index(input.number()?),
+                generation: Generation(input.number()?),
+            });
         }
         let generations =
             Generations::of_saved(runs, base, last).ok_or(LoadError::Contradiction("generations"))?;
@@ -728,7 +734,7 @@ impl Log {
         let damage = Damage::decode(input, last)?.into();
         let unknown = IndexSet::decode(input, last)?;
         let sessions = Sessions::decode(input, last, unknown)?;
-        let (ends, history) = (Ends::decode(input, last)?, History::decode(input, last)?);
+        let (ends, history) = (EndOffsets::decode(input, last)?, StateHistory::decode(input, last)?);
         let configurations = Configurations::default();
         Ok(Log {
             generations,
@@ -748,7 +754,7 @@ impl Log {
     /// Reads the configurations, which end a checkpoint. A `removed` replica keeps one, but no entries.
     pub(super) fn decode_configurations(
         &mut self,
-        input: &mut Input<'_>,
+        input: &mut NumberReader<'_>,
         removed: bool,
     ) -> Result<(), DecodeError> {
         let last = if removed { Index(u64::MAX) } else { self.last().index };

@@ -10,10 +10,10 @@
 //! *Bytes* are those of all entries. *Data* are the bytes of the entries with records: only they count for retention
 //! and quotas.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use std::collections::VecDeque;
 use tidelog_types::limits::BATCH_BYTES_MAX;
-use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{Control, EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
 
 /// The most samples kept; beyond it, they are thinned out to half. At 12 KiB, they are most of the memory of a partition
@@ -28,7 +28,7 @@ const DISTANCE_MIN: u64 = 4 << 10;
 const MS_MIN: u64 = 100;
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct SizeSample {
     index: Index,
     /// The first offset of the entry.
     offset: Offset,
@@ -41,9 +41,9 @@ struct Sample {
     previous_time: ReplicatedMs,
 }
 
-impl Sample {
+impl SizeSample {
     /// The bytes, the data and the milliseconds up to a later sample.
-    fn distance_to(&self, to: &Sample) -> [u64; 3] {
+    fn distance_to(&self, to: &SizeSample) -> [u64; 3] {
         [
             to.before - self.before,
             to.data_before - self.data_before,
@@ -56,7 +56,7 @@ impl Sample {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogSize {
     /// Ascending in every field. Most entries do not touch them.
-    samples: Rare<VecDeque<Sample>>,
+    samples: LazyBox<VecDeque<SizeSample>>,
     /// The last entry, its time, and the bytes and the data up to its end.
     last: Index,
     newest: ReplicatedMs,
@@ -111,7 +111,7 @@ impl LogSize {
     /// Returns at most `most` samples, with the first and the last one. A gap is measured as its share of the log's bytes
     /// plus its share of the log's time, so neither a burst nor a long trickle loses all its samples. Only narrow gaps
     /// are merged, so repeated thinning does not widen a wide one.
-    fn thinned(&self, most: usize) -> impl Iterator<Item = &Sample> + Clone {
+    fn thinned(&self, most: usize) -> impl Iterator<Item = &SizeSample> + Clone {
         let mut gap_max = (self.samples.len() > most).then_some(2.0 / most as f64);
         while self.spaced(gap_max).count() > most {
             gap_max = gap_max.map(|gap| gap * 1.25);
@@ -120,7 +120,7 @@ impl LogSize {
     }
 
     /// Returns the samples without which a gap would exceed `gap_max`, or all of them.
-    fn spaced(&self, gap_max: Option<f64>) -> impl Iterator<Item = &Sample> + Clone {
+    fn spaced(&self, gap_max: Option<f64>) -> impl Iterator<Item = &SizeSample> + Clone {
         let (whole, kept) = (self.extent(Index::ZERO), self.extent(self.start));
         let mut previous = None;
         let with_next = self.samples.iter().zip(self.samples.iter().skip(1).map(Some).chain([None]));
@@ -128,7 +128,7 @@ impl LogSize {
             let is_needless = gap_max.zip(previous.zip(next)).is_some_and(|(gap_max, (previous, next))| {
                 // Entries below the log start may be held for long, and must not take the samples of the others.
                 let (all, weight) = if next.index > self.start { (kept, 1.0) } else { (whole, 0.5) };
-                let gap = Sample::distance_to(previous, next);
+                let gap = SizeSample::distance_to(previous, next);
                 let [bytes, data, ms] = core::array::from_fn(|at| gap[at] as f64 / all[at].max(1) as f64);
                 weight * (bytes.max(data) + ms) <= gap_max
             });
@@ -142,7 +142,7 @@ impl LogSize {
         first.zip(self.samples.back()).map_or([0; 3], |(first, last)| first.distance_to(last))
     }
 
-    pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogSize, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<LogSize, DecodeError> {
         let mut log_size = LogSize {
             last: Index(input.number()?),
             newest: ReplicatedMs(input.number()?),
@@ -152,14 +152,15 @@ impl LogSize {
             data: input.number()?,
             last_data: Index(input.number()?),
             start: Index(input.number()?),
-            samples: Rare::default(),
+            samples: LazyBox::default(),
         };
         for _ in 0..input.count(48)? {
             let [index, timestamp, before, offset, data_before, previous_time] = input.numbers()?;
             let (index, offset) = (Index(index), Offset(offset));
             let [timestamp, previous_time] = [timestamp, previous_time].map(ReplicatedMs);
-            let sample = Sample { index, offset, timestamp, before, data_before, previous_time };
-            let follows = |b: &Sample| b.index < index && b.before <= before && b.data_before <= data_before;
+            let sample = SizeSample { index, offset, timestamp, before, data_before, previous_time };
+            let follows =
+                |b: &SizeSample| b.index < index && b.before <= before && b.data_before <= data_before;
             let is_inside = before <= log_size.end && data_before <= log_size.data && index <= log_size.last;
             if !is_inside || !log_size.samples.back().is_none_or(follows) {
                 return Err(DecodeError::Contradiction("samples"));
@@ -207,7 +208,7 @@ impl LogSize {
         }
         // Entries that were skipped as unknown may be as young as this one.
         let previous_time = if self.last.next() == index { self.newest.min(timestamp) } else { timestamp };
-        self.samples.push_back(Sample {
+        self.samples.push_back(SizeSample {
             index,
             offset,
             timestamp,
@@ -305,7 +306,7 @@ impl LogSize {
     }
 
     /// The newest sample at or before an entry. If all samples are later, the oldest one.
-    fn sample_at(&self, index: Index) -> Option<&Sample> {
+    fn sample_at(&self, index: Index) -> Option<&SizeSample> {
         self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
     }
 
@@ -346,7 +347,7 @@ impl LogSize {
     }
 
     /// Returns the index after the last sample for which `is_old` holds, or zero if there is none.
-    fn after_last_sample(&self, is_old: impl FnMut(&Sample) -> bool) -> Index {
+    fn after_last_sample(&self, is_old: impl FnMut(&SizeSample) -> bool) -> Index {
         let last = self.samples.partition_point(is_old).checked_sub(1);
         last.and_then(|at| self.samples.get(at)).map_or(Index::ZERO, |sample| sample.index.next())
     }
@@ -429,7 +430,7 @@ mod tests {
             let mut bytes = Vec::new();
             log_size.encode(&mut bytes);
             assert!(bytes.len() <= 8 * (8 + 6 * SAVED_MAX));
-            let mut again = LogSize::decode(&mut Input::new(&bytes)).unwrap();
+            let mut again = LogSize::decode(&mut NumberReader::new(&bytes)).unwrap();
             assert_eq!(again.samples.front().map(|s| s.index), log_size.samples.front().map(|s| s.index));
             let distance = entries * 100 / (SAVED_MAX as u64 / 2) + DISTANCE_MIN;
             for first in [1, entries / 3, entries].into_iter().filter(|first| *first > 0) {
@@ -491,7 +492,7 @@ mod tests {
             if i % 3000 == 0 {
                 let mut bytes = Vec::new();
                 log_size.encode(&mut bytes);
-                log_size = LogSize::decode(&mut Input::new(&bytes)).unwrap();
+                log_size = LogSize::decode(&mut NumberReader::new(&bytes)).unwrap();
             }
         }
         for exact in (2000..10_000_u64).step_by(100) {
@@ -503,7 +504,7 @@ mod tests {
     fn restarted(log_size: &LogSize) -> LogSize {
         let mut bytes = Vec::new();
         log_size.encode(&mut bytes);
-        LogSize::decode(&mut Input::new(&bytes)).unwrap()
+        LogSize::decode(&mut NumberReader::new(&bytes)).unwrap()
     }
 
     #[test]

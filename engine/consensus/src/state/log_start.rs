@@ -3,9 +3,9 @@
 //!
 //! A log start takes effect once its entry is committed. Until then it is pending, because a truncation may remove it.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use std::collections::VecDeque;
-use tidelog_types::memory::Rare;
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Control, EntryMeta, Index};
 
 /// The committed log start, and the pending ones.
@@ -14,12 +14,12 @@ pub(crate) struct LogStarts {
     committed: Index,
     /// Pairs of the entry's index and its log start, ascending by index. There are at most as many as uncommitted
     /// entries.
-    pending: Rare<VecDeque<(Index, Index)>>,
+    pending: LazyBox<VecDeque<(Index, Index)>>,
 }
 
 impl LogStarts {
     pub(crate) fn at(committed: Index) -> LogStarts {
-        LogStarts { committed, pending: Rare::default() }
+        LogStarts { committed, pending: LazyBox::default() }
     }
 
     /// Raises the committed log start to `first`, as given by a snapshot.
@@ -46,7 +46,7 @@ impl LogStarts {
         }
     }
 
-    pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogStarts, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<LogStarts, DecodeError> {
         let mut starts = LogStarts::at(Index(input.number()?));
         for _ in 0..input.count(16)? {
             let (at, first) = (Index(input.number()?), Index(input.number()?));

@@ -1,11 +1,11 @@
 //! The state of a partition as of one entry: its start, writer, seal, settings, cursors and eras.
 //!
-//! Only entries change it ([`Change`]), so all replicas have the same state at the same entry. Applying a change
+//! Only entries change it ([`StateChange`]), so all replicas have the same state at the same entry. Applying a change
 //! cannot fail: the leader has checked it at admission. [`super::history`] knows which entries are committed.
 
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use tidelog_types::limits::CURSORS_MAX;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
     At, Control, CursorName, EntryMeta, Era, Import, Index, LogSettings, Offset, PackedName, RecordKind,
@@ -62,7 +62,7 @@ pub enum Lineage {
 
 /// The part of an entry that changes the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Change {
+pub(crate) struct StateChange {
     pub(crate) index: Index,
     era: Era,
     timestamp: ReplicatedMs,
@@ -70,18 +70,18 @@ pub(crate) struct Change {
     control: Control,
 }
 
-impl Change {
+impl StateChange {
     pub(crate) fn is_trim(&self) -> bool {
         matches!(self.control, Control::LogStart { .. })
     }
 
     /// Returns the change of an entry that has one: a control entry, or the first entry of an era.
     #[inline]
-    pub(crate) fn of(entry: &EntryMeta) -> Option<Change> {
+    pub(crate) fn of(entry: &EntryMeta) -> Option<StateChange> {
         let (index, era) = (entry.position.index, entry.position.generation.era());
         let is_plain =
             matches!(entry.control, Control::None | Control::Session { .. } | Control::SessionClose(_));
-        (!is_plain || era != entry.prev_generation.era()).then_some(Change {
+        (!is_plain || era != entry.prev_generation.era()).then_some(StateChange {
             index,
             era,
             timestamp: entry.timestamp,
@@ -96,7 +96,7 @@ impl Change {
         head.into_iter().chain(self.control.extension().unwrap_or_default().0).for_each(|n| put(out, n));
     }
 
-    pub(crate) fn decode(input: &mut Input<'_>) -> Result<Change, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<StateChange, DecodeError> {
         let [index, era, timestamp, offset, kind] = input.numbers()?;
         let extension = Extension(input.numbers()?);
         let control = match u8::try_from(kind).ok().and_then(RecordKind::from_code).ok_or(WRONG)? {
@@ -104,7 +104,7 @@ impl Change {
             kind => Control::decode(kind, &extension).ok_or(WRONG)?,
         };
         let (timestamp, offset) = (ReplicatedMs(timestamp), Offset(offset));
-        Ok(Change { index: Index(index), era: Era(era), timestamp, offset, control })
+        Ok(StateChange { index: Index(index), era: Era(era), timestamp, offset, control })
     }
 }
 
@@ -126,7 +126,7 @@ pub struct PartitionState {
     imported: Option<Box<ImportedState>>,
 }
 
-impl Unused for PartitionState {
+impl ConstDefault for PartitionState {
     const UNUSED: &PartitionState = &PartitionState {
         start: Offset::ZERO,
         writer: 0,
@@ -236,7 +236,7 @@ impl PartitionState {
         end.filter(|end| *end < at.offset).map_or(Lineage::Shared, |end| Lineage::Diverged { end })
     }
 
-    pub(crate) fn apply(&mut self, change: &Change) {
+    pub(crate) fn apply(&mut self, change: &StateChange) {
         if change.era > self.era() {
             if self.eras.len() == ERAS_MAX {
                 self.eras.remove(0);
@@ -320,7 +320,7 @@ impl PartitionState {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(crate) fn decode(input: &mut Input<'_>) -> Result<PartitionState, DecodeError> {
+    pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
         let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(WRONG) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
@@ -357,8 +357,8 @@ mod tests {
     use super::*;
     use tidelog_types::SessionKey;
 
-    fn change(era: u64, ms: u64, offset: u64, control: Control) -> Change {
-        Change {
+    fn change(era: u64, ms: u64, offset: u64, control: Control) -> StateChange {
+        StateChange {
             index: Index(1),
             era: Era(era),
             timestamp: ReplicatedMs(ms),
@@ -446,9 +446,9 @@ mod tests {
             let unused = 8 * (10 * (CURSORS_MAX - state.cursors.len()) + 2 * (ERAS_MAX - state.eras.len()));
             assert!(bytes.len() + unused <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
-            let mut input = Input::new(&bytes);
+            let mut input = NumberReader::new(&bytes);
             assert_eq!(PartitionState::decode(&mut input).as_ref(), Ok(&state));
-            assert!(Change::decode(&mut input) == Ok(change) && input.is_empty());
+            assert!(StateChange::decode(&mut input) == Ok(change) && input.is_empty());
         }
     }
 }

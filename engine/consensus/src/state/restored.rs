@@ -9,7 +9,7 @@ use crate::membership::{Configuration, Reconfiguration};
 use crate::state::base::Base;
 use crate::state::damage::DamagedRange;
 use crate::state::log::Log;
-use crate::state::sessions::Fault;
+use crate::state::sessions::SessionFault;
 use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
@@ -38,7 +38,7 @@ pub enum RestoreFault {
         /// The entry.
         index: Index,
         /// The kind of mismatch.
-        fault: Fault,
+        fault: SessionFault,
     },
     /// A hard state with a lower generation, or with another vote in the same generation.
     #[error("hard state ({found}, {vote:?}) after generation {promised}")]
@@ -124,7 +124,7 @@ pub enum RestoreFault {
 
 /// State found in a log. Starts empty.
 #[derive(Clone, Debug, Default)]
-pub struct Restored {
+pub struct RestoredState {
     pub(crate) log: Log,
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
@@ -140,17 +140,17 @@ pub struct Restored {
     pub(crate) fault: Option<RestoreFault>,
 }
 
-impl Restored {
+impl RestoredState {
     /// Returns the state of an empty log.
-    pub fn new() -> Restored {
-        Restored::default()
+    pub fn new() -> RestoredState {
+        RestoredState::default()
     }
 
     /// Returns the state of replica `added` whose log begins after a snapshot. Everything up to there is committed and
     /// applied.
-    pub fn behind(meta: SnapshotMeta, added: Position) -> Restored {
+    pub fn behind(meta: SnapshotMeta, added: Position) -> RestoredState {
         let Position { index: hint, generation } = meta.position();
-        Restored { log: Log::after_snapshot(meta), generation, added, hint, ..Restored::default() }
+        RestoredState { log: Log::after_snapshot(meta), generation, added, hint, ..RestoredState::default() }
     }
 
     /// Replays the start of the replica that the entry `added` added. Earlier records belong to a replica that left the
@@ -164,7 +164,7 @@ impl Restored {
             return;
         }
         let (generation, vote) = (self.generation, self.vote);
-        *self = Restored { generation, vote, added, ..Restored::default() };
+        *self = RestoredState { generation, vote, added, ..RestoredState::default() };
     }
 
     /// Returns the state of a new replica, which the entry `added` added and the log step `ticket` creates.
@@ -173,18 +173,18 @@ impl Restored {
         added: Position,
         ticket: Ticket,
         (generation, vote): (Generation, Option<NodeId>),
-    ) -> Restored {
-        Restored { generation, vote, added, ticket, ..Restored::default() }
+    ) -> RestoredState {
+        RestoredState { generation, vote, added, ticket, ..RestoredState::default() }
     }
 
     /// Replays the replica's removal. Three things are kept: its hard state, the entry that added it, and its last
     /// known configuration, which says where the partition went.
     pub fn remove(&mut self) {
         if self.fault.is_none() {
-            let Restored { generation, vote, added, .. } = *self;
+            let RestoredState { generation, vote, added, .. } = *self;
             let mut log = Log::default();
             log.copy_newest_configuration(&self.log);
-            *self = Restored { generation, vote, added, log, removed: true, ..Restored::default() };
+            *self = RestoredState { generation, vote, added, log, removed: true, ..RestoredState::default() };
         }
     }
 

@@ -6,10 +6,10 @@
 //! has the encoding. Bytes that no correct replica wrote are refused with a [`DecodeError`]. It does not know
 //! files or checksums.
 
-use crate::codec::{DecodeError, Input, NUMBER_MAX, put};
+use crate::codec::{DecodeError, NUMBER_MAX, NumberReader, put};
 use crate::membership::Configuration;
-use crate::state::configurations::Placed;
-use crate::state::generations::Run;
+use crate::state::configurations::ConfigurationEntry;
+use crate::state::generations::GenerationStart;
 use crate::state::index_set::IndexSet;
 use crate::state::partition::PartitionState;
 use crate::state::sessions::Sessions;
@@ -25,8 +25,8 @@ pub struct SnapshotMeta {
     pub(crate) timestamp: ReplicatedMs,
     pub(crate) log_start: Index,
     /// The configuration as of `position`, with the position of its entry.
-    pub(crate) configuration: Placed,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) configuration: ConfigurationEntry,
+    pub(crate) runs: Vec<GenerationStart>,
     pub(crate) sessions: Sessions,
     pub(crate) end: Offset,
     pub(crate) state: PartitionState,
@@ -99,7 +99,7 @@ impl SnapshotMeta {
     /// # Errors
     /// If the bytes are not valid snapshot metadata.
     pub fn decode(bytes: &[u8]) -> Result<SnapshotMeta, DecodeError> {
-        let mut input = Input::new(bytes);
+        let mut input = NumberReader::new(bytes);
         let version = input.number()?;
         if version != VERSION {
             return Err(DecodeError::Version(version));
@@ -112,16 +112,17 @@ impl SnapshotMeta {
         let at = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = (at, Arc::new(Configuration::decode(&mut input)?));
         let runs = input.count(16)?;
-        let run = |input: &mut Input<'_>| {
-            Ok(Run { first: Index(input.number()?), generation: Generation(input.number()?) })
+        let run = |input: &mut NumberReader<'_>| {
+            Ok(GenerationStart { first: Index(input.number()?), generation: Generation(input.number()?) })
         };
-        let runs: Vec<Run> = (0..runs).map(|_| run(&mut input)).collect::<Result<_, DecodeError>>()?;
+        let runs: Vec<GenerationStart> =
+            (0..runs).map(|_| run(&mut input)).collect::<Result<_, DecodeError>>()?;
         let sessions = Sessions::decode(&mut input, position.index, IndexSet::default())?;
         let (end, state) = (Offset(input.number()?), PartitionState::decode(&mut input)?);
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
-        if sessions.told_to() > position.index {
+        if sessions.covered_to() > position.index {
             return Err(DecodeError::Contradiction("sessions"));
         }
         if configuration.0 > position || configuration.0.index > position.index {
@@ -170,7 +171,8 @@ mod tests {
             let session = Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
             sessions.apply(&EntryMeta { session, ..entry(index) }, Index::ZERO).unwrap();
         }
-        let run = |first, generation| Run { first: Index(first), generation: Generation(generation) };
+        let run =
+            |first, generation| GenerationStart { first: Index(first), generation: Generation(generation) };
         SnapshotMeta {
             position: Position::new(Index(9), Generation(4)),
             timestamp: ReplicatedMs(1_790_000_000_000),

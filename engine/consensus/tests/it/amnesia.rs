@@ -2,8 +2,8 @@
 
 use core::time::Duration;
 use tidelog_consensus::{
-    Append, Asserting, Config, Configuration, Disk, Effects, Entries, Free, Member, Message, Replica,
-    Restored, Role, Trouble,
+    Append, AssertingMessage, Config, Configuration, DiskState, Effects, Entries, FreeMessage, Member,
+    Message, Replica, RestoredState, Role, TroubleEvent,
 };
 use tidelog_types::{
     BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
@@ -28,7 +28,7 @@ fn replica() -> Replica {
         uncommitted_bytes_max: 1 << 20,
         seed: 1,
     };
-    Replica::new(config, Restored::new(), Clock::default())
+    Replica::new(config, RestoredState::new(), Clock::default())
 }
 
 fn at(ms: u64) -> Clock {
@@ -71,7 +71,7 @@ fn append(
     let append =
         Append { generation: Generation(generation), prev, count, high_water, round: 1, frees: false };
     let (from, came) = (Member::initial(NodeId(from)), Entries::plain(&entries));
-    replica.step(at(1), from, Message::Free(Free::Append(append)), came, &mut effects);
+    replica.step(at(1), from, Message::Free(FreeMessage::Append(append)), came, &mut effects);
     effects
 }
 
@@ -95,13 +95,14 @@ fn a_leader_that_lacks_what_is_committed_here_is_not_followed_and_cuts_nothing()
     assert!(append(&mut replica, 3, 2, position(3, 1), 1, 0).trouble.is_empty());
     let effects = append(&mut replica, 3, 3, position(3, 2), 0, 0);
     let (leader, generation) = (NodeId(3), Generation(3));
-    let contradicted = Trouble::Contradicted { leader, generation, index: Index(3), high_water: Index(5) };
+    let contradicted =
+        TroubleEvent::Contradicted { leader, generation, index: Index(3), high_water: Index(5) };
     assert_eq!(effects.trouble, [contradicted]);
     // A leader that has all committed entries is followed.
     let effects = append(&mut replica, 2, 4, position(5, 1), 1, 5);
     assert!(!replica.status().contradicted && replica.marks().last == Index(6));
-    let confirms = |(_, out): &(_, tidelog_consensus::Outgoing<Asserting>)| {
-        matches!(out.message, Asserting::AppendReply { .. })
+    let confirms = |(_, out): &(_, tidelog_consensus::Outgoing<AssertingMessage>)| {
+        matches!(out.message, AssertingMessage::AppendReply { .. })
     };
     assert!(effects.send_when_durable.iter().any(confirms));
 }
@@ -112,24 +113,28 @@ fn one_message_does_not_use_up_the_generations() {
     let wall = WallMs(0);
     let huge = Generation(1 << 62);
     let messages = [
-        Message::Asserting(Asserting::HeartbeatReply {
+        Message::Asserting(AssertingMessage::HeartbeatReply {
             generation: huge,
             round: 1,
             matched: Index(0),
             wall,
-            disk: Disk::default(),
+            disk: DiskState::default(),
         }),
-        Message::Asserting(Asserting::AppendReply { generation: huge, matched: Index(0), round: 1 }),
-        Message::Asserting(Asserting::VoteReply { generation: huge, granted: false, wall }),
-        Message::Asserting(Asserting::Vote { generation: huge, last: position(9, 9), by_transfer: false }),
-        Message::Free(Free::PreVoteReply { generation: huge, granted: false }),
-        Message::Free(Free::Heartbeat { generation: huge, high_water: Index(0), round: 1 }),
+        Message::Asserting(AssertingMessage::AppendReply { generation: huge, matched: Index(0), round: 1 }),
+        Message::Asserting(AssertingMessage::VoteReply { generation: huge, granted: false, wall }),
+        Message::Asserting(AssertingMessage::Vote {
+            generation: huge,
+            last: position(9, 9),
+            by_transfer: false,
+        }),
+        Message::Free(FreeMessage::PreVoteReply { generation: huge, granted: false }),
+        Message::Free(FreeMessage::Heartbeat { generation: huge, high_water: Index(0), round: 1 }),
     ];
     let mut replica = replica();
     for message in messages.iter().cycle().take(600) {
         let mut effects = Effects::default();
         replica.step(at(5), Member::initial(NodeId(2)), message.clone(), Entries::default(), &mut effects);
-        assert!(matches!(effects.trouble[..], [Trouble::Jump { .. }]));
+        assert!(matches!(effects.trouble[..], [TroubleEvent::Jump { .. }]));
         assert_eq!(replica.leader(), None, "what it says is not looked at");
     }
     assert_eq!(
@@ -146,7 +151,8 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     let far = 5 * (1u64 << 20) + 7;
     for round in 0..10 {
         let mut effects = Effects::default();
-        let heartbeat = Free::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
+        let heartbeat =
+            FreeMessage::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
         replica.step(
             at(round * TIMEOUT_MS),
             Member::initial(NodeId(2)),
@@ -169,20 +175,21 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
 fn a_replica_believes_two_members_how_far_the_others_are() {
     let mut replica = replica();
     let far = Generation(90 << 20);
-    let mut says = |from: u64, message: Free| {
+    let mut says = |from: u64, message: FreeMessage| {
         let mut effects = Effects::default();
         let member = Member::initial(NodeId(from));
         replica.step(at(5), member, Message::Free(message), Entries::default(), &mut effects);
         if let Some(op) = effects.append.last() {
             replica.durable(at(5), op.ticket, &mut Effects::default());
         }
-        let asked = effects.send_now.iter().filter(|sent| matches!(sent.message, Free::PreVote { .. }));
+        let asked =
+            effects.send_now.iter().filter(|sent| matches!(sent.message, FreeMessage::PreVote { .. }));
         (replica.generation(), replica.leader(), asked.count())
     };
-    let heartbeat = Free::Heartbeat { generation: far, high_water: Index(0), round: 1 };
+    let heartbeat = FreeMessage::Heartbeat { generation: far, high_water: Index(0), round: 1 };
     assert_eq!(says(2, heartbeat.clone()), (Generation(1 << 20), None, 2), "it asks the two others");
     assert_eq!(says(2, heartbeat.clone()), (Generation(1 << 20), None, 0), "one says it twice");
-    let refused = Free::PreVoteReply { generation: far, granted: false };
+    let refused = FreeMessage::PreVoteReply { generation: far, granted: false };
     assert_eq!(says(3, refused), (far, None, 0));
     assert_eq!(says(2, heartbeat), (far, Some(NodeId(2)), 0));
 }
@@ -191,15 +198,15 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
 #[test]
 fn what_single_nodes_say_over_time_removes_no_replica() {
     let mut replica = replica();
-    let mut says = |ms: u64, from: u64, message: Free| {
+    let mut says = |ms: u64, from: u64, message: FreeMessage| {
         let (member, mut effects) = (Member::initial(NodeId(from)), Effects::default());
         replica.step(at(ms), member, Message::Free(message), Entries::default(), &mut effects);
         let op = effects.append.last().map(|op| op.ticket);
         op.into_iter().for_each(|ticket| replica.durable(at(ms), ticket, &mut Effects::default()));
         (replica.status().removed, replica.dismissed_by().map(|node| node.0).collect::<Vec<_>>())
     };
-    let removed = || Free::Removed { by: position(1 << 61, 1) };
-    let heartbeat = || Free::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
+    let removed = || FreeMessage::Removed { by: position(1 << 61, 1) };
+    let heartbeat = || FreeMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
     // A leader counts the replica as a member.
     assert_eq!(says(0, 2, heartbeat()), (false, vec![]));
     assert_eq!(says(1, 3, removed()), (false, vec![]));
@@ -217,7 +224,7 @@ fn what_single_nodes_say_over_time_removes_no_replica() {
 fn a_bar_is_believed_only_where_it_is_so() {
     let lost = |replica: &mut Replica, from: u64, generation: u64, confirmed: Position| {
         let mut effects = Effects::default();
-        let message = Free::Lost { generation: Generation(generation), confirmed };
+        let message = FreeMessage::Lost { generation: Generation(generation), confirmed };
         replica.step(
             at(2),
             Member::initial(NodeId(from)),
@@ -241,7 +248,7 @@ fn a_bar_is_believed_only_where_it_is_so() {
         assert!(!replica.status().excluded);
     }
     let confirmed = position(7, 3);
-    assert_eq!(lost(&mut replica, 2, 3, confirmed), [Trouble::Excluded { confirmed }]);
+    assert_eq!(lost(&mut replica, 2, 3, confirmed), [TroubleEvent::Excluded { confirmed }]);
     assert!(replica.status().excluded);
     let effects = append(&mut replica, 2, 3, position(4, 3), 1, 0);
     assert!(effects.is_empty(), "it takes nothing and says nothing");

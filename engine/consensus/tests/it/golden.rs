@@ -6,7 +6,7 @@
 mod worked;
 
 use core::time::Duration;
-use tidelog_consensus::{Base, Config, Configuration, DamagedRange, Reconfiguration, Replica, Restored};
+use tidelog_consensus::{Base, Config, Configuration, DamagedRange, Reconfiguration, Replica, RestoredState};
 use tidelog_types::{
     BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
     Position, RecordKind, ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef, WallMs,
@@ -32,9 +32,9 @@ fn entry(kind: RecordKind, index: u64, offset: u64, (prev, generation): (u64, u6
 }
 
 /// A log with something in every part of its state.
-fn restored() -> Restored {
+fn restored() -> RestoredState {
     let request = |sequence| Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
-    let mut restored = Restored::new();
+    let mut restored = RestoredState::new();
     restored.hard_state(Generation(1), None);
     restored.entry(&entry(RecordKind::Noop, 1, 0, (0, 1)));
     let control = Control::Session {
@@ -87,7 +87,7 @@ fn config() -> Config {
 #[test]
 fn replica_state() {
     let clock = Clock { now: Monotonic(1), wall: WallMs(1) };
-    let save = |restored: Restored| {
+    let save = |restored: RestoredState| {
         let mut bytes = Vec::new();
         Replica::new(config(), restored, clock).save(&mut bytes);
         bytes
@@ -152,7 +152,7 @@ fn replica_state() {
     assert_eq!(at, bytes.len());
 
     // The crate reads the same, and would write it again.
-    let loaded = Restored::load(&bytes).expect("it is a replica's state");
+    let loaded = RestoredState::load(&bytes).expect("it is a replica's state");
     assert_eq!((loaded.last(), loaded.check()), (Position::new(Index(8), Generation(3)), Ok(())));
     assert_eq!(save(loaded), bytes);
 }
@@ -182,7 +182,7 @@ fn the_payload_of_a_configuration() {
 #[test]
 fn the_payload_of_a_base() {
     const RECORD: &str = include_str!("../../../../docs/formats/record.md");
-    let mut restored = Restored::new();
+    let mut restored = RestoredState::new();
     restored.hard_state(Generation(3), None);
     restored.entry(&entry(RecordKind::Noop, 1, 0, (0, 1)));
     restored.entry(&entry(RecordKind::Data, 2, 0, (1, 1)));

@@ -8,8 +8,9 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use tidelog_consensus::{
-    Append, Asserting, Base, Change, Config, Configuration, Disk, Effects, Entries, Free, Health, Member,
-    Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role, RoundKind,
+    Append, AssertingMessage, Base, Change, Config, Configuration, DiskHealth, DiskState, Effects, Entries,
+    FreeMessage, Member, Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, RestoredState,
+    Role, RoundKind,
 };
 use tidelog_types::record::Extension;
 use tidelog_types::{
@@ -119,42 +120,42 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
     )
 }
 
-fn disk() -> impl Strategy<Value = Disk> {
-    let health = prop_oneof![Just(Health::Steady), Just(Health::Behind), Just(Health::Stalled)];
-    (number(), health).prop_map(|(oldest_ms, health)| Disk { oldest_ms, health })
+fn disk() -> impl Strategy<Value = DiskState> {
+    let health = prop_oneof![Just(DiskHealth::Steady), Just(DiskHealth::Behind), Just(DiskHealth::Stalled)];
+    (number(), health).prop_map(|(oldest_ms, health)| DiskState { oldest_ms, health })
 }
 
 fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
     let g = || number().prop_map(Generation);
     let i = || number().prop_map(Index);
-    let free = |m: Free| (Message::Free(m), Vec::new());
-    let asserting = |m: Asserting| (Message::Asserting(m), Vec::new());
+    let free = |m: FreeMessage| (Message::Free(m), Vec::new());
+    let asserting = |m: AssertingMessage| (Message::Asserting(m), Vec::new());
     prop_oneof![
-        1 => (g(), position()).prop_map(move |(generation, last)| free(Free::PreVote { generation, last })),
-        1 => (g(), any::<bool>()).prop_map(move |(generation, granted)| free(Free::PreVoteReply { generation, granted })),
-        1 => (g(), number(), number()).prop_map(move |(generation, round, mark)| free(Free::Heartbeat { generation, high_water: Index(mark), round })),
-        1 => position().prop_map(move |by| free(Free::Removed { by: Position::new(Index(by.index.0 % 2), by.generation) })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::TransferLeadership { generation, transfer })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::TransferRefused { generation, transfer })),
-        1 => (0..3u64, 0..4u64).prop_map(move |(life, number)| free(Free::ReadIndex { life, number })),
-        1 => (g(), 0..3u64, 0..4u64, i()).prop_map(move |(generation, life, number, index)| free(Free::ReadIndexReply { generation, life, number, index })),
-        1 => (g(), position(), any::<bool>()).prop_map(move |(generation, last, by_transfer)| asserting(Asserting::Vote { generation, last, by_transfer })),
-        1 => (g(), any::<bool>(), number()).prop_map(move |(generation, granted, wall)| asserting(Asserting::VoteReply {
+        1 => (g(), position()).prop_map(move |(generation, last)| free(FreeMessage::PreVote { generation, last })),
+        1 => (g(), any::<bool>()).prop_map(move |(generation, granted)| free(FreeMessage::PreVoteReply { generation, granted })),
+        1 => (g(), number(), number()).prop_map(move |(generation, round, mark)| free(FreeMessage::Heartbeat { generation, high_water: Index(mark), round })),
+        1 => position().prop_map(move |by| free(FreeMessage::Removed { by: Position::new(Index(by.index.0 % 2), by.generation) })),
+        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(FreeMessage::TransferLeadership { generation, transfer })),
+        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(FreeMessage::TransferRefused { generation, transfer })),
+        1 => (0..3u64, 0..4u64).prop_map(move |(run_id, number)| free(FreeMessage::ReadIndex { run_id, number })),
+        1 => (g(), 0..3u64, 0..4u64, i()).prop_map(move |(generation, run_id, number, index)| free(FreeMessage::ReadIndexReply { generation, run_id, number, index })),
+        1 => (g(), position(), any::<bool>()).prop_map(move |(generation, last, by_transfer)| asserting(AssertingMessage::Vote { generation, last, by_transfer })),
+        1 => (g(), any::<bool>(), number()).prop_map(move |(generation, granted, wall)| asserting(AssertingMessage::VoteReply {
             generation, granted, wall: WallMs(wall)
         })),
-        1 => (g(), i(), number()).prop_map(move |(generation, matched, round)| asserting(Asserting::AppendReply { generation, matched, round })),
-        1 => (g(), i(), position(), number(), any::<bool>()).prop_map(move |(generation, prev, hint, round, damaged)| asserting(Asserting::AppendRefused {
+        1 => (g(), i(), number()).prop_map(move |(generation, matched, round)| asserting(AssertingMessage::AppendReply { generation, matched, round })),
+        1 => (g(), i(), position(), number(), any::<bool>()).prop_map(move |(generation, prev, hint, round, damaged)| asserting(AssertingMessage::AppendRefused {
             generation, prev, hint, round, damaged
         })),
-        1 => (g(), position()).prop_map(move |(generation, confirmed)| free(Free::Lost { generation, confirmed })),
-        1 => (g(), number(), i(), number(), disk()).prop_map(move |(generation, round, matched, wall, disk)| asserting(Asserting::HeartbeatReply {
+        1 => (g(), position()).prop_map(move |(generation, confirmed)| free(FreeMessage::Lost { generation, confirmed })),
+        1 => (g(), number(), i(), number(), disk()).prop_map(move |(generation, round, matched, wall, disk)| asserting(AssertingMessage::HeartbeatReply {
             generation, round, matched, wall: WallMs(wall), disk
         })),
-        4 => fitting().prop_map(|(append, entries)| (Message::Free(Free::Append(append)), entries)),
+        4 => fitting().prop_map(|(append, entries)| (Message::Free(FreeMessage::Append(append)), entries)),
         2 => (g(), position(), number(), (number(), number()), proptest::collection::vec(entry(), 0..4)).prop_map(
             |(generation, prev, count, (round, mark), entries)| {
                 let append = Append { generation, prev, count, high_water: Index(mark), round, frees: false };
-                (Message::Free(Free::Append(append)), entries)
+                (Message::Free(FreeMessage::Append(append)), entries)
             }
         ),
     ]
@@ -199,7 +200,7 @@ enum Event {
     /// The process of a node has ended.
     Ended(u64),
     /// The shard reports the state of its disk.
-    Disk(Disk),
+    Disk(DiskState),
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -234,7 +235,7 @@ fn replica() -> Replica {
         fences_kept: 1024,
         seed: 1,
     };
-    Replica::new(config, Restored::new(), Clock::default())
+    Replica::new(config, RestoredState::new(), Clock::default())
 }
 
 fn play(events: Vec<Event>) -> Replica {
@@ -253,8 +254,9 @@ fn play(events: Vec<Event>) -> Replica {
         let generation = replica.generation();
         match event {
             Event::Message(from, mut message, entries) => {
-                if let Message::Free(Free::ReadIndexReply { life: life @ 1.., .. }) = &mut message {
-                    *life = asked_as;
+                if let Message::Free(FreeMessage::ReadIndexReply { run_id: run_id @ 1.., .. }) = &mut message
+                {
+                    *run_id = asked_as;
                 }
                 let changes = changes(&entries);
                 let came = Entries { metas: &entries, changes: &changes, base: None };
@@ -267,7 +269,7 @@ fn play(events: Vec<Event>) -> Replica {
                 based = true;
                 let highest = stated.entry(from).or_default();
                 *highest = generation.max(*highest);
-                let message = Message::Free(Free::Base { generation, round: 1 });
+                let message = Message::Free(FreeMessage::Base { generation, round: 1 });
                 let came = Entries { base: Some(&base), ..Entries::default() };
                 replica.step(clock, member(from), message, came, &mut effects);
             }
@@ -280,12 +282,15 @@ fn play(events: Vec<Event>) -> Replica {
                 clock.now = Monotonic(clock.now.0 + 250_000_000);
                 replica.tick(clock, &mut effects);
                 let generation = replica.generation().next();
-                let yes = Message::Free(Free::PreVoteReply { generation, granted: true });
+                let yes = Message::Free(FreeMessage::PreVoteReply { generation, granted: true });
                 replica.step(clock, member(2), yes, Entries::default(), &mut effects);
                 issued = effects.append.last().map_or(issued, |op| op.ticket);
                 replica.durable(clock, issued, &mut effects);
-                let yes =
-                    Message::Asserting(Asserting::VoteReply { generation, granted: true, wall: WallMs(7) });
+                let yes = Message::Asserting(AssertingMessage::VoteReply {
+                    generation,
+                    granted: true,
+                    wall: WallMs(7),
+                });
                 replica.step(clock, member(2), yes, Entries::default(), &mut effects);
                 effects.append.retain(|op| op.ticket > issued);
             }
@@ -320,10 +325,10 @@ fn play(events: Vec<Event>) -> Replica {
             Event::Channel(node, true) => replica.observe(clock.now, Observation::ChannelUp(NodeId(node))),
             Event::Channel(node, false) => replica.observe(clock.now, Observation::ChannelDown(NodeId(node))),
         }
-        if let Some(Outgoing { message: Free::ReadIndex { life, .. }, .. }) =
+        if let Some(Outgoing { message: FreeMessage::ReadIndex { run_id, .. }, .. }) =
             replica.take_read_index_request(clock)
         {
-            asked_as = life;
+            asked_as = run_id;
         }
         for op in &effects.append {
             assert!(op.ticket > issued, "tickets rise");
@@ -423,8 +428,8 @@ fn no_number_in_a_base_stops_a_replica() {
         };
         let start = base.start();
         let mut replica = replica();
-        let generation = base.told_to().generation.max(Generation(1));
-        let message = Message::Free(Free::Base { generation, round: 1 });
+        let generation = base.covered_to().generation.max(Generation(1));
+        let message = Message::Free(FreeMessage::Base { generation, round: 1 });
         let came = Entries { base: Some(&base), ..Entries::default() };
         let mut effects = Effects::default();
         replica.step(Clock::default(), member(2), message, came, &mut effects);
@@ -472,7 +477,7 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
             round: index,
             frees: false,
         };
-        let message = Message::Free(Free::Append(append));
+        let message = Message::Free(FreeMessage::Append(append));
         replica.step(Clock::default(), member(2), message, Entries::plain(&[entry]), &mut Effects::default());
         (replica.marks().last.0, replica.status().malformed_messages)
     };

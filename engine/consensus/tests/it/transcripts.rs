@@ -7,7 +7,7 @@ use crate::world::disk::{Stored, name};
 use crate::world::{ELECTION, Outcome, World, show};
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_consensus::{ChangeRefused, Disk, Health, Proposal, ReadOutcome, Refused, Role};
+use tidelog_consensus::{ChangeRefused, DiskHealth, DiskState, Proposal, ReadOutcome, Refused, Role};
 use tidelog_types::{
     At, Era, Fence, Index, Offset, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
@@ -249,7 +249,7 @@ impl Script {
             }
             ["beats-end", node, peer] => self.world.end_shard_heartbeats(number(node)?, number(peer)?),
             ["over", node, peer, generation] => {
-                self.world.bond_ends(number(node)?, number(peer)?, number(generation)?);
+                self.world.end_followed_leadership(number(node)?, number(peer)?, number(generation)?);
             }
             ["down", node, peer] => self.world.channel(number(node)?, number(peer)?, false),
             ["up", node, peer] => self.world.channel(number(node)?, number(peer)?, true),
@@ -312,12 +312,12 @@ impl Script {
 
     fn disk(&mut self, node: &str, health: &str, oldest_ms: u64) -> Verdict {
         let health = match health {
-            "steady" => Health::Steady,
-            "behind" => Health::Behind,
-            "stalled" => Health::Stalled,
+            "steady" => DiskHealth::Steady,
+            "behind" => DiskHealth::Behind,
+            "stalled" => DiskHealth::Stalled,
             _ => return Err(format!("{health:?} is nothing that a disk is")),
         };
-        self.world.node_mut(number(node)?).health = Disk { oldest_ms, health };
+        self.world.node_mut(number(node)?).health = DiskState { oldest_ms, health };
         Ok(())
     }
 

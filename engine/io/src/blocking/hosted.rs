@@ -2,7 +2,7 @@
 
 use super::BlockingIo;
 use super::sockets::Poller;
-use crate::guest::{Hosted, system};
+use crate::guest::{HostedBackEnd, system};
 use crate::waking::WakeFd;
 use crate::{BackEndError, IoOptions, Waker};
 use core::time::Duration;
@@ -20,9 +20,9 @@ impl SocketWatcher {
         let watcher = SocketWatcher { stop: stop.waker() };
         let run = move || {
             crate::cores::unpin();
-            while stop.lie_down() {
+            while stop.begin_sleep() {
                 poller.wait(None);
-                if stop.get_up() {
+                if stop.end_sleep() {
                     return;
                 }
                 guest.signal();
@@ -51,7 +51,7 @@ impl BlockingIo {
     }
 }
 
-impl Hosted for BlockingIo {
+impl HostedBackEnd for BlockingIo {
     fn is_quiet(&mut self) -> bool {
         // The watcher sees only new events, so none may be left in the epoll instance.
         self.watch(Some(Duration::ZERO)) == 0 && self.hopeful.is_empty() && self.ready.is_empty()

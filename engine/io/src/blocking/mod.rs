@@ -11,9 +11,9 @@ mod sockets;
 use crate::capabilities::Capabilities;
 use crate::guest::system;
 use crate::resolver::Resolver;
-use crate::space::outlive_the_file_size_limit;
+use crate::space::ignore_sigxfsz;
 use crate::sys::{self, Entropy};
-use crate::table::Table;
+use crate::table::HandleTable;
 use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, SyncMode,
@@ -29,9 +29,9 @@ use tidelog_types::{Clock, Monotonic};
 /// The I/O back-end over blocking file calls and epoll.
 pub struct BlockingIo {
     sync: SyncMode,
-    files: Table<File>,
-    conns: Table<Conn>,
-    listeners: Table<Listener>,
+    files: HandleTable<File>,
+    conns: HandleTable<Conn>,
+    listeners: HandleTable<Listener>,
     poller: Poller,
     /// Sockets that have pending work and may be ready.
     hopeful: VecDeque<u64>,
@@ -58,16 +58,16 @@ impl BlockingIo {
         if let Err(errno) = sys::raise_descriptor_limit() {
             tracing::debug!(errno, "the limit on descriptors stays as it is");
         }
-        outlive_the_file_size_limit();
+        ignore_sigxfsz();
         let bell = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
         let poller = Poller::new(&bell).map_err(system("epoll"))?;
         let sync = options.sync.resolved();
         let (back_end, switched_off) = (BackEnd::Blocking, Vec::new());
         Ok(BlockingIo {
             sync,
-            files: Table::new(options.files_max),
-            conns: Table::new(options.connections_max),
-            listeners: Table::new(IoOptions::LISTENERS_MAX),
+            files: HandleTable::new(options.files_max),
+            conns: HandleTable::new(options.connections_max),
+            listeners: HandleTable::new(IoOptions::LISTENERS_MAX),
             poller,
             hopeful: VecDeque::new(),
             dials: 0,
@@ -94,7 +94,7 @@ impl BlockingIo {
 
     /// Advances the operations that wait for host name resolution.
     #[cold]
-    fn follow_names(&mut self) {
+    fn poll_resolver(&mut self) {
         loop {
             let next = self.resolver.advance(&mut self.ready);
             if next.is_empty() {
@@ -122,9 +122,9 @@ impl Io for BlockingIo {
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let mut woken = self.bell.rang();
+        let mut woken = self.bell.take_wakeup();
         loop {
-            self.try_hopeful();
+            self.try_queued();
             let left = match wait {
                 Wait::No => Some(Duration::ZERO),
                 Wait::Until(deadline) | Wait::Briefly(deadline) => Some(deadline.since(sys::monotonic())),
@@ -132,9 +132,9 @@ impl Io for BlockingIo {
             };
             let idle = self.ready.is_empty() && !woken;
             if idle && left != Some(Duration::ZERO) {
-                if self.bell.lie_down() {
+                if self.bell.begin_sleep() {
                     self.watch(left);
-                    woken = self.bell.get_up();
+                    woken = self.bell.end_sleep();
                 } else {
                     woken = true;
                 }
@@ -142,9 +142,9 @@ impl Io for BlockingIo {
                 // A steady stream of file completions must not starve the sockets.
                 self.watch(Some(Duration::ZERO));
             }
-            self.try_hopeful();
+            self.try_queued();
             if !self.resolver.is_idle() {
-                self.follow_names();
+                self.poll_resolver();
             }
             if !self.ready.is_empty() || woken || left == Some(Duration::ZERO) {
                 break;

@@ -142,7 +142,7 @@ impl BlockingIo {
                     .ok_or_else(|| misuse("accept", format_args!("listener {id}"), "not open"))?;
                 listener.accepts.push_back(tag);
                 self.dials += 1;
-                self.hope_for_listener(id);
+                self.queue_listener(id);
             }
             Op::Connect { address } => {
                 if let Some(address) = self.resolver.socket(tag, false, address, || self.bell.waker())? {
@@ -159,7 +159,7 @@ impl BlockingIo {
                     return Ok(());
                 }
                 conn.send = Some((tag, data, 0));
-                self.hope_for_conn(id);
+                self.queue_conn(id);
             }
             Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.open_conn("receive", id)?;
@@ -170,7 +170,7 @@ impl BlockingIo {
                     return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
                 }
                 conn.receive = Some((tag, buffer));
-                self.hope_for_conn(id);
+                self.queue_conn(id);
             }
             Op::Close { conn: ConnId(id) } => {
                 self.open_conn("close", id)?;
@@ -266,7 +266,7 @@ impl BlockingIo {
         Ok(ConnId(id))
     }
 
-    fn hope_for_conn(&mut self, id: u64) {
+    fn queue_conn(&mut self, id: u64) {
         if let Some(conn) = self.conns.get_mut(id)
             && !conn.hopeful
         {
@@ -275,7 +275,7 @@ impl BlockingIo {
         }
     }
 
-    fn hope_for_listener(&mut self, id: u64) {
+    fn queue_listener(&mut self, id: u64) {
         if let Some(listener) = self.listeners.get_mut(id)
             && !listener.hopeful
         {
@@ -290,21 +290,21 @@ impl BlockingIo {
         for at in 0..count {
             let libc::epoll_event { events, u64: data } = self.poller.events[at];
             if data == BELL {
-                self.bell.silence();
+                self.bell.reset();
             } else if data & LISTENER != 0 {
-                self.hope_for_listener(data & !LISTENER);
+                self.queue_listener(data & !LISTENER);
             } else if let Some(conn) = self.conns.get_mut(data) {
                 let failed = (libc::EPOLLERR | libc::EPOLLHUP) as u32;
                 conn.writable |= events & (libc::EPOLLOUT as u32 | failed) != 0;
                 conn.readable |= events & ((libc::EPOLLIN | libc::EPOLLRDHUP) as u32 | failed) != 0;
-                self.hope_for_conn(data);
+                self.queue_conn(data);
             }
         }
         count
     }
 
     /// Tries the pending operations of the queued sockets.
-    pub(super) fn try_hopeful(&mut self) {
+    pub(super) fn try_queued(&mut self) {
         for _ in 0..self.hopeful.len() {
             let Some(id) = self.hopeful.pop_front() else { break };
             if id & LISTENER != 0 {
@@ -357,7 +357,7 @@ impl BlockingIo {
             conn.connect = None;
             self.dials -= 1;
             let outcome = match pending_error(conn.fd.as_raw_fd()) {
-                Ok(0) => sys::refuse_itself(conn.fd.as_raw_fd(), peer)
+                Ok(0) => sys::refuse_self_connection(conn.fd.as_raw_fd(), peer)
                     .map(|()| Output::Connected { conn: ConnId(id), peer }),
                 Ok(errno) | Err(errno) => Err(socket_error(errno, "connect", peer)),
             };

@@ -16,20 +16,20 @@ fn count(taken: usize, freed: usize) {
 
 /// The system allocator with counters. A test installs it as the global allocator and reads [`allocated`].
 #[derive(Debug)]
-pub struct Counting;
+pub struct CountingAllocator;
 
-/// The bytes that this thread has allocated, less those that it has freed; 0 without [`Counting`].
+/// The bytes that this thread has allocated, less those that it has freed; 0 without [`CountingAllocator`].
 pub fn allocated() -> isize {
     LIVE.get()
 }
 
-/// The allocations and reallocations of this thread so far; 0 without [`Counting`].
+/// The allocations and reallocations of this thread so far; 0 without [`CountingAllocator`].
 pub fn allocations() -> usize {
     CALLS.get()
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator, whose result is returned.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 0);
         // SAFETY: the caller upholds the contract of `GlobalAlloc` for the same arguments.

@@ -48,7 +48,7 @@ mod held_file;
 mod sockets;
 mod turns;
 
-pub use counting::{Counting, allocated, allocations};
+pub use counting::{CountingAllocator, allocated, allocations};
 pub use forbid::{IO_URING_SETUP, forbid};
 pub use held_file::HeldFile;
 

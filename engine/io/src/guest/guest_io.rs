@@ -1,7 +1,7 @@
 //! The back-end of a guest: it polls a real one without waiting, and returns to the host where that would sleep.
 
 use super::file_thread::FileThread;
-use super::{Hosted, Next, Visit, instant_in};
+use super::{GuestHandle, HostedBackEnd, Next, instant_in};
 use crate::spin::UNTIMED;
 use crate::{
     BackEnd, BackEndError, BlockingIo, BufferPool, Completion, ConnId, Io, IoOptions, IoPlan, IoTag, Op,
@@ -14,19 +14,19 @@ use tidelog_types::{Clock, Monotonic};
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) struct GuestIo<'a> {
-    visit: &'a Visit<'a>,
-    inner: Box<dyn Hosted>,
+    visit: &'a GuestHandle<'a>,
+    inner: Box<dyn HostedBackEnd>,
     back_end: BackEnd,
     /// Runs the operations that `inner` would run inside `submit`.
     files: FileThread,
 }
 
 impl<'a> GuestIo<'a> {
-    pub(super) fn open(visit: &'a Visit<'a>, plan: &IoPlan) -> Result<GuestIo<'a>, BackEndError> {
+    pub(super) fn open(visit: &'a GuestHandle<'a>, plan: &IoPlan) -> Result<GuestIo<'a>, BackEndError> {
         // The end of a polled write signals nothing.
         let options = IoOptions { polled: false, ..plan.options.clone() };
         let (inner, back_end) = plan.open_with(|back_end| {
-            let inner: Box<dyn Hosted> = match back_end {
+            let inner: Box<dyn HostedBackEnd> = match back_end {
                 #[cfg(feature = "uring")]
                 BackEnd::Uring => Box::new(crate::UringIo::open_hosted(&options, &visit.bell)?),
                 #[cfg(not(feature = "uring"))]
@@ -56,18 +56,18 @@ impl<'a> GuestIo<'a> {
             return false;
         }
         // The eventfd is reset before the last checks, so that every later event leaves it readable.
-        visit.bell.silence();
+        visit.bell.reset();
         if !self.files.is_quiet() || !self.inner.is_quiet() {
             if now >= visit.until.get() {
                 visit.pause(Next::Again);
             }
             return false;
         }
-        if !visit.bell.lie_down() {
+        if !visit.bell.begin_sleep() {
             return true;
         }
         visit.pause(Next::IdleUntil(instant_in(left)));
-        visit.bell.get_up()
+        visit.bell.end_sleep()
     }
 }
 
@@ -91,7 +91,7 @@ impl Io for GuestIo<'_> {
         }
         let mut woken = false;
         loop {
-            woken |= self.visit.bell.rang();
+            woken |= self.visit.bell.take_wakeup();
             // This also reads the clocks, so the caller never sees a time from before a pause.
             self.collect(out);
             let is_due = match wait {

@@ -80,7 +80,7 @@ impl Guest {
     ///
     /// # Errors
     /// If the system has no descriptor or no memory for the stack.
-    pub fn new(body: impl FnOnce(&Visit<'_>) + 'static) -> Result<Guest, BackEndError> {
+    pub fn new(body: impl FnOnce(&GuestHandle<'_>) + 'static) -> Result<Guest, BackEndError> {
         let bell = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
         let stack = DefaultStack::new(STACK_BYTES)
             .map_err(|error| BackEndError::System { what: "mapping a stack", message: error.to_string() })?;
@@ -92,7 +92,7 @@ impl Guest {
                 && lock(&own_task).as_ref().map(task::Waker::wake_by_ref).is_some()
         });
         let body = Coroutine::with_stack(stack, move |host: &Yielder<Monotonic, Next>, until| {
-            body(&Visit { host, until: Cell::new(until), bell: own_bell, waker, is_dropped: dropped });
+            body(&GuestHandle { host, until: Cell::new(until), bell: own_bell, waker, is_dropped: dropped });
         });
         Ok(Guest { body, bell, task, is_dropped })
     }
@@ -149,7 +149,7 @@ impl Drop for Guest {
 }
 
 /// The function's side of a [`Guest`].
-pub struct Visit<'a> {
+pub struct GuestHandle<'a> {
     host: &'a Yielder<Monotonic, Next>,
     /// The end of this turn's budget.
     until: Cell<Monotonic>,
@@ -158,7 +158,7 @@ pub struct Visit<'a> {
     is_dropped: Rc<Cell<bool>>,
 }
 
-impl Visit<'_> {
+impl GuestHandle<'_> {
     /// Opens the back-end of `plan` so that its waits return to the host. A guest has one back-end at a time. Polled
     /// I/O and busy waits are off.
     ///
@@ -195,7 +195,7 @@ pub(crate) fn system(what: &'static str) -> impl Fn(sys::Errno) -> BackEndError 
 }
 
 /// A back-end inside a guest. It is polled only with [`crate::Wait::No`], and signals the guest's eventfd.
-pub(crate) trait Hosted: Io {
+pub(crate) trait HostedBackEnd: Io {
     /// Whether a poll would find nothing to do. If so, the next event signals the eventfd.
     fn is_quiet(&mut self) -> bool;
 

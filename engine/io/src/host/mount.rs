@@ -27,21 +27,21 @@ impl Mount {
         let table = super::read(&root.join("proc/self/mountinfo"))?;
         // The numbers tell a mount from one that it hides. Subvolumes of btrfs have other numbers than their mount, so
         // the longest path decides next, and then the later line.
-        let lines = table.lines().filter_map(Line::parse).filter(|line| path.starts_with(&line.point));
+        let lines = table.lines().filter_map(MountLine::parse).filter(|line| path.starts_with(&line.point));
         let line = lines.max_by_key(|line| (line.numbers == numbers, line.point.len()))?;
         Some((line.mount, line.numbers))
     }
 }
 
-struct Line {
+struct MountLine {
     numbers: String,
     point: String,
     mount: Mount,
 }
 
-impl Line {
+impl MountLine {
     /// Parses `36 35 98:0 /root /point options [optional…] - type source super-options`.
-    fn parse(line: &str) -> Option<Line> {
+    fn parse(line: &str) -> Option<MountLine> {
         let (left, right) = line.split_once(" - ")?;
         let (mut left, mut right) = (left.split(' '), right.split(' '));
         let (numbers, point) = (left.nth(2)?.to_owned(), unescape(left.nth(1)?));
@@ -53,7 +53,7 @@ impl Line {
                 options.push(option);
             }
         }
-        Some(Line { numbers, point, mount: Mount { file_system, source, options: options.join(",") } })
+        Some(MountLine { numbers, point, mount: Mount { file_system, source, options: options.join(",") } })
     }
 }
 

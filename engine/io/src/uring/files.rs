@@ -1,7 +1,7 @@
 //! File operations over the ring.
 
-use super::ring::Target;
-use super::slots::Work;
+use super::ring::RingFd;
+use super::slots::SubmittedOp;
 use super::{Ring, UringIo};
 use crate::alignment::{ReadOn, check_read, check_write, read_on};
 use crate::sys::{self, c_path, file_error, misuse};
@@ -20,7 +20,7 @@ const REGISTERED_BUFFER: u16 = 0;
 /// An open file.
 pub(super) struct File {
     fd: OwnedFd,
-    target: Target,
+    target: RingFd,
     pub(super) path: PathBuf,
     /// Operations in flight or queued. Closing waits for them.
     pending: u32,
@@ -32,7 +32,7 @@ impl UringIo {
         let work = match op {
             Op::Open { path, mode } => {
                 let c_path = c_path("open", &path)?;
-                Work::Open { path, c_path, mode }
+                SubmittedOp::Open { path, c_path, mode }
             }
             Op::CloseFile { file: FileId(id) } => {
                 let file = self.open_file("close", id)?;
@@ -46,30 +46,30 @@ impl UringIo {
             Op::WriteDurable { file, offset, data } => self.write_work(file, offset, data, true)?,
             Op::Sync { file: FileId(id) } => {
                 self.use_file("sync", id)?;
-                Work::Sync { file: id }
+                SubmittedOp::Sync { file: id }
             }
             Op::Allocate { file: FileId(id), bytes, zeroed } => {
                 self.use_file("allocate", id)?;
-                Work::Allocate { file: id, bytes, mode: sys::allocate_mode(zeroed) }
+                SubmittedOp::Allocate { file: id, bytes, mode: sys::allocate_mode(zeroed) }
             }
             Op::Read { file: FileId(id), offset, buffer } => {
                 check_read(offset, &buffer)?;
                 self.use_file("read", id)?;
-                Work::Read { file: id, offset, buffer, filled: 0 }
+                SubmittedOp::Read { file: id, offset, buffer, filled: 0 }
             }
             Op::Rename { from, to } => {
                 let (c_from, c_to) = (c_path("rename", &from)?, c_path("rename", &to)?);
-                Work::Rename { from, to, c_from, c_to }
+                SubmittedOp::Rename { from, to, c_from, c_to }
             }
             Op::Remove { path } => {
                 let c_path = c_path("remove", &path)?;
-                Work::Remove { path, c_path }
+                SubmittedOp::Remove { path, c_path }
             }
             Op::SyncDir { path } => {
                 let raw = c_path("sync directory", &path)?;
                 let dir = sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY)
                     .map_err(|errno| file_error(errno, "sync directory", &path))?;
-                Work::SyncDir { path, dir }
+                SubmittedOp::SyncDir { path, dir }
             }
             Op::Locate { file: FileId(id) } => {
                 let file = self.open_file("locate", id)?;
@@ -107,10 +107,10 @@ impl UringIo {
         offset: u64,
         data: Vec<Bytes>,
         durable: bool,
-    ) -> Result<Work, IoError> {
+    ) -> Result<SubmittedOp, IoError> {
         let bytes = check_write("write", offset, &data)?;
         self.use_file("write", file)?;
-        Ok(Work::Write { file, offset, data, bytes, durable, failed: None })
+        Ok(SubmittedOp::Write { file, offset, data, bytes, durable, failed: None })
     }
 
     /// An open file that is not being closed.
@@ -127,7 +127,7 @@ impl UringIo {
     }
 
     /// The opposite of [`Self::use_file`].
-    fn release_file(&mut self, work: &Work) {
+    fn release_file(&mut self, work: &SubmittedOp) {
         let Some(file) = work.file() else { return };
         let Some(entry) = self.files.get_mut(file) else { return };
         entry.pending -= 1;
@@ -150,7 +150,7 @@ impl UringIo {
     pub(super) fn issue_file(&mut self, at: u32) {
         if let Some(polled) = &mut self.polled
             && let slot = self.slots.get(at)
-            && let Work::Write { file, offset, data, durable: true, .. } = &slot.work
+            && let SubmittedOp::Write { file, offset, data, durable: true, .. } = &slot.work
         {
             let file = self.files.get(*file).expect("a file is not closed while an operation uses it");
             slot.pieces.extend(data.iter().map(piece_of));
@@ -165,13 +165,13 @@ impl UringIo {
     pub(super) fn issue_unpolled(&mut self, at: u32) {
         let user_data = u64::from(at) << 1;
         let slot = self.slots.get(at);
-        let target = slot.work.file().map_or(Target::plain(libc::AT_FDCWD), |file| {
+        let target = slot.work.file().map_or(RingFd::plain(libc::AT_FDCWD), |file| {
             self.files.get(file).expect("a file is not closed while an operation uses it").target
         });
         let cwd = Fd(libc::AT_FDCWD);
         let mut sync_behind = false;
         let entry = match &mut slot.work {
-            Work::Open { c_path, mode, .. } => {
+            SubmittedOp::Open { c_path, mode, .. } => {
                 let flags = match mode {
                     OpenMode::Read => libc::O_RDONLY,
                     OpenMode::ReadWrite => libc::O_RDWR,
@@ -182,7 +182,7 @@ impl UringIo {
                     .mode(sys::FILE_MODE)
                     .build()
             }
-            Work::Write { offset, data, durable, .. } => {
+            SubmittedOp::Write { offset, data, durable, .. } => {
                 let dsync = *durable && self.sync == SyncMode::Dsync;
                 sync_behind = *durable && !dsync;
                 let rw_flags = if dsync { libc::RWF_DSYNC } else { 0 };
@@ -207,11 +207,11 @@ impl UringIo {
                 };
                 entry.flags(target.flags())
             }
-            Work::Sync { .. } => fdatasync(target),
-            Work::Allocate { bytes, mode, .. } => {
+            SubmittedOp::Sync { .. } => fdatasync(target),
+            SubmittedOp::Allocate { bytes, mode, .. } => {
                 opcode::Fallocate::new(target.fd(), *bytes).mode(*mode).build().flags(target.flags())
             }
-            Work::Read { offset, buffer, filled, .. } => {
+            SubmittedOp::Read { offset, buffer, filled, .. } => {
                 let from = *offset + *filled as u64;
                 let rest = &mut buffer[*filled..];
                 let (start, bytes) = (rest.as_mut_ptr(), rest.len() as u32);
@@ -223,11 +223,11 @@ impl UringIo {
                 };
                 entry.flags(target.flags())
             }
-            Work::Rename { c_from, c_to, .. } => {
+            SubmittedOp::Rename { c_from, c_to, .. } => {
                 opcode::RenameAt::new(cwd, c_from.as_ptr(), cwd, c_to.as_ptr()).build()
             }
-            Work::Remove { c_path, .. } => opcode::UnlinkAt::new(cwd, c_path.as_ptr()).build(),
-            Work::SyncDir { dir, .. } => opcode::Fsync::new(Fd(dir.as_raw_fd())).build(),
+            SubmittedOp::Remove { c_path, .. } => opcode::UnlinkAt::new(cwd, c_path.as_ptr()).build(),
+            SubmittedOp::SyncDir { dir, .. } => opcode::Fsync::new(Fd(dir.as_raw_fd())).build(),
             _ => unreachable!("a socket's work in a file's slot"),
         };
         // SAFETY (both pushes): the entries point to memory that the slot owns, or to a buffer in it whose memory does
@@ -249,7 +249,7 @@ impl UringIo {
     pub(super) fn settle_file(&mut self, at: u32, part: u64, result: i32) {
         let slot = self.slots.get(at);
         match &mut slot.work {
-            Work::Write { file, bytes, failed, .. } => {
+            SubmittedOp::Write { file, bytes, failed, .. } => {
                 if result < 0 || (part == 0 && result as usize != *bytes) {
                     let path = self.files.get(*file).map_or(PathBuf::new(), |file| file.path.clone());
                     // A failed or short write breaks the link chain, and its sync then reports only "cancelled".
@@ -263,7 +263,7 @@ impl UringIo {
                     return;
                 }
             }
-            Work::Read { file, offset, buffer, filled } if result > 0 && !self.leaving => {
+            SubmittedOp::Read { file, offset, buffer, filled } if result > 0 && !self.leaving => {
                 let began = *filled;
                 *filled += result as usize;
                 if *filled < buffer.len() {
@@ -296,7 +296,7 @@ impl UringIo {
         };
         let path_of = |io: &UringIo, id| io.files.get(id).map_or(PathBuf::new(), |file| file.path.clone());
         let outcome = match &work {
-            Work::Open { path, .. } => {
+            SubmittedOp::Open { path, .. } => {
                 if result < 0 {
                     Err(file_error(-result, "open", path))
                 } else {
@@ -304,7 +304,7 @@ impl UringIo {
                     self.opened(path, unsafe { OwnedFd::from_raw_fd(result) })
                 }
             }
-            Work::Rename { from, to, .. } => {
+            SubmittedOp::Rename { from, to, .. } => {
                 let renamed = done("rename", from);
                 if renamed.is_ok() {
                     // Errors about an open file must use its new name.
@@ -314,27 +314,29 @@ impl UringIo {
                 }
                 renamed
             }
-            Work::Remove { path, .. } if result == -libc::EISDIR => {
+            SubmittedOp::Remove { path, .. } if result == -libc::EISDIR => {
                 crate::directory::remove(path).map(|()| Output::Done)
             }
-            Work::Remove { path, .. } => done("remove", path),
-            Work::SyncDir { path, .. } => done("sync directory", path),
-            Work::Write { failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),
-            Work::Sync { file } => {
+            SubmittedOp::Remove { path, .. } => done("remove", path),
+            SubmittedOp::SyncDir { path, .. } => done("sync directory", path),
+            SubmittedOp::Write { failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),
+            SubmittedOp::Sync { file } => {
                 if result < 0 {
                     Err(file_error(-result, "sync", &path_of(self, *file)))
                 } else {
                     Ok(Output::Done)
                 }
             }
-            Work::Allocate { file, .. } => done("allocate", &path_of(self, *file)),
-            Work::Read { file, .. } if result < 0 => Err(file_error(-result, "read", &path_of(self, *file))),
-            Work::Read { .. } => Ok(Output::Done), // replaced below, where the buffer can be moved
+            SubmittedOp::Allocate { file, .. } => done("allocate", &path_of(self, *file)),
+            SubmittedOp::Read { file, .. } if result < 0 => {
+                Err(file_error(-result, "read", &path_of(self, *file)))
+            }
+            SubmittedOp::Read { .. } => Ok(Output::Done), // replaced below, where the buffer can be moved
             _ => unreachable!("a socket's work in a file's slot"),
         };
         self.release_file(&work);
         let outcome = match (outcome, work) {
-            (Ok(_), Work::Read { buffer, filled, .. }) => Ok(Output::Read { buffer, bytes: filled }),
+            (Ok(_), SubmittedOp::Read { buffer, filled, .. }) => Ok(Output::Read { buffer, bytes: filled }),
             (outcome, _) => outcome,
         };
         self.finish(tag, outcome);
@@ -348,7 +350,7 @@ impl UringIo {
             tracing::warn!(path = %path.display(), "this file system has no direct I/O: writes are buffered, then synced");
         }
         let bytes = sys::file_bytes(fd.as_raw_fd()).map_err(refuse)?;
-        let target = Target::plain(fd.as_raw_fd());
+        let target = RingFd::plain(fd.as_raw_fd());
         let file = File { fd, target, path: path.to_path_buf(), pending: 0, closing: None };
         let Ok(id) = self.files.insert(file) else {
             return Err(misuse("open", path.display(), "too many open files"));
@@ -361,7 +363,7 @@ impl UringIo {
     }
 }
 
-fn fdatasync(target: Target) -> squeue::Entry {
+fn fdatasync(target: RingFd) -> squeue::Entry {
     opcode::Fsync::new(target.fd()).flags(FsyncFlags::DATASYNC).build().flags(target.flags())
 }
 

@@ -1,7 +1,7 @@
 //! The back-end over io_uring inside a guest. The ring signals the host's eventfd, also for deferred task work.
 
 use super::UringIo;
-use crate::guest::Hosted;
+use crate::guest::HostedBackEnd;
 use crate::waking::WakeFd;
 use crate::{BackEndError, IoOptions};
 use tidelog_types::Monotonic;
@@ -21,12 +21,12 @@ impl UringIo {
     }
 }
 
-impl Hosted for UringIo {
+impl HostedBackEnd for UringIo {
     fn is_quiet(&mut self) -> bool {
         self.ready.is_empty() && self.ring.is_quiet()
     }
 
     fn leave(&mut self) -> Option<Monotonic> {
-        self.take_leave()
+        self.advance_shutdown()
     }
 }

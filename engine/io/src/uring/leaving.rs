@@ -1,10 +1,10 @@
 //! The end of the back-end: the wait until the kernel has finished with its memory.
 
-use super::ring::Stay;
-use super::slots::Slots;
+use super::ring::KernelWait;
+use super::slots::OpSlots;
 use super::{BELL, CANCELLATION, UringIo};
 use crate::sys::{self, FAREWELL};
-use crate::table::Table;
+use crate::table::HandleTable;
 use core::time::Duration;
 use io_uring::opcode;
 use tidelog_types::Monotonic;
@@ -14,7 +14,7 @@ const LOANS_FAREWELL: Duration = Duration::from_millis(250);
 
 /// The steps of the end. Each wait has its deadline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Farewell {
+pub(super) enum RingShutdown {
     NotBegun,
     Operations(Monotonic),
     Loans(Monotonic),
@@ -24,43 +24,45 @@ pub(super) enum Farewell {
 
 impl UringIo {
     /// Takes the steps of the end that are due. Returns the time until which to wait for completions, if any.
-    pub(super) fn take_leave(&mut self) -> Option<Monotonic> {
+    pub(super) fn advance_shutdown(&mut self) -> Option<Monotonic> {
         let now = sys::monotonic();
         loop {
             self.farewell = match self.farewell {
-                Farewell::NotBegun => {
+                RingShutdown::NotBegun => {
                     self.cancel_sockets();
-                    Farewell::Operations(now.after(FAREWELL))
+                    RingShutdown::Operations(now.after(FAREWELL))
                 }
-                Farewell::Operations(_) if self.slots.in_use() == 0 && !self.bell_armed => {
-                    self.conns = Table::new(0);
-                    Farewell::Loans(now.after(LOANS_FAREWELL))
+                RingShutdown::Operations(_) if self.slots.in_use() == 0 && !self.bell_armed => {
+                    self.conns = HandleTable::new(0);
+                    RingShutdown::Loans(now.after(LOANS_FAREWELL))
                 }
-                Farewell::Operations(until) if now < until && !self.is_starved() => return Some(until),
-                Farewell::Operations(_) => {
+                RingShutdown::Operations(until) if now < until && !self.is_starved() => return Some(until),
+                RingShutdown::Operations(_) => {
                     self.leak();
-                    Farewell::Leaked
+                    RingShutdown::Leaked
                 }
-                Farewell::Loans(until) => return (now < until && !self.loans.is_empty()).then_some(until),
-                Farewell::Leaked => return None,
+                RingShutdown::Loans(until) => {
+                    return (now < until && !self.loans.is_empty()).then_some(until);
+                }
+                RingShutdown::Leaked => return None,
             };
         }
     }
 
     /// Blocks until the end is complete. Returns whether the kernel has finished every operation.
     pub(super) fn wait_for_kernel(&mut self) -> bool {
-        while let Some(until) = self.take_leave() {
-            let stay = Stay::AtMost(until.since(sys::monotonic()));
+        while let Some(until) = self.advance_shutdown() {
+            let stay = KernelWait::AtMost(until.since(sys::monotonic()));
             self.ring.enter(self.polled.as_ref().and_then(|polled| polled.shorten(stay)).unwrap_or(stay));
             self.settle_all();
         }
-        self.farewell != Farewell::Leaked
+        self.farewell != RingShutdown::Leaked
     }
 
     fn cancel_sockets(&mut self) {
         self.leaving = true;
         self.shut_down_sockets();
-        self.ring.enter(Stay::No);
+        self.ring.enter(KernelWait::No);
         let mut pending: Vec<u64> = self
             .slots
             .occupied()
@@ -85,7 +87,7 @@ impl UringIo {
             operations = self.slots.in_use(),
             "the kernel did not finish in time: buffers are leaked"
         );
-        std::mem::forget(std::mem::replace(&mut self.slots, Slots::new(0)));
+        std::mem::forget(std::mem::replace(&mut self.slots, OpSlots::new(0)));
         Box::leak(std::mem::take(&mut self.bell_word));
         std::mem::forget(self.pool.clone());
     }

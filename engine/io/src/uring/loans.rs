@@ -4,7 +4,7 @@
 //! one, the *notification*, comes when the peer has acknowledged the bytes. The kernel may read them until then, for
 //! instance to retransmit them. A loan holds a reference to them for that time, so that no pool reuses their memory.
 
-use crate::table::Table;
+use crate::table::HandleTable;
 use bytes::Bytes;
 use io_uring::cqueue;
 use tidelog_types::limits::PAGE_BYTES;
@@ -28,7 +28,7 @@ struct Loan {
 
 /// The meaning of a completion of a zero-copy send.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Outcome {
+pub(super) struct LoanOutcome {
     /// The slot of the send and its result, unless this is the notification. `EAGAIN` asks for a plain send instead.
     pub(super) sent: Option<(u32, i32)>,
     /// A connection on which zero-copy sends are of no use.
@@ -36,12 +36,12 @@ pub(super) struct Outcome {
 }
 
 /// The loans of a ring. Those that remain when it is dropped are leaked, because the kernel may still send them.
-pub(super) struct Loans(Table<Loan>);
+pub(super) struct Loans(HandleTable<Loan>);
 
 impl Loans {
     /// Makes no loans unless the kernel `has_zero_copy`.
     pub(super) fn new(has_zero_copy: bool) -> Loans {
-        Loans(Table::new(if has_zero_copy { LOANS_MAX } else { 0 }))
+        Loans(HandleTable::new(if has_zero_copy { LOANS_MAX } else { 0 }))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -63,26 +63,26 @@ impl Loans {
     }
 
     /// Handles a completion, and ends the loan if it is the last one.
-    pub(super) fn settle(&mut self, user_data: u64, result: i32, flags: u32) -> Outcome {
+    pub(super) fn settle(&mut self, user_data: u64, result: i32, flags: u32) -> LoanOutcome {
         let id = user_data & !LOAN;
         let &Loan { slot, conn, .. } = self.0.get(id).expect("a loan lasts until its last completion");
         if !cqueue::more(flags) {
             self.0.remove(id);
         }
         if cqueue::notif(flags) {
-            return Outcome { sent: None, useless_on: (result & COPIED != 0).then_some(conn) };
+            return LoanOutcome { sent: None, useless_on: (result & COPIED != 0).then_some(conn) };
         }
         // The pages count against the limit on locked memory, and early kernels do not know `REPORT_USAGE`.
         let is_declined = matches!(-result, libc::ENOMEM | libc::ENOBUFS | libc::EINVAL | libc::EOPNOTSUPP);
         let result = if is_declined { -libc::EAGAIN } else { result };
-        Outcome { sent: Some((slot, result)), useless_on: is_declined.then_some(conn) }
+        LoanOutcome { sent: Some((slot, result)), useless_on: is_declined.then_some(conn) }
     }
 }
 
 impl Drop for Loans {
     fn drop(&mut self) {
         if !self.is_empty() {
-            std::mem::forget(std::mem::replace(&mut self.0, Table::new(0)));
+            std::mem::forget(std::mem::replace(&mut self.0, HandleTable::new(0)));
         }
     }
 }
@@ -104,9 +104,9 @@ mod tests {
         let (mut loans, pieces) = (Loans::new(true), large());
         for (result, useless_on) in [(0, None), (COPIED, Some(9))] {
             let loan = loans.lend(3, 9, &pieces, BYTES_MIN).unwrap();
-            assert_eq!(loans.settle(loan, 100, MORE), Outcome { sent: Some((3, 100)), useless_on: None });
+            assert_eq!(loans.settle(loan, 100, MORE), LoanOutcome { sent: Some((3, 100)), useless_on: None });
             assert!(!pieces[0].is_unique());
-            assert_eq!(loans.settle(loan, result, NOTIFICATION), Outcome { sent: None, useless_on });
+            assert_eq!(loans.settle(loan, result, NOTIFICATION), LoanOutcome { sent: None, useless_on });
             assert!(pieces[0].is_unique());
         }
         loans.lend(3, 9, &pieces, BYTES_MIN).unwrap();
@@ -124,7 +124,7 @@ mod tests {
             (libc::EPIPE, libc::EPIPE, None),
         ] {
             let loan = loans.lend(3, 9, &large(), BYTES_MIN).unwrap();
-            assert_eq!(loans.settle(loan, -errno, 0), Outcome { sent: Some((3, -reported)), useless_on });
+            assert_eq!(loans.settle(loan, -errno, 0), LoanOutcome { sent: Some((3, -reported)), useless_on });
             assert!(loans.is_empty());
         }
     }

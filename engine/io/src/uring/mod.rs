@@ -24,10 +24,10 @@ mod sockets;
 
 use crate::capabilities::{Capabilities, SwitchedOff};
 use crate::resolver::Resolver;
-use crate::space::{SpaceQuery, outlive_the_file_size_limit};
+use crate::space::{SpaceQuery, ignore_sigxfsz};
 use crate::spin::{self, SpinPolicy, UNTIMED};
 use crate::sys::{self, Entropy};
-use crate::table::Table;
+use crate::table::HandleTable;
 use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
@@ -36,11 +36,11 @@ use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
-use leaving::Farewell;
+use leaving::RingShutdown;
 use loans::{LOANS_MAX, Loans};
 use polled::PolledRing;
-use ring::{Ring, Stay};
-use slots::{Slots, Work};
+use ring::{KernelWait, Ring};
+use slots::{OpSlots, SubmittedOp};
 use sockets::{Conn, Listener};
 use std::collections::VecDeque;
 use std::mem;
@@ -62,7 +62,7 @@ const ANSWERED: IoTag = IoTag { class: IoClass::Other, value: u64::MAX };
 
 /// The event that ended a busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Seen {
+enum SpinOutcome {
     WakeUp,
     Completion,
     Nothing,
@@ -74,7 +74,7 @@ pub struct UringIo {
     ring: Ring,
     /// The ring for durable writes, if they are polled.
     polled: Option<PolledRing>,
-    slots: Slots,
+    slots: OpSlots,
     loans: Loans,
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
@@ -85,12 +85,12 @@ pub struct UringIo {
     writing: SpinPolicy,
     options: IoOptions,
     sync: SyncMode,
-    files: Table<File>,
-    conns: Table<Conn>,
-    listeners: Table<Listener>,
+    files: HandleTable<File>,
+    conns: HandleTable<Conn>,
+    listeners: HandleTable<Listener>,
     /// The number of file operations in flight. Further ones are queued in `backlog`.
     file_operations: usize,
-    backlog: VecDeque<(IoTag, Work)>,
+    backlog: VecDeque<(IoTag, SubmittedOp)>,
     socket_operations: usize,
     /// Connects and accepts in flight.
     dials: usize,
@@ -109,7 +109,7 @@ pub struct UringIo {
     resolver: Resolver,
     told_of_buffering: bool,
     leaving: bool,
-    farewell: Farewell,
+    farewell: RingShutdown,
 }
 
 impl UringIo {
@@ -129,7 +129,7 @@ impl UringIo {
         if let Err(errno) = sys::raise_descriptor_limit() {
             tracing::debug!(errno, "the limit on descriptors stays as it is");
         }
-        outlive_the_file_size_limit();
+        ignore_sigxfsz();
         let file_slots = usize::from(options.file_operations_max.max(1));
         let slots = file_slots + options.socket_operations_max();
         // A durable write may take two entries; the wake-up read takes one; a loan awaits a further completion.
@@ -161,7 +161,7 @@ impl UringIo {
         Ok(UringIo {
             ring,
             polled,
-            slots: Slots::new(slots),
+            slots: OpSlots::new(slots),
             loans: Loans::new(features.zero_copy_sends),
             bell_word: Box::new(0),
             bell_armed: false,
@@ -169,9 +169,9 @@ impl UringIo {
             idle: SpinPolicy::new(options.spin),
             writing: SpinPolicy::new(options.spin),
             sync,
-            files: Table::new(options.files_max),
-            conns: Table::new(options.connections_max),
-            listeners: Table::new(IoOptions::LISTENERS_MAX),
+            files: HandleTable::new(options.files_max),
+            conns: HandleTable::new(options.connections_max),
+            listeners: HandleTable::new(IoOptions::LISTENERS_MAX),
             file_operations: 0,
             backlog: VecDeque::new(),
             socket_operations: 0,
@@ -188,7 +188,7 @@ impl UringIo {
             resolver: Resolver::default(),
             told_of_buffering: false,
             leaving: false,
-            farewell: Farewell::NotBegun,
+            farewell: RingShutdown::NotBegun,
             options: options.clone(),
         })
     }
@@ -208,8 +208,8 @@ impl UringIo {
     /// place until the kernel has finished with it, and their late completions are discarded.
     fn fail_writes(&mut self) {
         let failed = self.slots.occupied().filter_map(|(at, slot)| match slot.work {
-            Work::Write { file, .. } if slot.tag != ANSWERED => Some((at, "write", file)),
-            Work::Sync { file } if slot.tag != ANSWERED => Some((at, "sync", file)),
+            SubmittedOp::Write { file, .. } if slot.tag != ANSWERED => Some((at, "write", file)),
+            SubmittedOp::Sync { file } if slot.tag != ANSWERED => Some((at, "sync", file)),
             _ => None,
         });
         for (at, operation, file) in failed.collect::<Vec<_>>() {
@@ -234,7 +234,7 @@ impl UringIo {
 
     /// Advances the operations that wait for host name resolution.
     #[cold]
-    fn follow_names(&mut self) {
+    fn poll_resolver(&mut self) {
         loop {
             let next = self.resolver.advance(&mut self.ready);
             if next.is_empty() {
@@ -253,7 +253,7 @@ impl UringIo {
     }
 
     /// Puts work into a slot and starts it. The caller has checked the limits.
-    fn start(&mut self, tag: IoTag, work: Work) {
+    fn start(&mut self, tag: IoTag, work: SubmittedOp) {
         let of_files = work.is_of_files();
         let at = self.slots.occupy(tag, work);
         if of_files {
@@ -269,7 +269,7 @@ impl UringIo {
     }
 
     /// Frees a slot whose completions have all arrived, and starts the next queued file operation.
-    fn vacate(&mut self, at: u32) -> (IoTag, Work) {
+    fn vacate(&mut self, at: u32) -> (IoTag, SubmittedOp) {
         let (tag, work) = self.slots.release(at);
         if work.is_of_files() {
             self.file_operations -= 1;
@@ -329,7 +329,7 @@ impl UringIo {
     }
 
     /// Arms the eventfd read, so that a wake-up ends a wait.
-    fn arm_bell(&mut self) {
+    fn arm_wake_fd(&mut self) {
         if self.bell_armed {
             return;
         }
@@ -344,10 +344,10 @@ impl UringIo {
 
     /// Waits, possibly busy-polling first. Returns `true` if another thread woke this one.
     fn wait(&mut self, wait: Wait) -> bool {
-        match self.polled.as_ref().and_then(|polled| polled.shorten(stay(wait))) {
-            Some(Stay::No) => {
-                self.ring.enter(Stay::No);
-                return self.bell.rang();
+        match self.polled.as_ref().and_then(|polled| polled.shorten(remaining_wait(wait))) {
+            Some(KernelWait::No) => {
+                self.ring.enter(KernelWait::No);
+                return self.bell.take_wakeup();
             }
             Some(stay) => return self.sleep(stay),
             None => {}
@@ -356,45 +356,45 @@ impl UringIo {
         let writing = self.file_operations > 0;
         let look_until = match wait {
             Wait::Briefly(until) if until.since(began) <= UNTIMED => Some(until),
-            Wait::Until(deadline) => self.lookout(writing).until(began).map(|until| until.min(deadline)),
-            _ => self.lookout(writing).until(began),
+            Wait::Until(deadline) => self.spin_policy(writing).until(began).map(|until| until.min(deadline)),
+            _ => self.spin_policy(writing).until(began),
         };
         if let Some(until) = look_until {
             let seen = self.look(until);
             if !matches!(wait, Wait::Briefly(_)) {
-                self.lookout(writing).looked(seen != Seen::Nothing);
+                self.spin_policy(writing).note_spin_result(seen != SpinOutcome::Nothing);
             }
-            if seen != Seen::Nothing {
-                return seen == Seen::WakeUp;
+            if seen != SpinOutcome::Nothing {
+                return seen == SpinOutcome::WakeUp;
             }
         }
-        let woken = match stay(wait) {
-            Stay::No => false,
+        let woken = match remaining_wait(wait) {
+            KernelWait::No => false,
             stay => self.sleep(stay),
         };
         if look_until.is_none() {
             let awaited = woken || (spin::is_eager(self.options.spin) && self.ring.has_completions());
-            self.lookout(writing).slept(sys::monotonic().since(began), awaited);
+            self.spin_policy(writing).slept(sys::monotonic().since(began), awaited);
         }
         woken
     }
 
-    fn lookout(&mut self, writing: bool) -> &mut SpinPolicy {
+    fn spin_policy(&mut self, writing: bool) -> &mut SpinPolicy {
         if writing { &mut self.writing } else { &mut self.idle }
     }
 
     /// Busy-polls until a wake-up, a completion or the deadline.
-    fn look(&mut self, until: Monotonic) -> Seen {
-        self.ring.enter(Stay::No);
+    fn look(&mut self, until: Monotonic) -> SpinOutcome {
+        self.ring.enter(KernelWait::No);
         loop {
-            if self.bell.rang() {
-                return Seen::WakeUp;
+            if self.bell.take_wakeup() {
+                return SpinOutcome::WakeUp;
             }
             if self.ring.has_news() {
-                return Seen::Completion;
+                return SpinOutcome::Completion;
             }
             if sys::monotonic() >= until {
-                return Seen::Nothing;
+                return SpinOutcome::Nothing;
             }
             spin::relax();
         }
@@ -410,22 +410,22 @@ impl UringIo {
         let slow = self.file_operations > 0 && now.since(self.busy_since) >= SLEEPLESS_SLOW;
         let sleepless = if slow { SLEEPLESS_SLOW } else { SLEEPLESS };
         if now.since(self.rested) >= sleepless {
-            self.ring.enter(Stay::No);
+            self.ring.enter(KernelWait::No);
             sys::pause(REST);
             self.rested = sys::monotonic();
         }
     }
 
     /// Sleeps in the kernel. Returns `true` if another thread woke this one.
-    fn sleep(&mut self, stay: Stay) -> bool {
-        self.arm_bell();
-        if !self.bell.lie_down() {
-            self.ring.enter(Stay::No);
+    fn sleep(&mut self, stay: KernelWait) -> bool {
+        self.arm_wake_fd();
+        if !self.bell.begin_sleep() {
+            self.ring.enter(KernelWait::No);
             return true;
         }
         let began = sys::monotonic();
         self.ring.enter(stay);
-        let (woken, now) = (self.bell.get_up(), sys::monotonic());
+        let (woken, now) = (self.bell.end_sleep(), sys::monotonic());
         if !woken && now.since(began) >= REST {
             self.rested = now;
         }
@@ -434,14 +434,14 @@ impl UringIo {
 }
 
 /// The remaining time of `wait`.
-fn stay(wait: Wait) -> Stay {
+fn remaining_wait(wait: Wait) -> KernelWait {
     match wait {
-        Wait::No => Stay::No,
+        Wait::No => KernelWait::No,
         Wait::Until(deadline) | Wait::Briefly(deadline) => match deadline.since(sys::monotonic()) {
-            Duration::ZERO => Stay::No,
-            left => Stay::AtMost(left),
+            Duration::ZERO => KernelWait::No,
+            left => KernelWait::AtMost(left),
         },
-        Wait::Forever => Stay::Forever,
+        Wait::Forever => KernelWait::Forever,
     }
 }
 
@@ -454,15 +454,15 @@ impl Io for UringIo {
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
         self.rest();
-        let mut woken = self.bell.rang();
+        let mut woken = self.bell.take_wakeup();
         loop {
-            let stay = stay(wait);
+            let stay = remaining_wait(wait);
             let idle = self.ready.is_empty() && !woken && !self.ring.has_completions();
-            let waits = idle && !matches!(stay, Stay::No);
+            let waits = idle && !matches!(stay, KernelWait::No);
             if waits {
                 woken = self.wait(wait);
             } else {
-                self.ring.enter(Stay::No);
+                self.ring.enter(KernelWait::No);
             }
             self.settle_all();
             if self.is_starved() {
@@ -470,9 +470,9 @@ impl Io for UringIo {
             }
             self.asking.answers(&mut self.ready);
             if !self.resolver.is_idle() {
-                self.follow_names();
+                self.poll_resolver();
             }
-            if !self.ready.is_empty() || woken || matches!(stay, Stay::No) {
+            if !self.ready.is_empty() || woken || matches!(stay, KernelWait::No) {
                 break;
             }
         }

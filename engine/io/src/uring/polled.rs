@@ -8,7 +8,7 @@
 //! `fs/iomap/direct-io.c`). Polling changes only how the thread learns of it. The kernel itself uses interrupts for the
 //! writes that it cannot poll for, such as those that extend a file.
 
-use super::ring::{Ring, Stay};
+use super::ring::{KernelWait, Ring};
 use crate::sys;
 use core::time::Duration;
 use io_uring::opcode::Writev;
@@ -65,12 +65,12 @@ impl PolledRing {
 
     /// Shortens a wait on the main ring, which the end of a polled write does not interrupt. Returns `None` if no write
     /// is in flight.
-    pub(super) fn shorten(&self, stay: Stay) -> Option<Stay> {
+    pub(super) fn shorten(&self, stay: KernelWait) -> Option<KernelWait> {
         (self.in_flight > 0).then(|| match stay {
-            _ if sys::monotonic().since(self.submitted) < BUSY => Stay::No,
-            Stay::No => Stay::No,
-            Stay::AtMost(time) => Stay::AtMost(time.min(NAP)),
-            Stay::Forever => Stay::AtMost(NAP),
+            _ if sys::monotonic().since(self.submitted) < BUSY => KernelWait::No,
+            KernelWait::No => KernelWait::No,
+            KernelWait::AtMost(time) => KernelWait::AtMost(time.min(NAP)),
+            KernelWait::Forever => KernelWait::AtMost(NAP),
         })
     }
 

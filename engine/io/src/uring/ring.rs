@@ -45,17 +45,17 @@ const UNKNOWN: &str = "this kernel does not know it";
 
 /// A file descriptor as operations address it: by its number, or by its index in the registered table.
 #[derive(Clone, Copy)]
-pub(super) struct Target {
+pub(super) struct RingFd {
     number: i32,
     flags: Flags,
 }
 
-impl Target {
-    pub(super) fn plain(fd: RawFd) -> Target {
-        Target { number: fd, flags: Flags::empty() }
+impl RingFd {
+    pub(super) fn plain(fd: RawFd) -> RingFd {
+        RingFd { number: fd, flags: Flags::empty() }
     }
 
-    /// The descriptor for an entry, which must also get [`Target::flags`].
+    /// The descriptor for an entry, which must also get [`RingFd::flags`].
     pub(super) fn fd(self) -> Fd {
         Fd(self.number)
     }
@@ -67,7 +67,7 @@ impl Target {
 
 /// How long to wait in the kernel.
 #[derive(Clone, Copy)]
-pub(super) enum Stay {
+pub(super) enum KernelWait {
     No,
     AtMost(Duration),
     Forever,
@@ -174,17 +174,17 @@ impl Ring {
     }
 
     /// Puts `fd` into the registered table at index `place`, if there is such a table.
-    pub(super) fn register(&self, place: usize, fd: RawFd) -> Target {
+    pub(super) fn register(&self, place: usize, fd: RawFd) -> RingFd {
         if place < self.registered_files
             && self.ring.submitter().register_files_update(place as u32, &[fd]).is_ok()
         {
-            return Target { number: place as i32, flags: Flags::FIXED_FILE };
+            return RingFd { number: place as i32, flags: Flags::FIXED_FILE };
         }
-        Target::plain(fd)
+        RingFd::plain(fd)
     }
 
     /// Removes a descriptor from the registered table. No operation in flight may use it.
-    pub(super) fn unregister(&self, target: Target) {
+    pub(super) fn unregister(&self, target: RingFd) {
         if target.flags.contains(Flags::FIXED_FILE) {
             let done = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
             assert!(done.is_ok(), "a place that was filled can be emptied: {done:?}");
@@ -241,19 +241,19 @@ impl Ring {
         let has_work =
             sys::is_readable(unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }, Duration::ZERO);
         if has_work {
-            self.enter(Stay::AtMost(Duration::ZERO));
+            self.enter(KernelWait::AtMost(Duration::ZERO));
         }
         !has_work
     }
 
     /// Submits the queued entries, runs deferred task work, and waits for a completion as `stay` says. A signal may cut
     /// the wait short.
-    pub(super) fn enter(&mut self, stay: Stay) {
+    pub(super) fn enter(&mut self, stay: KernelWait) {
         if std::mem::take(&mut self.is_signalling) {
             self.ring.completion().disable_eventfd();
         }
         let result = match stay {
-            Stay::No => {
+            KernelWait::No => {
                 let queue = self.ring.submission();
                 if queue.is_empty() && !queue.taskrun() && !queue.cq_overflow() {
                     return;
@@ -261,8 +261,8 @@ impl Ring {
                 drop(queue);
                 self.ring.submitter().submit()
             }
-            Stay::Forever => self.ring.submitter().submit_and_wait(1),
-            Stay::AtMost(time) => {
+            KernelWait::Forever => self.ring.submitter().submit_and_wait(1),
+            KernelWait::AtMost(time) => {
                 let time = Timespec::from(time);
                 self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&time))
             }

@@ -18,7 +18,7 @@ use crate::sys::RawAddress;
 const PIECES_KEPT: usize = 256;
 
 /// One submitted operation, with all memory that the kernel may still touch.
-pub(super) enum Work {
+pub(super) enum SubmittedOp {
     /// The slot is free.
     None,
     Open {
@@ -85,28 +85,34 @@ pub(super) enum Work {
     },
 }
 
-impl Work {
+impl SubmittedOp {
     /// The open file that it uses.
     pub(super) fn file(&self) -> Option<u64> {
         match self {
-            Work::Write { file, .. }
-            | Work::Sync { file }
-            | Work::Allocate { file, .. }
-            | Work::Read { file, .. } => Some(*file),
+            SubmittedOp::Write { file, .. }
+            | SubmittedOp::Sync { file }
+            | SubmittedOp::Allocate { file, .. }
+            | SubmittedOp::Read { file, .. } => Some(*file),
             _ => None,
         }
     }
 
     /// Whether it counts against the bound on file operations.
     pub(super) fn is_of_files(&self) -> bool {
-        !matches!(self, Work::Accept { .. } | Work::Connect { .. } | Work::Send { .. } | Work::Recv { .. })
+        !matches!(
+            self,
+            SubmittedOp::Accept { .. }
+                | SubmittedOp::Connect { .. }
+                | SubmittedOp::Send { .. }
+                | SubmittedOp::Recv { .. }
+        )
     }
 }
 
 /// The fixed storage of one operation in flight.
-pub(super) struct Slot {
+pub(super) struct OpSlot {
     pub(super) tag: IoTag,
-    pub(super) work: Work,
+    pub(super) work: SubmittedOp,
     /// Completions that the kernel still owes.
     pub(super) awaited: u8,
     pub(super) pieces: Vec<libc::iovec>,
@@ -114,26 +120,26 @@ pub(super) struct Slot {
 }
 
 /// All slots of a ring.
-pub(super) struct Slots {
-    slots: Box<[Slot]>,
+pub(super) struct OpSlots {
+    slots: Box<[OpSlot]>,
     free: Vec<u32>,
 }
 
-impl Slots {
-    pub(super) fn new(count: usize) -> Slots {
-        let slot = || Slot {
+impl OpSlots {
+    pub(super) fn new(count: usize) -> OpSlots {
+        let slot = || OpSlot {
             tag: IoTag { class: crate::IoClass::Other, value: 0 },
-            work: Work::None,
+            work: SubmittedOp::None,
             awaited: 0,
             pieces: Vec::new(),
             // SAFETY: an all-zero msghdr is a valid value.
             header: unsafe { mem::zeroed() },
         };
-        Slots { slots: (0..count).map(|_| slot()).collect(), free: (0..count as u32).rev().collect() }
+        OpSlots { slots: (0..count).map(|_| slot()).collect(), free: (0..count as u32).rev().collect() }
     }
 
     /// Occupies a slot. The callers' bounds add up to the number of slots, so there is one.
-    pub(super) fn occupy(&mut self, tag: IoTag, work: Work) -> u32 {
+    pub(super) fn occupy(&mut self, tag: IoTag, work: SubmittedOp) -> u32 {
         let at = self.free.pop().expect("the bounds of files and sockets add up to the number of slots");
         let slot = &mut self.slots[at as usize];
         assert_eq!(slot.awaited, 0, "a free slot awaits nothing");
@@ -143,16 +149,16 @@ impl Slots {
     }
 
     /// Frees a slot and returns its contents.
-    pub(super) fn release(&mut self, at: u32) -> (IoTag, Work) {
+    pub(super) fn release(&mut self, at: u32) -> (IoTag, SubmittedOp) {
         let slot = &mut self.slots[at as usize];
         assert_eq!(slot.awaited, 0, "the kernel is done with a slot before it is freed");
         slot.pieces.clear();
         slot.pieces.shrink_to(PIECES_KEPT);
         self.free.push(at);
-        (slot.tag, mem::replace(&mut slot.work, Work::None))
+        (slot.tag, mem::replace(&mut slot.work, SubmittedOp::None))
     }
 
-    pub(super) fn get(&mut self, at: u32) -> &mut Slot {
+    pub(super) fn get(&mut self, at: u32) -> &mut OpSlot {
         &mut self.slots[at as usize]
     }
 
@@ -162,11 +168,11 @@ impl Slots {
     }
 
     /// The slots in use, with their indexes.
-    pub(super) fn occupied(&self) -> impl Iterator<Item = (u32, &Slot)> {
+    pub(super) fn occupied(&self) -> impl Iterator<Item = (u32, &OpSlot)> {
         self.slots
             .iter()
             .enumerate()
-            .filter(|(_, slot)| !matches!(slot.work, Work::None))
+            .filter(|(_, slot)| !matches!(slot.work, SubmittedOp::None))
             .map(|(at, slot)| (at as u32, slot))
     }
 }

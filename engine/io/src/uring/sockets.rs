@@ -2,9 +2,9 @@
 
 use super::UringIo;
 use super::files::piece_of;
-use super::loans::{Outcome, REPORT_USAGE};
-use super::ring::Target;
-use super::slots::Work;
+use super::loans::{LoanOutcome, REPORT_USAGE};
+use super::ring::RingFd;
+use super::slots::SubmittedOp;
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
 use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
 use io_uring::opcode;
@@ -15,7 +15,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 /// A connection.
 pub(super) struct Conn {
     fd: OwnedFd,
-    target: Target,
+    target: RingFd,
     peer: SocketAddr,
     sends: bool,
     receives: bool,
@@ -53,7 +53,7 @@ impl UringIo {
                 self.check_dials("accept", format_args!("listener {id}"))?;
                 self.open_listener("accept", id)?.accepts += 1;
                 self.dials += 1;
-                Work::Accept { listener: id }
+                SubmittedOp::Accept { listener: id }
             }
             Op::Connect { address } => {
                 let Some(address) = self.resolver.socket(tag, false, address, || self.bell.waker())? else {
@@ -66,7 +66,7 @@ impl UringIo {
                 let socket = sys::dialling_socket(address, 0)
                     .map_err(|errno| socket_error(errno, "connect", address))?;
                 self.dials += 1;
-                Work::Connect { socket, address, raw: Box::new(RawAddress::new(address)) }
+                SubmittedOp::Connect { socket, address, raw: Box::new(RawAddress::new(address)) }
             }
             Op::Send { conn: ConnId(id), data } => {
                 let conn = self.open_conn("send", id)?;
@@ -79,7 +79,7 @@ impl UringIo {
                     return Ok(());
                 }
                 conn.sends = true;
-                Work::Send { conn: id, data, sent: 0, bytes, lends: conn.lends }
+                SubmittedOp::Send { conn: id, data, sent: 0, bytes, lends: conn.lends }
             }
             Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.open_conn("receive", id)?;
@@ -90,7 +90,7 @@ impl UringIo {
                     return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
                 }
                 conn.receives = true;
-                Work::Recv { conn: id, buffer }
+                SubmittedOp::Recv { conn: id, buffer }
             }
             Op::Close { conn: ConnId(id) } => {
                 let conn = self.open_conn("close", id)?;
@@ -175,29 +175,29 @@ impl UringIo {
         const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         let slot = self.slots.get(at);
         let target = match &slot.work {
-            Work::Send { conn, .. } | Work::Recv { conn, .. } => {
+            SubmittedOp::Send { conn, .. } | SubmittedOp::Recv { conn, .. } => {
                 self.conns.get(*conn).expect("a connection is not closed while an operation uses it").target
             }
-            Work::Accept { listener } => Target::plain(
+            SubmittedOp::Accept { listener } => RingFd::plain(
                 self.listeners
                     .get(*listener)
                     .expect("a listener is not closed while an operation uses it")
                     .fd
                     .as_raw_fd(),
             ),
-            _ => Target::plain(-1),
+            _ => RingFd::plain(-1),
         };
         let mut loan = None;
         let entry = match &mut slot.work {
-            Work::Accept { .. } => {
+            SubmittedOp::Accept { .. } => {
                 opcode::Accept::new(target.fd(), std::ptr::null_mut(), std::ptr::null_mut())
                     .flags(libc::SOCK_CLOEXEC)
                     .build()
             }
-            Work::Connect { socket, raw, .. } => {
+            SubmittedOp::Connect { socket, raw, .. } => {
                 opcode::Connect::new(Fd(socket.as_raw_fd()), raw.as_ptr(), raw.bytes).build()
             }
-            Work::Send { conn, data, sent, bytes, lends } => {
+            SubmittedOp::Send { conn, data, sent, bytes, lends } => {
                 if std::mem::take(lends) {
                     loan = self.loans.lend(at, *conn, data, *bytes);
                 }
@@ -238,7 +238,7 @@ impl UringIo {
                         .flags(target.flags())
                 }
             }
-            Work::Recv { buffer, .. } => match buffer.pieces() {
+            SubmittedOp::Recv { buffer, .. } => match buffer.pieces() {
                 [libc::iovec { iov_len: 0, .. }, piece] => {
                     opcode::Recv::new(target.fd(), piece.iov_base.cast(), piece.iov_len.min(1 << 30) as u32)
                         .build()
@@ -262,7 +262,7 @@ impl UringIo {
 
     /// Handles one completion of a zero-copy send.
     pub(super) fn settle_loan(&mut self, loan: u64, result: i32, flags: u32) {
-        let Outcome { sent, useless_on } = self.loans.settle(loan, result, flags);
+        let LoanOutcome { sent, useless_on } = self.loans.settle(loan, result, flags);
         if let Some(conn) = useless_on.and_then(|id| self.conns.get_mut(id)) {
             conn.lends = false;
         }
@@ -275,7 +275,7 @@ impl UringIo {
     pub(super) fn settle_socket(&mut self, at: u32, result: i32) {
         let interrupted = matches!(-result, libc::EINTR | libc::EAGAIN);
         match &mut self.slots.get(at).work {
-            Work::Send { conn, sent, bytes, .. } => {
+            SubmittedOp::Send { conn, sent, bytes, .. } => {
                 if result > 0 {
                     *sent += result as usize;
                 }
@@ -285,13 +285,13 @@ impl UringIo {
                     return self.issue_socket(at);
                 }
             }
-            Work::Recv { conn, .. } if interrupted => {
+            SubmittedOp::Recv { conn, .. } if interrupted => {
                 let open = self.conns.get(*conn).is_some_and(|conn| conn.closing.is_none());
                 if open && !self.leaving {
                     return self.issue_socket(at);
                 }
             }
-            Work::Accept { listener } if interrupted || result == -libc::ECONNABORTED => {
+            SubmittedOp::Accept { listener } if interrupted || result == -libc::ECONNABORTED => {
                 let open = self.listeners.get(*listener).is_some_and(|listener| listener.closing.is_none());
                 if open && !self.leaving {
                     return self.issue_socket(at);
@@ -305,9 +305,9 @@ impl UringIo {
     fn complete_socket(&mut self, at: u32, result: i32) {
         let (tag, work) = self.vacate(at);
         match work {
-            Work::Accept { listener } => {
+            SubmittedOp::Accept { listener } => {
                 let Some(outcome) = self.accepted(listener, result) else {
-                    return self.start(tag, Work::Accept { listener }); // already disconnected: accept the next one
+                    return self.start(tag, SubmittedOp::Accept { listener }); // already disconnected: accept the next one
                 };
                 self.dials -= 1;
                 self.finish(tag, outcome);
@@ -316,17 +316,17 @@ impl UringIo {
                 }
                 self.close_listener_if_idle(listener);
             }
-            Work::Connect { socket, address, .. } => {
+            SubmittedOp::Connect { socket, address, .. } => {
                 self.dials -= 1;
                 let outcome = if result < 0 {
                     Err(socket_error(-result, "connect", address))
                 } else {
-                    sys::refuse_itself(socket.as_raw_fd(), address)
+                    sys::refuse_self_connection(socket.as_raw_fd(), address)
                         .and_then(|()| self.add_conn("connect", socket, address))
                 };
                 self.finish(tag, outcome);
             }
-            Work::Send { conn, sent, bytes, .. } => {
+            SubmittedOp::Send { conn, sent, bytes, .. } => {
                 let Some(entry) = self.conns.get_mut(conn) else { return };
                 entry.sends = false;
                 let outcome = if sent == bytes {
@@ -340,7 +340,7 @@ impl UringIo {
                 self.finish(tag, outcome);
                 self.close_conn_if_idle(conn);
             }
-            Work::Recv { conn, mut buffer } => {
+            SubmittedOp::Recv { conn, mut buffer } => {
                 let Some(entry) = self.conns.get_mut(conn) else { return };
                 entry.receives = false;
                 let outcome = if result <= 0 && entry.closing.is_some() {
@@ -388,7 +388,7 @@ impl UringIo {
     ) -> Result<Output, IoError> {
         // Sockets are not registered. A kernel worker empties a ring's table only some time after its process died, and
         // until then peers and clients would wait for replies on connections that look alive.
-        let target = Target::plain(fd.as_raw_fd());
+        let target = RingFd::plain(fd.as_raw_fd());
         let conn = Conn { fd, target, peer, sends: false, receives: false, lends: true, closing: None };
         let Ok(id) = self.conns.insert(conn) else {
             return Err(misuse(operation, peer, "too many connections"));

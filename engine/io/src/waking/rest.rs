@@ -10,28 +10,28 @@ const ASLEEP: u32 = 1;
 /// The poller was woken since its last check.
 const WOKEN: u32 = 2;
 
-pub(crate) struct Rest(AtomicU32);
+pub(crate) struct SleepState(AtomicU32);
 
-impl Rest {
-    pub(crate) fn new() -> Rest {
-        Rest(AtomicU32::new(AWAKE))
+impl SleepState {
+    pub(crate) fn new() -> SleepState {
+        SleepState(AtomicU32::new(AWAKE))
     }
 
     /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
-    pub(crate) fn rang(&self) -> bool {
+    pub(crate) fn take_wakeup(&self) -> bool {
         self.0.load(Ordering::Relaxed) == WOKEN && self.0.swap(AWAKE, Ordering::AcqRel) == WOKEN
     }
 
     /// Announces a wait. Returns `false` if there was a wake-up, in which case the caller must not wait.
-    pub(crate) fn lie_down(&self) -> bool {
+    pub(crate) fn begin_sleep(&self) -> bool {
         match self.0.compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire) {
             Ok(_) => true,
-            Err(_) => !self.rang(),
+            Err(_) => !self.take_wakeup(),
         }
     }
 
     /// Ends the announced wait. Returns `true` if there was a wake-up.
-    pub(crate) fn get_up(&self) -> bool {
+    pub(crate) fn end_sleep(&self) -> bool {
         self.0.swap(AWAKE, Ordering::AcqRel) == WOKEN
     }
 

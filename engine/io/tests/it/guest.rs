@@ -4,8 +4,8 @@ use crate::scratch::Scratch;
 use std::time::Duration;
 use tidelog_io::conformance::{Setup, run_all};
 use tidelog_io::{
-    BackEnd, Foreground, Guest, Io, IoClass, IoOptions, IoPlan, IoTag, Next, Op, Output, RecvBuffer, Storage,
-    TaskWork, Visit, Wait, wait_readable,
+    BackEnd, Foreground, Guest, GuestHandle, Io, IoClass, IoOptions, IoPlan, IoTag, Next, Op, Output,
+    RecvBuffer, Storage, TaskWork, Wait, wait_readable,
 };
 use tidelog_types::filled;
 
@@ -19,7 +19,7 @@ fn plans() -> impl Iterator<Item = IoPlan> {
 }
 
 /// Runs `body` to its end. A signal that is lost leaves the host asleep until the guest's deadline.
-fn host(budget: Duration, body: impl FnOnce(&Visit<'_>) + 'static) {
+fn host(budget: Duration, body: impl FnOnce(&GuestHandle<'_>) + 'static) {
     let mut guest = Guest::new(body).unwrap();
     loop {
         match guest.turn(budget) {
@@ -34,7 +34,7 @@ fn host(budget: Duration, body: impl FnOnce(&Visit<'_>) + 'static) {
 fn every_back_end_conforms_inside_a_guest() {
     std::thread::scope(|scope| {
         for (plan, budget) in plans().zip([Duration::MAX, Duration::ZERO].into_iter().cycle()) {
-            let check = move |visit: &Visit<'_>| {
+            let check = move |visit: &GuestHandle<'_>| {
                 run_all(&mut || {
                     let keep = Scratch::new();
                     Setup {

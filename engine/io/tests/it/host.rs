@@ -259,7 +259,9 @@ fn one_holder_per_directory() {
     let holder = Some(std::process::id());
     assert_eq!(refused, LockError::Held { directory: scratch.path().to_path_buf(), holder });
     assert!(refused.to_string().contains("in use by this process"), "{refused}");
-    assert!(LockError::use_by(Some(u32::MAX)).starts_with("in use by another process (pid 4294967295)"));
+    assert!(
+        LockError::in_use_message(Some(u32::MAX)).starts_with("in use by another process (pid 4294967295)")
+    );
     // An operator may remove the file as a leftover.
     std::fs::remove_file(lock.path()).unwrap();
     assert!(matches!(lock_directory(scratch.path()), Err(LockError::Held { .. })));

@@ -16,7 +16,7 @@ use loom::thread;
 /// A thread that polls, with its queue and its eventfd.
 struct Poller {
     queue: Mutex<Vec<u32>>,
-    rest: rest::Rest,
+    rest: rest::SleepState,
     event: Notify,
 }
 
@@ -37,9 +37,9 @@ impl Poller {
             if taken.len() >= count {
                 return taken;
             }
-            if self.rest.lie_down() {
+            if self.rest.begin_sleep() {
                 self.event.wait();
-                self.rest.get_up();
+                self.rest.end_sleep();
             }
         }
     }
@@ -52,7 +52,7 @@ fn no_message_lies_beside_a_sleeper() {
     model.preemption_bound = Some(3);
     model.check(|| {
         let poller =
-            Arc::new(Poller { queue: Mutex::default(), rest: rest::Rest::new(), event: Notify::new() });
+            Arc::new(Poller { queue: Mutex::default(), rest: rest::SleepState::new(), event: Notify::new() });
         let senders = [1, 2].map(|message| {
             let poller = Arc::clone(&poller);
             thread::spawn(move || poller.send(message))
@@ -68,7 +68,7 @@ fn no_message_lies_beside_a_sleeper() {
 #[test]
 fn a_wake_up_shows_what_came_before_it() {
     loom::model(|| {
-        let rest = Arc::new(rest::Rest::new());
+        let rest = Arc::new(rest::SleepState::new());
         let message = Arc::new(atomic::AtomicU32::new(0));
         let sender = {
             let (rest, message) = (Arc::clone(&rest), Arc::clone(&message));
@@ -77,9 +77,9 @@ fn a_wake_up_shows_what_came_before_it() {
                 assert!(!rest.wake(), "nobody sleeps");
             })
         };
-        if rest.rang() {
+        if rest.take_wakeup() {
             assert_eq!(message.load(atomic::Ordering::Relaxed), 7);
-            assert!(!rest.rang(), "it is seen once");
+            assert!(!rest.take_wakeup(), "it is seen once");
         }
         sender.join().unwrap();
     });

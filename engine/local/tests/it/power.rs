@@ -4,12 +4,12 @@
 
 use crate::rig::{NODE, Rig, Step, noise, seeds};
 use std::time::Duration;
-use tidelog_sim::Moment;
+use tidelog_sim::CrashPoint;
 
-const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
+const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 
 /// Returns a filter for the cuts that this run makes.
-fn slice() -> impl FnMut(&Moment) -> bool {
+fn slice() -> impl FnMut(&CrashPoint) -> bool {
     let step = if std::env::var_os("TIDELOG_TEST_ROUNDS").is_some() { 1 } else { 5 };
     let mut places = (0..step).cycle();
     move |_| places.next() == Some(0)
@@ -28,7 +28,7 @@ fn cut_everywhere(seed: u64, script: impl Fn(&mut Rig)) -> usize {
         let shape = shapes.iter().find(|shape| shape.number == boundary && shape.sectors <= 64);
         let tear = shape.filter(|shape| shape.changed != 0).map(|shape| {
             let changed: Vec<_> = (0..64).filter(|sector| shape.changed >> sector & 1 == 1).collect();
-            Moment::Sectors(!(1 << whole.random.pick(&changed).unwrap()))
+            CrashPoint::Sectors(!(1 << whole.random.pick(&changed).unwrap()))
         });
         for moment in MOMENTS.into_iter().chain(tear).filter(&mut slice) {
             let what = format!("seed {seed}, {moment:?} operation {boundary}");
@@ -82,7 +82,7 @@ fn torn(sector: u64) -> Rig {
     rig.rest(Duration::from_secs(1));
     let entry = noise(&mut rig.random, 2000);
     rig.write([(1, Step::Append(2, vec![entry])), (1, Step::Purge(2)), (2, Step::Drop)]).unwrap();
-    rig.world.crash_at(NODE, rig.world.disk_ops(NODE), Moment::Sectors(!(1 << sector)));
+    rig.world.crash_at(NODE, rig.world.disk_ops(NODE), CrashPoint::Sectors(!(1 << sector)));
     rig.settle();
     rig.cut_power();
     rig
@@ -122,7 +122,7 @@ fn a_power_cut_at_any_operation_of_a_recovery_loses_nothing() {
     let (mut whole, mut slice) = (prepared(), slice());
     recover(&mut whole);
     for boundary in 0..whole.world.disk_ops(NODE) {
-        let tears = (0..8).map(|sector| Moment::Sectors(!(1 << sector)));
+        let tears = (0..8).map(|sector| CrashPoint::Sectors(!(1 << sector)));
         for moment in MOMENTS.into_iter().chain(tears).filter(&mut slice) {
             let mut rig = prepared();
             rig.world.crash_at(NODE, boundary, moment);
@@ -139,7 +139,7 @@ fn a_log_lives_through_many_kills_and_power_cuts() {
         let mut rig = Rig::opened(seed);
         for life in 0..25 {
             let ahead = rig.random.below(150);
-            rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + ahead, Moment::Inside);
+            rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + ahead, CrashPoint::Inside);
             rig.work(30);
             // A kill leaves writes that are readable and not durable.
             if rig.world.is_up(NODE) && rig.write_any().is_ok() && rig.turn() {
@@ -147,7 +147,7 @@ fn a_log_lives_through_many_kills_and_power_cuts() {
             }
             while rig.random.coin() {
                 rig.kill();
-                rig.world.crash_at(NODE, rig.random.below(25), Moment::Inside);
+                rig.world.crash_at(NODE, rig.random.below(25), CrashPoint::Inside);
                 let _ = rig.open();
                 rig.cut_power();
             }

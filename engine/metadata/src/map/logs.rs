@@ -4,10 +4,10 @@
 //! because only here the loads include all creations before. The choice is part of the format: every version must make
 //! the same one.
 
-use super::Map;
+use super::PartitionMap;
 use crate::catalog::{FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 use crate::command::{ITEMS_MAX, Outcome};
-use crate::plan::Site;
+use crate::plan::PlacementNode;
 use crate::query::LogView;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalI
 const REPLICAS_USUAL: u32 = 3;
 
 /// The nodes of the cluster, as the core's leader saw them.
-type Sites = BTreeMap<NodeId, Site>;
+type PlacementNodes = BTreeMap<NodeId, PlacementNode>;
 
-impl Map {
+impl PartitionMap {
     /// Returns the outcome of a command for a log. A log that is gone by now is described as it was.
     pub(super) fn outcome(&self, result: Result<LogInfo, LogRefusal>) -> Outcome {
         result.map_or_else(Outcome::LogRefused, |log| Outcome::Log(LogView::with_pending(self, &log)))
@@ -31,7 +31,7 @@ impl Map {
         if self.is_bootstrapped() {
             return false;
         }
-        let sites = nodes.iter().take(ITEMS_MAX).map(|node| (*node, Site { is_up: true })).collect();
+        let sites = nodes.iter().take(ITEMS_MAX).map(|node| (*node, PlacementNode { is_up: true })).collect();
         let hosts = u32::try_from(self.hosts(&sites).count()).unwrap_or(u32::MAX);
         self.replication = spec.replicas.unwrap_or(REPLICAS_USUAL).min(hosts).max(1);
         self.version += 1;
@@ -51,7 +51,7 @@ impl Map {
         owner: PrincipalId,
         name: String,
         spec: LogSpec,
-        sites: &Sites,
+        sites: &PlacementNodes,
     ) -> Result<LogInfo, LogRefusal> {
         check_log_name(&name)?;
         match self.catalog.named(&name) {
@@ -80,7 +80,7 @@ impl Map {
         by: PrincipalId,
         expected: Option<u64>,
         spec: LogSpec,
-        sites: &Sites,
+        sites: &PlacementNodes,
         cursors: FirstCursors,
     ) -> Result<LogInfo, LogRefusal> {
         let log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
@@ -109,7 +109,12 @@ impl Map {
     }
 
     /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
-    fn shape(&mut self, mut log: LogInfo, spec: LogSpec, sites: &Sites) -> Result<LogInfo, LogRefusal> {
+    fn shape(
+        &mut self,
+        mut log: LogInfo,
+        spec: LogSpec,
+        sites: &PlacementNodes,
+    ) -> Result<LogInfo, LogRefusal> {
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         let is_plain = |node| log.partitions.iter().any(|partition| self.is_plain(partition, node));
         let hosts: Vec<_> = self.hosts(sites).map(|(node, unfit)| (node, (unfit, is_plain(node)))).collect();
@@ -185,7 +190,7 @@ impl Map {
     }
 
     /// The nodes that may get new partitions, each with its unfitness: lower is better.
-    fn hosts(&self, sites: &Sites) -> impl Iterator<Item = (NodeId, (bool, bool, bool))> {
+    fn hosts(&self, sites: &PlacementNodes) -> impl Iterator<Item = (NodeId, (bool, bool, bool))> {
         let staying = sites.iter().filter(|(node, _)| **node != NodeId(0) && !self.leaves(**node));
         staying.map(|(&node, site)| (node, (!site.is_up, self.is_full(node), self.is_drained(node))))
     }
@@ -243,7 +248,7 @@ impl Map {
     ///
     /// A partition is ahead of the catalog only if the core has lost the end of its log. The catalog then follows the
     /// partition: older settings could remove records that the newer ones keep.
-    pub(super) fn attain(&mut self, partition: PartitionId, attained: Goal) -> bool {
+    pub(super) fn report_attained(&mut self, partition: PartitionId, attained: Goal) -> bool {
         let Some(log) = self.held(partition).and_then(|held| self.log(held.log)) else { return false };
         let (id, goal) = (log.id, log.goal());
         let is_newer = goal.version < attained.version && attained.version <= self.version;

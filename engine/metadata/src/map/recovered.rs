@@ -1,6 +1,6 @@
 //! The catalog after a recovery: settings that may be outdated, and partitions whose creation is lost.
 
-use super::{Map, directory_tag};
+use super::{PartitionMap, directory_tag};
 use crate::catalog::{LogInfo, LogRefusal, LogState, OrphanPartition, check_log_name};
 use crate::command::ITEMS_MAX;
 use crate::ids::PartitionLifecycle;
@@ -8,7 +8,7 @@ use crate::table::{Eras, PartitionEntry};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId, PrincipalId, Suspended};
 
-impl Map {
+impl PartitionMap {
     /// Records that a partition has reported its settings in this era. Returns whether the map changed.
     ///
     /// An acknowledged alteration is in the catalog and in every partition. If both have lost their ends, it may be gone,
@@ -85,7 +85,9 @@ impl Map {
             };
             let is_next =
                 entries.last().is_none_or(|(last, _)| *last < orphan.id) && log.partitions.can_grow();
-            if self.fate(orphan.id) != PartitionLifecycle::Orphan || !is_next || !held.members.are_possible()
+            if self.lifecycle(orphan.id) != PartitionLifecycle::Orphan
+                || !is_next
+                || !held.members.are_possible()
             {
                 return invalid(format!("partition {} is no orphan that can be number {number}", orphan.id));
             }

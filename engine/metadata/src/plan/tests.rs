@@ -6,8 +6,8 @@ use tidelog_types::{Generation, Index};
 
 /// A cluster whose partitions carry out every order at once.
 struct Cluster {
-    map: Map,
-    sites: BTreeMap<NodeId, Site>,
+    map: PartitionMap,
+    sites: BTreeMap<NodeId, PlacementNode>,
     /// Counts configurations.
     entries: u64,
     moved: usize,
@@ -20,19 +20,19 @@ impl Cluster {
             replicas: Some(replication as u32),
             ..Default::default()
         };
-        let mut map = Map::default();
+        let mut map = PartitionMap::default();
         map.apply(Command::Bootstrap {
             log: Default::default(),
             spec,
             nodes: (1..=initial_members).map(NodeId).collect(),
         });
         map.apply(Command::Attained(map.all().map(|(id, _)| (id, map.goal(id).unwrap())).collect()));
-        let sites = (1..=initial_members).map(|node| (NodeId(node), Site { is_up: true })).collect();
+        let sites = (1..=initial_members).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
         Cluster { map, sites, entries: 0, moved: 0 }
     }
 
     fn join(&mut self, node: u64) {
-        self.sites.insert(NodeId(node), Site { is_up: true });
+        self.sites.insert(NodeId(node), PlacementNode { is_up: true });
     }
 
     /// Plans and carries out until nothing is left to do. Returns how many replicas moved.
@@ -170,7 +170,7 @@ fn a_move_to_a_node_that_went_away_is_taken_back() {
     let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(planned.len(), MOVES_PER_NODE);
     cluster.map.apply(Command::Plan(planned));
-    cluster.sites.insert(NodeId(4), Site { is_up: false });
+    cluster.sites.insert(NodeId(4), PlacementNode { is_up: false });
     let back = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!(back.len(), MOVES_PER_NODE);
     assert!(back.iter().all(|planned| planned.reason == Reason::Cancelled && planned.replaces.is_some()));
@@ -205,7 +205,7 @@ fn a_move_that_is_taken_back_leaves_no_learner() {
     assert_eq!((&planned[0].voters[..], &planned[0].learners[..]), (&[1, 2, 4].map(NodeId)[..], &[][..]));
     cluster.map.apply(Command::Plan(planned));
     report(&mut cluster, 3, &[1, 2, 3], &[4, 5]);
-    cluster.sites.insert(NodeId(4), Site { is_up: false });
+    cluster.sites.insert(NodeId(4), PlacementNode { is_up: false });
     let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert_eq!((planned[0].reason, &planned[0].learners[..]), (Reason::Cancelled, &[][..]));
 }
@@ -222,7 +222,7 @@ fn a_learner_that_leaves_is_not_waited_for() {
         PartitionId(0),
         Members { at, voters, learners: vec![lost], directories: vec![] },
     )]));
-    cluster.sites.insert(lost, Site { is_up: false });
+    cluster.sites.insert(lost, PlacementNode { is_up: false });
     assert_eq!(cluster.settle(), 0, "it may come back");
     cluster.map.apply(Command::Remove { node: lost, force: false });
     assert_eq!(cluster.settle(), 1);
@@ -248,7 +248,7 @@ fn a_node_that_leaves_holds_no_learner_either() {
 #[test]
 fn a_node_that_is_away_keeps_its_replicas() {
     let mut cluster = Cluster::new(5, 30, 3);
-    cluster.sites.insert(NodeId(1), Site { is_up: false });
+    cluster.sites.insert(NodeId(1), PlacementNode { is_up: false });
     assert_eq!(cluster.settle(), 0);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
     cluster.settle();
@@ -285,9 +285,9 @@ fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
         PartitionId(0),
         Members { at, voters, learners: vec![lost], directories: vec![] },
     )]));
-    cluster.sites.insert(lost, Site { is_up: false });
+    cluster.sites.insert(lost, PlacementNode { is_up: false });
     assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
-    cluster.sites.insert(lost, Site { is_up: true });
+    cluster.sites.insert(lost, PlacementNode { is_up: true });
     let planned = plan(&cluster.map, &cluster.sites, &[]);
     assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
 }
@@ -306,7 +306,7 @@ fn nothing_is_levelled_because_a_node_is_being_replaced() {
             });
         let demoted: Vec<_> = demoted.collect();
         cluster.map.apply(Command::Report(demoted.clone()));
-        cluster.sites.insert(lost, Site { is_up });
+        cluster.sites.insert(lost, PlacementNode { is_up });
         cluster.join(6);
         let planned = plan(&cluster.map, &cluster.sites, &[]);
         let missing = planned.iter().filter(|planned| planned.reason == Reason::Missing).count();
@@ -335,7 +335,7 @@ fn a_drained_node_gives_up_a_replica_too_many() {
 #[test]
 fn nothing_is_planned_for_members_that_nobody_has_reported() {
     let mut cluster = Cluster::new(3, 8, 3);
-    cluster.map = Map::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
+    cluster.map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
     cluster.join(4);
     assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
 }
@@ -448,7 +448,7 @@ fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
 fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
     let mut cluster = Cluster::new(5, 6 * MOVES_PER_NODE as u64, 3);
     cluster.map.apply(Command::Freeze(true));
-    cluster.sites.insert(NodeId(5), Site { is_up: false });
+    cluster.sites.insert(NodeId(5), PlacementNode { is_up: false });
     admit(&mut cluster, 3, 33);
     let has = |id, node| cluster.map.held(id).unwrap().members.has(NodeId(node));
     let planned = plan(&cluster.map, &cluster.sites, &[]);
@@ -468,7 +468,7 @@ fn a_replacement_waits_for_its_node_and_follows_it_to_a_third_directory() {
     admit(&mut cluster, 3, 33);
     cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
     assert!(matches!(cluster.map.apply(Command::Cancel(PartitionId(0))), crate::Outcome::Refused(_)));
-    cluster.sites.insert(NodeId(3), Site { is_up: false });
+    cluster.sites.insert(NodeId(3), PlacementNode { is_up: false });
     assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
     admit(&mut cluster, 3, 34);
     cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));

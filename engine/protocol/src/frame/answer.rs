@@ -2,7 +2,7 @@
 
 use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
-use super::reason::Reason;
+use super::reason::WireReason;
 use super::{FrameHeader, WireError, routes};
 use crate::{Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
@@ -207,7 +207,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         }),
         17 => Err(E::Busy {
             retry_after: Duration::from_micros(a),
-            reason: Reason::from_code(b).ok_or(WireError::Field("reason of a busy answer"))?,
+            reason: WireReason::from_code(b).ok_or(WireError::Field("reason of a busy answer"))?,
         }),
         18 => Err(E::TokenTooOld { newest: a }),
         40 => Err(E::Mismatch { end: Offset(a) }),
@@ -234,12 +234,13 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         26 => Err(E::NoSuchPartition(PartitionId(a))),
         27 => Err(E::Ahead { asked: Index(a), high_water: Index(b) }),
         28 => Err(E::Unavailable {
-            reason: Reason::from_code(a).unwrap_or_default(),
+            reason: WireReason::from_code(a).unwrap_or_default(),
             why: text(extra, "reason")?,
         }),
-        29 => {
-            Err(E::Invalid { reason: Reason::from_code(a).unwrap_or_default(), why: text(extra, "reason")? })
-        }
+        29 => Err(E::Invalid {
+            reason: WireReason::from_code(a).unwrap_or_default(),
+            why: text(extra, "reason")?,
+        }),
         30 | 31 => Err(E::SessionsFull {
             scope: if code == 30 { SessionScope::Partition } else { SessionScope::Connection },
             limit: a,
@@ -250,7 +251,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
             Err(E::MembersUnchanged { current: Index(a), again: b == 1, why: text(extra, "reason")? })
         }
         34 => Err(E::NotTransferred {
-            reason: Reason::from_code(a).unwrap_or_default(),
+            reason: WireReason::from_code(a).unwrap_or_default(),
             why: text(extra, "reason")?,
         }),
         _ => return Err(WireError::Field("code of an answer")),

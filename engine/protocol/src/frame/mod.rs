@@ -39,8 +39,8 @@ pub use hello::{
 };
 pub use reader::Reader;
 pub use request::{
-    ClientCall, decode_request, encode_request, is_patient, request_head, request_meta, request_payload,
-    waits_long,
+    ClientCall, decode_request, encode_request, is_waitable_read, request_head, request_meta,
+    request_payload, waits_long,
 };
 
 /// The reason why bytes are not a frame, or why a frame does not hold what its kind requires.

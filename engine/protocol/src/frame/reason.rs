@@ -3,7 +3,7 @@
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 
 /// A reason that has a number on the wire.
-pub(super) trait Reason: Sized {
+pub(super) trait WireReason: Sized {
     fn code(self) -> u64;
 
     /// Returns `None` for a code of a later version.
@@ -12,7 +12,7 @@ pub(super) trait Reason: Sized {
 
 macro_rules! reasons {
     ($($reason:ident { $($variant:ident = $code:literal,)* })*) => {$(
-        impl Reason for $reason {
+        impl WireReason for $reason {
             fn code(self) -> u64 {
                 match self {
                     $($reason::$variant => $code,)*

@@ -184,7 +184,7 @@ fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
 }
 
 /// Whether the request is a read that a replica may keep waiting, or serve although it does not lead.
-pub fn is_patient(request: &Request) -> bool {
+pub fn is_waitable_read(request: &Request) -> bool {
     match request {
         Request::Read(Read::Records { level, wait_policy, .. }) => {
             *wait_policy != WaitPolicy::default() || matches!(level, Level::Stale(_) | Level::Session(_))

@@ -2,7 +2,7 @@
 
 use super::WireError;
 use super::reader::{Reader, put_address};
-use crate::{Host, Routes, Way};
+use crate::{Host, PartitionRoute, Routes};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -14,7 +14,7 @@ const _: () = assert!(Routes::HOSTS_MAX < LEADS as usize, "a way names any host"
 const _: () =
     assert!(Routes::HOST_BYTES_MAX + Routes::WAYS_MAX < RESULT_BYTES_MAX, "routes fit a small answer");
 
-fn are_bounded(hosts: &[Host], ways: &[Way]) -> bool {
+fn are_bounded(hosts: &[Host], ways: &[PartitionRoute]) -> bool {
     hosts.len() <= Routes::HOSTS_MAX
         && hosts.iter().all(|host| host.ports.len() <= Host::PORTS_MAX)
         && hosts.iter().map(Host::bytes).sum::<usize>() <= Routes::HOST_BYTES_MAX
@@ -32,9 +32,9 @@ pub(super) fn encode(Routes { hosts, ways, .. }: &Routes) -> Vec<u8> {
         out.extend(ports.iter().flat_map(|port| port.to_le_bytes()));
     }
     out.extend(ways.iter().map(|way| match way {
-        Way::Unknown => 0,
-        Way::Replica(host) => host + 1,
-        Way::Leader(host) => (host + 1) | LEADS,
+        PartitionRoute::Unknown => 0,
+        PartitionRoute::Replica(host) => host + 1,
+        PartitionRoute::Leader(host) => (host + 1) | LEADS,
     }));
     out
 }
@@ -52,9 +52,9 @@ pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Resu
     let mut ways = Vec::new();
     while let Ok(byte) = r.u8() {
         ways.push(match (byte & !LEADS).checked_sub(1).filter(|host| *host < count) {
-            Some(host) if byte & LEADS == 0 => Way::Replica(host),
-            Some(host) => Way::Leader(host),
-            None if byte == 0 => Way::Unknown,
+            Some(host) if byte & LEADS == 0 => PartitionRoute::Replica(host),
+            Some(host) => PartitionRoute::Leader(host),
+            None if byte == 0 => PartitionRoute::Unknown,
             None => return Err(WRONG),
         });
     }
@@ -71,7 +71,7 @@ mod tests {
             Host { node: NodeId(1), address: "127.0.0.1:7101".parse().unwrap(), ports: vec![] },
             Host { node: NodeId(9), address: "db9:7101".parse().unwrap(), ports: vec![0x1234, 2] },
         ];
-        let ways = vec![Way::Leader(1), Way::Unknown, Way::Replica(0)];
+        let ways = vec![PartitionRoute::Leader(1), PartitionRoute::Unknown, PartitionRoute::Replica(0)];
         Routes { map_version: 5, hosts, first: PartitionId(u64::MAX), ways }
     }
 

@@ -3,11 +3,11 @@
 use super::{Body, Packet};
 use crate::fault;
 use crate::node::failed;
-use crate::state::State;
+use crate::state::WorldState;
 use std::net::SocketAddr;
 use tidelog_io::{Completion, ConnId, IoErrorKind, Output};
 
-impl State {
+impl WorldState {
     pub(crate) fn deliver(&mut self, at: u64, to: u64, packet: Packet) {
         let from = packet.from;
         if from != to && self.blocked.contains(&(from, to)) {
@@ -27,25 +27,25 @@ impl State {
         match body {
             Body::Syn { port, from: address } => self.deliver_syn(at, to, from, from_conn, port, address),
             Body::SynAck => {
-                let end = node.life.as_mut().and_then(|life| life.connecting.remove(&to_conn));
+                let end = node.run.as_mut().and_then(|run| run.connecting.remove(&to_conn));
                 match end {
                     Some((tag, address)) => {
                         let end = self.new_endpoint(to, from, from_conn, address, at);
-                        if let Some(life) = self.life(to) {
-                            life.conns.insert(to_conn, end);
+                        if let Some(run) = self.run(to) {
+                            run.conns.insert(to_conn, end);
                             let output = Output::Connected { conn: to_conn, peer: address };
-                            life.ready.push_back(Completion { tag, result: Ok(output) });
+                            run.ready.push_back(Completion { tag, result: Ok(output) });
                         }
                     }
                     None => self.send_packet(at, from, answer(Body::Reset)),
                 }
             }
             Body::Refused => {
-                if let Some(life) = &mut node.life
-                    && let Some((tag, address)) = life.connecting.remove(&to_conn)
+                if let Some(run) = &mut node.run
+                    && let Some((tag, address)) = run.connecting.remove(&to_conn)
                 {
                     let kind = IoErrorKind::Refused;
-                    life.ready.push_back(failed(
+                    run.ready.push_back(failed(
                         tag,
                         kind,
                         "connect",
@@ -88,9 +88,9 @@ impl State {
         address: SocketAddr,
     ) {
         let backlog_max = self.config.backlog;
-        let listener = self.life(to).and_then(|life| {
+        let listener = self.run(to).and_then(|run| {
             let mut open =
-                life.listeners.iter().filter(|(_, l)| l.port == port && l.backlog.len() < backlog_max);
+                run.listeners.iter().filter(|(_, l)| l.port == port && l.backlog.len() < backlog_max);
             open.next().map(|(id, _)| *id)
         });
         let Some(listener) = listener else {
@@ -101,9 +101,9 @@ impl State {
         self.next_handle += 1;
         let conn = ConnId(self.next_handle);
         let end = self.new_endpoint(to, from, from_conn, address, at);
-        if let Some(life) = self.life(to) {
-            life.conns.insert(conn, end);
-            if let Some(l) = life.listeners.get_mut(&listener) {
+        if let Some(run) = self.run(to) {
+            run.conns.insert(conn, end);
+            if let Some(l) = run.listeners.get_mut(&listener) {
                 l.backlog.push_back(conn);
             }
         }
@@ -112,10 +112,10 @@ impl State {
     }
 
     pub(super) fn break_endpoint(&mut self, id: u64, conn: ConnId, message: &str) {
-        let Some(life) = self.life(id) else { return };
-        if let Some(end) = life.conns.get_mut(&conn).filter(|end| !end.broken) {
+        let Some(run) = self.run(id) else { return };
+        if let Some(end) = run.conns.get_mut(&conn).filter(|end| !end.broken) {
             let gone = end.break_up(IoErrorKind::Disconnected, message);
-            life.ready.extend(gone);
+            run.ready.extend(gone);
         }
     }
 
@@ -134,7 +134,7 @@ impl State {
 
     /// Drops the connections of a process that ends. After a power loss, a peer may get no reset.
     pub(crate) fn drop_connections(&mut self, at: u64, id: u64, power_lost: bool) {
-        let conns: Vec<ConnId> = self.life(id).map_or_else(Vec::new, |l| l.conns.keys().copied().collect());
+        let conns: Vec<ConnId> = self.run(id).map_or_else(Vec::new, |l| l.conns.keys().copied().collect());
         for conn in conns {
             let silent = power_lost && self.random.coin();
             if silent {
@@ -149,8 +149,8 @@ impl State {
     /// Breaks every connection between two nodes.
     pub(crate) fn break_between(&mut self, a: u64, b: u64) {
         for (id, peer) in [(a, b), (b, a)] {
-            let ends = self.life(id).map_or_else(Vec::new, |life| {
-                let of_peer = life.conns.iter().filter(|(_, end)| end.peer_node == peer && !end.broken);
+            let ends = self.run(id).map_or_else(Vec::new, |run| {
+                let of_peer = run.conns.iter().filter(|(_, end)| end.peer_node == peer && !end.broken);
                 of_peer.map(|(conn, _)| *conn).collect()
             });
             for conn in ends {

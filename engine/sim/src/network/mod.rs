@@ -7,8 +7,8 @@
 mod delivery;
 
 use crate::fault;
-use crate::node::{Event, Process, cancelled, failed};
-use crate::state::State;
+use crate::node::{NodeEvent, Process, cancelled, failed};
+use crate::state::WorldState;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -41,14 +41,14 @@ pub(crate) enum Body {
 
 /// A pending action of a stream's sending end.
 #[derive(Debug)]
-enum Out {
+enum SendAction {
     Bytes(Bytes),
     Delay(u64),
     Break,
 }
 
 #[derive(Debug)]
-struct Receiving {
+struct PendingReceive {
     tag: IoTag,
     buffer: RecvBuffer,
 }
@@ -68,7 +68,7 @@ pub(crate) struct Endpoint {
     peer_conn: ConnId,
     peer_address: SocketAddr,
     sending: Option<IoTag>,
-    outbox: VecDeque<Out>,
+    outbox: VecDeque<SendAction>,
     /// An unfinished frame.
     assembly: Vec<u8>,
     framed: bool,
@@ -77,7 +77,7 @@ pub(crate) struct Endpoint {
     /// The arrival time of the last packet at the peer. The next packet does not overtake it.
     arrival: u64,
     inbox: VecDeque<Bytes>,
-    receiving: Option<Receiving>,
+    receiving: Option<PendingReceive>,
     fin: bool,
     broken: bool,
 }
@@ -118,17 +118,17 @@ fn node_of(address: SocketAddr, own: u64) -> Option<u64> {
     }
 }
 
-impl State {
-    fn life(&mut self, id: u64) -> Option<&mut Process> {
-        self.nodes.get_mut(&id)?.life.as_mut()
+impl WorldState {
+    fn run(&mut self, id: u64) -> Option<&mut Process> {
+        self.nodes.get_mut(&id)?.run.as_mut()
     }
 
     fn endpoint(&mut self, id: u64, conn: ConnId) -> Option<&mut Endpoint> {
-        self.life(id)?.conns.get_mut(&conn)
+        self.run(id)?.conns.get_mut(&conn)
     }
 
     pub(crate) fn is_abandoned(&self, id: u64, conn: ConnId) -> bool {
-        let end = self.nodes.get(&id).and_then(|node| node.life.as_ref()?.conns.get(&conn));
+        let end = self.nodes.get(&id).and_then(|node| node.run.as_ref()?.conns.get(&conn));
         end.is_some_and(|end| end.fin || end.broken)
     }
 
@@ -143,7 +143,7 @@ impl State {
     /// Sends a packet that may overtake earlier packets of the connection.
     fn send_packet(&mut self, at: u64, to: u64, packet: Packet) {
         let arrival = at + self.latency(packet.from, to);
-        self.schedule(to, arrival, Event::Packet(packet));
+        self.schedule(to, arrival, NodeEvent::Packet(packet));
     }
 
     /// Sends a packet behind all earlier packets of the connection.
@@ -155,7 +155,7 @@ impl State {
         if let Some(end) = self.endpoint(id, conn) {
             end.arrival = arrival;
         }
-        self.schedule(to, arrival, Event::Packet(Packet { from: id, from_conn: conn, to_conn, body }));
+        self.schedule(to, arrival, NodeEvent::Packet(Packet { from: id, from_conn: conn, to_conn, body }));
     }
 
     fn new_endpoint(
@@ -204,8 +204,8 @@ impl State {
         let subject = address.to_string();
         let own = node_of(address, id) == Some(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(life) = &mut node.life else { return };
-        let taken = |port: u16| life.listeners.values().any(|l| l.port == port);
+        let Some(run) = &mut node.run else { return };
+        let taken = |port: u16| run.listeners.values().any(|l| l.port == port);
         let mut port = address.port();
         while port == 0 || (address.port() == 0 && taken(port)) {
             port = node.next_port;
@@ -219,7 +219,7 @@ impl State {
             self.next_handle += 1;
             let listener = ListenerId(self.next_handle);
             let socket = Listener { port, backlog: VecDeque::new(), accepting: VecDeque::new() };
-            life.listeners.insert(listener, socket);
+            run.listeners.insert(listener, socket);
             let address = SocketAddr::new(address.ip(), port);
             Completion { tag, result: Ok(Output::Listening { listener, address }) }
         };
@@ -227,8 +227,8 @@ impl State {
     }
 
     pub(crate) fn accept(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(life) = self.life(id) else { return };
-        match life.listeners.get_mut(&listener) {
+        let Some(run) = self.run(id) else { return };
+        match run.listeners.get_mut(&listener) {
             Some(l) => {
                 l.accepting.push_back(tag);
                 self.try_accept(id, listener);
@@ -241,8 +241,8 @@ impl State {
     }
 
     fn try_accept(&mut self, id: u64, listener: ListenerId) {
-        let Some(life) = self.life(id) else { return };
-        let Process { listeners, conns, ready, .. } = life;
+        let Some(run) = self.run(id) else { return };
+        let Process { listeners, conns, ready, .. } = run;
         let Some(l) = listeners.get_mut(&listener) else { return };
         while let (Some(conn), Some(tag)) = (l.backlog.front().copied(), l.accepting.front().copied()) {
             l.backlog.pop_front();
@@ -257,16 +257,16 @@ impl State {
     }
 
     pub(crate) fn close_listener(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(life) = self.life(id) else { return };
-        let Some(l) = life.listeners.remove(&listener) else {
+        let Some(run) = self.run(id) else { return };
+        let Some(l) = run.listeners.remove(&listener) else {
             let done = failed(tag, IoErrorKind::Other, "close", "", "no such listener");
             return self.complete_soon(at, id, done);
         };
-        life.ready.extend(l.accepting.into_iter().map(|t| cancelled(t, "the listener was closed")));
+        run.ready.extend(l.accepting.into_iter().map(|t| cancelled(t, "the listener was closed")));
         for conn in l.backlog {
             self.reset_peer(at, id, conn, true);
-            if let Some(life) = self.life(id) {
-                life.conns.remove(&conn);
+            if let Some(run) = self.run(id) {
+                run.conns.remove(&conn);
             }
         }
         self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
@@ -279,9 +279,9 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let port = node.next_port;
         node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
-        let Some(life) = &mut node.life else { return };
-        life.connecting.insert(conn, (tag, address));
-        self.schedule(id, timeout, Event::ConnectTimeout { conn });
+        let Some(run) = &mut node.run else { return };
+        run.connecting.insert(conn, (tag, address));
+        self.schedule(id, timeout, NodeEvent::ConnectTimeout { conn });
         if let Some(to) = node_of(address, id).filter(|to| self.nodes.contains_key(to)) {
             let own = if to == id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(id) };
             let body = Body::Syn { port: address.port(), from: SocketAddr::new(own, port) };
@@ -290,9 +290,9 @@ impl State {
     }
 
     pub(crate) fn connect_timeout(&mut self, id: u64, conn: ConnId) {
-        let Some(life) = self.life(id) else { return };
-        if let Some((tag, address)) = life.connecting.remove(&conn) {
-            life.ready.push_back(failed(
+        let Some(run) = self.run(id) else { return };
+        if let Some((tag, address)) = run.connecting.remove(&conn) {
+            run.ready.push_back(failed(
                 tag,
                 IoErrorKind::Disconnected,
                 "connect",
@@ -324,8 +324,8 @@ impl State {
     fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Pieces) {
         let faults = self.plan.net;
         let (frame_length, keeps_frame) = (self.frame_length, self.keeps_frame);
-        let State { nodes, random, counts, .. } = self;
-        let Some(end) = nodes.get_mut(&id).and_then(|n| n.life.as_mut()).and_then(|l| l.conns.get_mut(&conn))
+        let WorldState { nodes, random, counts, .. } = self;
+        let Some(end) = nodes.get_mut(&id).and_then(|n| n.run.as_mut()).and_then(|l| l.conns.get_mut(&conn))
         else {
             return;
         };
@@ -353,11 +353,11 @@ impl State {
         for unit in units {
             if between_nodes && random.chance(faults.break_connection) {
                 counts.add(fault::BREAK, 1);
-                end.outbox.push_back(Out::Break);
+                end.outbox.push_back(SendAction::Break);
             }
             if between_nodes && random.chance(faults.delay) {
                 counts.add(fault::DELAY, 1);
-                end.outbox.push_back(Out::Delay(random.between(faults.delay_ns)));
+                end.outbox.push_back(SendAction::Delay(random.between(faults.delay_ns)));
             }
             if end.framed && random.chance(faults.drop) && !keeps_frame(&unit) {
                 counts.add(fault::FRAME_DROP, 1);
@@ -365,9 +365,9 @@ impl State {
             }
             if end.framed && random.chance(faults.duplicate) {
                 counts.add(fault::FRAME_DUPLICATE, 1);
-                end.outbox.push_back(Out::Bytes(unit.clone()));
+                end.outbox.push_back(SendAction::Bytes(unit.clone()));
             }
-            end.outbox.push_back(Out::Bytes(unit));
+            end.outbox.push_back(SendAction::Bytes(unit));
         }
     }
 
@@ -383,17 +383,17 @@ impl State {
                     }
                     return;
                 }
-                Some(Out::Delay(ns)) => {
+                Some(SendAction::Delay(ns)) => {
                     end.arrival = end.arrival.max(at + *ns);
                     end.outbox.pop_front();
                 }
-                Some(Out::Break) => {
+                Some(SendAction::Break) => {
                     let in_order = self.random.coin();
                     self.reset_peer(at, id, conn, in_order);
                     self.break_endpoint(id, conn, "connection reset");
                     return;
                 }
-                Some(Out::Bytes(bytes)) => {
+                Some(SendAction::Bytes(bytes)) => {
                     let room = window - end.unacked;
                     if room == 0 {
                         return;
@@ -406,7 +406,7 @@ impl State {
                     let count =
                         if most > 64 { len.min(PIECE_BYTES_MAX as usize) } else { drawn }.min(room).min(len);
                     let Some(end) = self.endpoint(id, conn) else { return };
-                    let Some(Out::Bytes(bytes)) = end.outbox.front_mut() else { return };
+                    let Some(SendAction::Bytes(bytes)) = end.outbox.front_mut() else { return };
                     let piece = bytes.split_to(count);
                     if bytes.is_empty() {
                         end.outbox.pop_front();
@@ -427,7 +427,7 @@ impl State {
                 Some((IoErrorKind::Other, "a receive is in flight already"))
             }
             Some(end) => {
-                end.receiving = Some(Receiving { tag, buffer });
+                end.receiving = Some(PendingReceive { tag, buffer });
                 None
             }
         };
@@ -445,7 +445,7 @@ impl State {
         if available == 0 && !end.fin {
             return;
         }
-        let Some(Receiving { tag, mut buffer }) = end.receiving.take() else { return };
+        let Some(PendingReceive { tag, mut buffer }) = end.receiving.take() else { return };
         let mut want = available.min(buffer.free());
         if short && want > 1 {
             want = 1 + usize::try_from(cut % want as u64).unwrap_or(0);
@@ -462,8 +462,8 @@ impl State {
         }
         let (peer, peer_conn) = (end.peer_node, end.peer_conn);
         let done = Completion { tag, result: Ok(Output::Received { buffer, bytes: want }) };
-        if let Some(life) = self.life(id) {
-            life.ready.push_back(done);
+        if let Some(run) = self.run(id) {
+            run.ready.push_back(done);
         }
         self.trace.note(at, id, "received", &[conn.0, want as u64, u64::from(crc)]);
         if want > 0 {
@@ -485,11 +485,11 @@ impl State {
             }
             self.send_in_order(at, id, conn, Body::Fin);
         }
-        if let Some(life) = self.life(id)
-            && let Some(mut end) = life.conns.remove(&conn)
+        if let Some(run) = self.run(id)
+            && let Some(mut end) = run.conns.remove(&conn)
         {
             let gone = end.break_up(IoErrorKind::Cancelled, "the connection was closed");
-            life.ready.extend(gone);
+            run.ready.extend(gone);
         }
         self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
     }

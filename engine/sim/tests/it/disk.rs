@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_sim::{
-    DiskFault, DiskFaults, Moment, Rate, SECTOR_BYTES, SimEvent, SimIo, UNCERTAIN, World, WriteShape,
+    CrashPoint, DiskFault, DiskFaults, Rate, SECTOR_BYTES, SimEvent, SimIo, UNCERTAIN, World, WriteShape,
 };
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -138,7 +138,7 @@ fn a_crash_at_every_boundary() {
     assert_eq!(total, 6);
     let mut outcomes = BTreeSet::new();
     for boundary in 0..total {
-        for moment in [Moment::Before, Moment::Inside, Moment::After] {
+        for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             for seed in 0..20 {
                 let world = World::new(seed);
                 let mut io = world.node(1);
@@ -148,14 +148,14 @@ fn a_crash_at_every_boundary() {
                 assert_eq!(world.step(), Some(SimEvent::Down(1)));
                 assert_eq!(world.disk_ops(1), boundary + 1);
                 let log = world.read_raw(1, "/data/log");
-                if (boundary, moment) >= (3, Moment::After) {
+                if (boundary, moment) >= (3, CrashPoint::After) {
                     let log = log.as_ref().expect("the name was synced");
                     assert_eq!(log[..PAGE_BYTES], [1; PAGE_BYTES]);
                 }
-                if (boundary, moment) == (5, Moment::After) {
+                if (boundary, moment) == (5, CrashPoint::After) {
                     assert_eq!(log.as_ref().unwrap()[PAGE_BYTES..], [2; PAGE_BYTES]);
                 }
-                if (boundary, moment) < (2, Moment::Inside) {
+                if (boundary, moment) < (2, CrashPoint::Inside) {
                     assert!(log.is_none(), "it was not renamed yet");
                 }
                 outcomes.insert((boundary, moment, log.map(|l| l.len())));
@@ -166,10 +166,10 @@ fn a_crash_at_every_boundary() {
         }
     }
     assert!(
-        outcomes.contains(&(2, Moment::Inside, Some(PAGE_BYTES))),
+        outcomes.contains(&(2, CrashPoint::Inside, Some(PAGE_BYTES))),
         "an unsynced rename survives sometimes"
     );
-    assert!(outcomes.contains(&(2, Moment::After, None)), "and sometimes does not");
+    assert!(outcomes.contains(&(2, CrashPoint::After, None)), "and sometimes does not");
 }
 
 /// Any subset of a page's sectors can be chosen to survive a power loss. The write's shape says which sectors matter.
@@ -185,7 +185,7 @@ fn a_write_is_torn_as_ordered() {
         let mut buffer = io.buffers().take(PAGE_BYTES);
         buffer.fill(2);
         buffer[2 * SECTOR_BYTES..3 * SECTOR_BYTES].fill(1);
-        world.crash_at(1, number, Moment::Sectors(mask));
+        world.crash_at(1, number, CrashPoint::Sectors(mask));
         let data = vec![buffer.freeze()];
         run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap_err();
         assert!(world.is_crashed(1));

@@ -1,6 +1,6 @@
 //! The encoding of the file `addresses` (`docs/formats/identity.md`).
 
-use super::{AddressBook, Stated};
+use super::{AddressBook, DirectoryStatement};
 use crate::model::roster::Roster;
 use tidelog_types::envelope::FileFormat;
 use tidelog_types::limits::ZONE_BYTES_MAX;
@@ -15,7 +15,7 @@ impl AddressBook {
 
     /// Returns this book with the file's statements added, or `None` if the file is damaged or of another version.
     pub fn with_file(&self, file: &[u8]) -> Option<AddressBook> {
-        let (statements, roster): (Vec<Stated>, Roster) = FORMAT.decode(file).ok()?;
+        let (statements, roster): (Vec<DirectoryStatement>, Roster) = FORMAT.decode(file).ok()?;
         if !roster.is_valid() || statements.iter().any(|it| it.statement.zone.len() > ZONE_BYTES_MAX) {
             return None;
         }

@@ -3,7 +3,7 @@
 //! Both copies are written to `identity.tmp` and synced. The file is then renamed to `identity`, and the directory is
 //! synced, so a reader sees either the old file or the new one. The file is one of the three things that are not in the
 //! WAL (the others are the lock and snapshots), so it carries its own second copy and survives one damaged page. A node
-//! that opens the directory to serve from it first rewrites a damaged file ([`Flaw`]). Until then the good copy is the
+//! that opens the directory to serve from it first rewrites a damaged file ([`CopyDamage`]). Until then the good copy is the
 //! only one.
 //!
 //! A node with several shards has such a file for each of them. `identity` is the node's and lists the openings of the
@@ -15,11 +15,11 @@
 //! version that this program does not know. Nothing is guessed.
 
 use super::{Identity, IdentityError, VERSION};
-use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use std::path::Path;
-use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output, Place};
+use tidelog_io::{FileId, FileIdentity, Foreground, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::ShardId;
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -29,46 +29,46 @@ const FILE_BYTES: usize = 2 * PAGE_BYTES;
 
 /// One of the two copies in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Copy {
+pub enum IdentityCopy {
     /// The first page.
     First,
     /// The second page.
     Second,
 }
 
-impl std::fmt::Display for Copy {
+impl std::fmt::Display for IdentityCopy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Copy::First => "first",
-            Copy::Second => "second",
+            IdentityCopy::First => "first",
+            IdentityCopy::Second => "second",
         })
     }
 }
 
 /// The content of an identity file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct IdentityFile {
     /// The identity of the directory.
     pub identity: Identity,
     /// Damage to one copy. The file must then be rewritten before anything else is done.
-    pub flaw: Option<Flaw>,
+    pub flaw: Option<CopyDamage>,
 }
 
 /// An identity file and its current place.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoadedIdentity {
     /// The content of the file.
-    pub found: Found,
+    pub found: IdentityFile,
     /// The current place of the file. [`Identity::place`] is where it was written.
-    pub place: Place,
+    pub place: FileIdentity,
 }
 
 /// Damage to one copy of a file whose other copy is readable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the {copy} of its two copies is not whole: {why}")]
-pub struct Flaw {
+pub struct CopyDamage {
     /// The damaged copy.
-    pub copy: Copy,
+    pub copy: IdentityCopy,
     /// The damage.
     pub why: IdentityError,
 }
@@ -94,36 +94,39 @@ pub enum FileError {
     #[error("the {copy} of its two copies is whole, but {why}")]
     NotKnown {
         /// The copy.
-        copy: Copy,
+        copy: IdentityCopy,
         /// The unknown version or field.
         why: IdentityError,
     },
 }
 
-impl Found {
+impl IdentityFile {
     /// Decodes a whole file from untrusted bytes.
     ///
     /// # Errors
     /// The reason why the bytes are not an identity.
-    pub fn decode(file: &[u8]) -> Result<Found, FileError> {
+    pub fn decode(file: &[u8]) -> Result<IdentityFile, FileError> {
         let (first, second) = file.split_at_checked(PAGE_BYTES).unwrap_or((file, &[]));
-        Found::judge(file.len() as u64, Identity::decode(first), Identity::decode(second))
+        IdentityFile::judge(file.len() as u64, Identity::decode(first), Identity::decode(second))
     }
 
     /// Whether an earlier version of Tidelog has written the file, in a format that this one does not read.
     pub fn is_earlier_format(file: &[u8]) -> bool {
-        matches!(Found::decode(file), Err(FileError::NotKnown { why: IdentityError::Version(..VERSION), .. }))
+        matches!(
+            IdentityFile::decode(file),
+            Err(FileError::NotKnown { why: IdentityError::Version(..VERSION), .. })
+        )
     }
 
     fn judge(
         bytes: u64,
         first: Result<Identity, IdentityError>,
         second: Result<Identity, IdentityError>,
-    ) -> Result<Found, FileError> {
+    ) -> Result<IdentityFile, FileError> {
         if bytes > FILE_BYTES as u64 {
             return Err(FileError::Size(bytes));
         }
-        for (copy, read) in [(Copy::First, &first), (Copy::Second, &second)] {
+        for (copy, read) in [(IdentityCopy::First, &first), (IdentityCopy::Second, &second)] {
             if let Err(why) = read
                 && !why.is_damage()
             {
@@ -132,9 +135,13 @@ impl Found {
         }
         match (first, second) {
             (Ok(first), Ok(second)) if first != second => Err(FileError::Disagree),
-            (Ok(identity), Ok(_)) => Ok(Found { identity, flaw: None }),
-            (Ok(identity), Err(why)) => Ok(Found { identity, flaw: Some(Flaw { copy: Copy::Second, why }) }),
-            (Err(why), Ok(identity)) => Ok(Found { identity, flaw: Some(Flaw { copy: Copy::First, why }) }),
+            (Ok(identity), Ok(_)) => Ok(IdentityFile { identity, flaw: None }),
+            (Ok(identity), Err(why)) => {
+                Ok(IdentityFile { identity, flaw: Some(CopyDamage { copy: IdentityCopy::Second, why }) })
+            }
+            (Err(why), Ok(identity)) => {
+                Ok(IdentityFile { identity, flaw: Some(CopyDamage { copy: IdentityCopy::First, why }) })
+            }
             (Err(first), Err(second)) => Err(FileError::Neither { first, second }),
         }
     }
@@ -187,7 +194,7 @@ impl Identity {
         let place = locate(fg, file, &path);
         fg.run(Op::CloseFile { file })?;
         let place = place?;
-        let found = Found::judge(bytes, first, second).map_err(|why| {
+        let found = IdentityFile::judge(bytes, first, second).map_err(|why| {
             let next = match why {
                 FileError::NotKnown { why: IdentityError::Version(found @ ..VERSION), .. } => {
                     let why = format!(
@@ -241,7 +248,7 @@ impl Identity {
                     pages.copy_from_slice(&self.encode_file());
                     fg.run(Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] })
                         .map_err(no_space)?;
-                    new.commit(Content::Unsynced, None);
+                    new.commit(ContentState::Unsynced, None);
                 }
                 FileStep::ReadBack(_) => unreachable!("the identity is not read back"),
                 FileStep::Done => return Ok(()),
@@ -269,7 +276,7 @@ fn no_space(mut error: IoError) -> IoError {
     error
 }
 
-fn locate(fg: &mut Foreground<'_>, file: FileId, path: &Path) -> Result<Place, Error> {
+fn locate(fg: &mut Foreground<'_>, file: FileId, path: &Path) -> Result<FileIdentity, Error> {
     match fg.run(Op::Locate { file })? {
         Output::Located(place) => Ok(place),
         _ => Err(unexpected("locate", path)),
@@ -289,7 +296,7 @@ fn unexpected(operation: &'static str, path: &Path) -> Error {
 mod tests {
     use super::super::tests::sample;
     use super::*;
-    use tidelog_sim::{DiskFault, Moment, World};
+    use tidelog_sim::{CrashPoint, DiskFault, World};
     use tidelog_types::Incarnation;
 
     const NODE: u64 = 1;
@@ -312,21 +319,21 @@ mod tests {
     #[test]
     fn a_flip_of_any_byte_costs_one_copy() {
         let good = sample().encode_file();
-        assert_eq!(Found::decode(&good), Ok(Found { identity: sample(), flaw: None }));
+        assert_eq!(IdentityFile::decode(&good), Ok(IdentityFile { identity: sample(), flaw: None }));
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1 << (at % 8);
-            let found = Found::decode(&bad).unwrap_or_else(|e| panic!("byte {at}: {e}"));
+            let found = IdentityFile::decode(&bad).unwrap_or_else(|e| panic!("byte {at}: {e}"));
             assert_eq!(found.identity, sample(), "byte {at}");
-            let struck = if at < PAGE_BYTES { Copy::First } else { Copy::Second };
+            let struck = if at < PAGE_BYTES { IdentityCopy::First } else { IdentityCopy::Second };
             assert!(
-                matches!(&found.flaw, Some(Flaw { copy, .. }) if *copy == struck),
+                matches!(&found.flaw, Some(CopyDamage { copy, .. }) if *copy == struck),
                 "byte {at}: {:?}",
                 found.flaw
             );
             // The same byte of the other copy, too.
             bad[(at + PAGE_BYTES) % FILE_BYTES] ^= 1 << (at % 8);
-            assert!(matches!(Found::decode(&bad), Err(FileError::Neither { .. })), "byte {at}, twice");
+            assert!(matches!(IdentityFile::decode(&bad), Err(FileError::Neither { .. })), "byte {at}, twice");
         }
     }
 
@@ -334,40 +341,43 @@ mod tests {
     fn files_of_every_length() {
         let mut good = sample().encode_file();
         for bytes in 0..FILE_BYTES {
-            let found = Found::decode(&good[..bytes]);
+            let found = IdentityFile::decode(&good[..bytes]);
             match bytes {
                 0..PAGE_BYTES => assert!(matches!(found, Err(FileError::Neither { .. })), "{bytes}"),
                 _ => {
                     let why = IdentityError::Size(bytes - PAGE_BYTES);
-                    let flaw = Some(Flaw { copy: Copy::Second, why });
-                    assert_eq!(found, Ok(Found { identity: sample(), flaw }));
+                    let flaw = Some(CopyDamage { copy: IdentityCopy::Second, why });
+                    assert_eq!(found, Ok(IdentityFile { identity: sample(), flaw }));
                 }
             }
         }
         good.push(0);
-        assert_eq!(Found::decode(&good), Err(FileError::Size(8193)));
+        assert_eq!(IdentityFile::decode(&good), Err(FileError::Size(8193)));
     }
 
     #[test]
     fn what_is_whole_and_not_understood_is_never_passed_over() {
         let file = |first: [u8; PAGE_BYTES], second: [u8; PAGE_BYTES]| [first, second].concat();
-        assert_eq!(Found::decode(&file(sample().encode(), other().encode())), Err(FileError::Disagree));
+        assert_eq!(
+            IdentityFile::decode(&file(sample().encode(), other().encode())),
+            Err(FileError::Disagree)
+        );
         let mut bad = sample().encode();
         bad[100] ^= 1;
         for (first, second, copy) in [
-            (later(), later(), Copy::First),
-            (later(), sample().encode(), Copy::First),
-            (sample().encode(), later(), Copy::Second),
-            (later(), bad, Copy::First),
-            (bad, later(), Copy::Second),
+            (later(), later(), IdentityCopy::First),
+            (later(), sample().encode(), IdentityCopy::First),
+            (sample().encode(), later(), IdentityCopy::Second),
+            (later(), bad, IdentityCopy::First),
+            (bad, later(), IdentityCopy::Second),
         ] {
             let why = IdentityError::Version(9);
-            assert_eq!(Found::decode(&file(first, second)), Err(FileError::NotKnown { copy, why }));
+            assert_eq!(IdentityFile::decode(&file(first, second)), Err(FileError::NotKnown { copy, why }));
         }
     }
 
     /// Loads the identity, ignoring its place.
-    fn load(world: &World) -> Result<Option<Found>, Error> {
+    fn load(world: &World) -> Result<Option<IdentityFile>, Error> {
         let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR))?;
         Ok(loaded.map(|LoadedIdentity { mut found, place }| {
             assert_eq!(found.identity.place, Some(place), "it names its own place");
@@ -385,14 +395,14 @@ mod tests {
 
     #[test]
     fn a_page_that_cannot_be_read_is_like_a_damaged_one() {
-        for (page, struck) in [(0, Copy::First), (1, Copy::Second)] {
+        for (page, struck) in [(0, IdentityCopy::First), (1, IdentityCopy::Second)] {
             let world = stored(1, &sample());
             assert!(world.make_unreadable(NODE, FILE, page * PAGE_BYTES as u64, 10));
             let found = load(&world).unwrap().unwrap();
             assert_eq!(found.identity, sample());
             let why = |why: &IdentityError| matches!(why, IdentityError::Unreadable(_));
             assert!(
-                matches!(&found.flaw, Some(Flaw { copy, why: w }) if *copy == struck && why(w)),
+                matches!(&found.flaw, Some(CopyDamage { copy, why: w }) if *copy == struck && why(w)),
                 "{:?}",
                 found.flaw
             );
@@ -450,7 +460,7 @@ mod tests {
         };
         for number in 0..operations {
             for seed in 1..=8 {
-                for moment in [Moment::Before, Moment::Inside, Moment::After] {
+                for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
                     let world = stored(seed, &sample());
                     world.crash_at(NODE, number, moment);
                     let done = again(&world).is_ok();

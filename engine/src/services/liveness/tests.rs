@@ -16,7 +16,7 @@ fn heartbeat(opening: u64, number: u64, answers: u64) -> ShardHeartbeat {
         number,
         answers,
         wall: WallMs(0),
-        disk: Disk::default(),
+        disk: DiskState::default(),
         ended,
         marks,
         lease_promise,
@@ -25,7 +25,7 @@ fn heartbeat(opening: u64, number: u64, answers: u64) -> ShardHeartbeat {
 
 fn send(liveness: &mut Liveness, ms: u64) -> Vec<ShardHeartbeat> {
     let (mut sent, may_send) = (Vec::new(), liveness.may_send(clock(ms).now));
-    liveness.send(clock(ms), 7, Disk::default(), |_, heartbeat| sent.push(heartbeat));
+    liveness.send(clock(ms), 7, DiskState::default(), |_, heartbeat| sent.push(heartbeat));
     assert!(may_send || sent.is_empty(), "a shard would not have sent these: {sent:?}");
     sent
 }
@@ -42,15 +42,15 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     let sent = send(&mut liveness, 10);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 1, 0));
     assert_eq!(send(&mut liveness, 13), []);
-    let first = Changes { over: false, quiesces: true, answers: true };
-    assert_eq!(liveness.hear(clock(14), PEER, &heartbeat(3, 5, 1)), first);
+    let first = LivenessChanges { over: false, quiesces: true, answers: true };
+    assert_eq!(liveness.handle_incoming(clock(14), PEER, &heartbeat(3, 5, 1)), first);
     let answered = liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(14).now));
     let sent = send(&mut liveness, 14);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 0, 5));
     assert_eq!(
-        liveness.hear(clock(17), PEER, &heartbeat(3, 6, 99)),
-        Changes::default(),
+        liveness.handle_incoming(clock(17), PEER, &heartbeat(3, 6, 99)),
+        LivenessChanges::default(),
         "an answer to no heartbeat of this shard"
     );
     assert_eq!(
@@ -64,7 +64,7 @@ fn a_beat_that_is_nearly_due_leaves_with_an_answer() {
     let mut liveness = pair();
     send(&mut liveness, 10);
     assert_eq!(send(&mut liveness, 15), [], "there is nothing to answer");
-    liveness.hear(clock(16), PEER, &heartbeat(3, 5, 1));
+    liveness.handle_incoming(clock(16), PEER, &heartbeat(3, 5, 1));
     let sent = send(&mut liveness, 16);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 2, 5));
     assert_eq!(
@@ -85,11 +85,11 @@ fn an_answer_counts_however_many_beats_left_since() {
     }
     assert!(left.len() > 2 * TIMES_MAX, "{}", left.len());
     let (number, ms) = left[500];
-    liveness.hear(clock(1200), PEER, &heartbeat(3, 0, number));
+    liveness.handle_incoming(clock(1200), PEER, &heartbeat(3, 0, number));
     let answered = *liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!(answered.number, number);
     assert!((ms - 4..=ms).contains(&(answered.sent.0 / 1_000_000)), "{answered:?}, sent at {ms}");
-    liveness.hear(clock(1201), PEER, &heartbeat(3, 0, number + 1));
+    liveness.handle_incoming(clock(1201), PEER, &heartbeat(3, 0, number + 1));
     assert_eq!(
         liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.number),
         Some(number + 1)
@@ -99,11 +99,11 @@ fn an_answer_counts_however_many_beats_left_since() {
 /// Clocks may drift by one part in a hundred, so the peer's may gain as much as this one loses.
 #[test]
 fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
-    let mut liveness = Liveness::new(INTERVAL, TIMEOUT, Some(Leases::new(TIMEOUT, 10_000)));
+    let mut liveness = Liveness::new(INTERVAL, TIMEOUT, Some(LeaseSettings::new(TIMEOUT, 10_000)));
     liveness.connected(PEER);
     send(&mut liveness, 10);
     let lease_promise = Duration::from_millis(50);
-    liveness.hear(clock(30), PEER, &ShardHeartbeat { lease_promise, ..heartbeat(3, 7, 1) });
+    liveness.handle_incoming(clock(30), PEER, &ShardHeartbeat { lease_promise, ..heartbeat(3, 7, 1) });
     let answered = *liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!(answered.lease_promised_until, clock(10 + 49).now);
     // This shard's answer gives a lease promise from now on, for an election time-out.
@@ -119,7 +119,11 @@ fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
 fn a_shard_without_lease_reads_pledges_nothing_and_counts_nothing() {
     let mut liveness = pair();
     send(&mut liveness, 10);
-    liveness.hear(clock(11), PEER, &ShardHeartbeat { lease_promise: TIMEOUT, ..heartbeat(3, 7, 1) });
+    liveness.handle_incoming(
+        clock(11),
+        PEER,
+        &ShardHeartbeat { lease_promise: TIMEOUT, ..heartbeat(3, 7, 1) },
+    );
     assert_eq!(
         liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.lease_promised_until),
         Some(clock(10).now)
@@ -135,7 +139,7 @@ fn a_shard_without_lease_reads_pledges_nothing_and_counts_nothing() {
 fn reads_share_the_beat_that_follows_the_answer() {
     let mut liveness = pair();
     send(&mut liveness, 10);
-    liveness.hear(clock(11), PEER, &heartbeat(3, 0, 1));
+    liveness.handle_incoming(clock(11), PEER, &heartbeat(3, 0, 1));
     liveness.want(PartitionId(0));
     assert_eq!(send(&mut liveness, 11)[0].number, 2, "nothing is under way");
     liveness.want(PartitionId(0));
@@ -145,7 +149,7 @@ fn reads_share_the_beat_that_follows_the_answer() {
         "the answer to heartbeat 2 is awaited"
     );
     liveness.want(PartitionId(1));
-    liveness.hear(clock(12), PEER, &heartbeat(3, 0, 2));
+    liveness.handle_incoming(clock(12), PEER, &heartbeat(3, 0, 2));
     assert_eq!((liveness.next_number(), send(&mut liveness, 12)[0].number), (3, 3));
     assert_eq!(send(&mut liveness, 12), [], "no read waits for another one");
     liveness.want(PartitionId(0));
@@ -158,25 +162,28 @@ fn reads_share_the_beat_that_follows_the_answer() {
 fn another_log_of_the_peer_ends_everything_once() {
     let mut liveness = pair();
     send(&mut liveness, 10);
-    liveness.hear(clock(11), PEER, &heartbeat(3, 1, 1));
+    liveness.handle_incoming(clock(11), PEER, &heartbeat(3, 1, 1));
     assert_eq!(
-        liveness.hear(clock(12), PEER, &heartbeat(0, 0, 0)),
-        Changes { over: true, ..Changes::default() }
+        liveness.handle_incoming(clock(12), PEER, &heartbeat(0, 0, 0)),
+        LivenessChanges { over: true, ..LivenessChanges::default() }
     );
     assert!(
         liveness.answered(PEER.node, PartitionId(0)).is_none()
             && !liveness.quiesces(PEER.node, PartitionId(0))
     );
-    let again = Changes { quiesces: true, ..Changes::default() };
-    assert_eq!(liveness.hear(clock(13), PEER, &heartbeat(4, 1, 0)), again);
-    assert_eq!(liveness.hear(clock(14), PEER, &heartbeat(5, 1, 0)), Changes { over: true, ..again });
+    let again = LivenessChanges { quiesces: true, ..LivenessChanges::default() };
+    assert_eq!(liveness.handle_incoming(clock(13), PEER, &heartbeat(4, 1, 0)), again);
+    assert_eq!(
+        liveness.handle_incoming(clock(14), PEER, &heartbeat(5, 1, 0)),
+        LivenessChanges { over: true, ..again }
+    );
 }
 
 #[test]
 fn silence_is_noticed_once_and_a_pause_excuses_it_once() {
     let mut liveness = pair();
     send(&mut liveness, 0);
-    liveness.hear(clock(1), PEER, &heartbeat(3, 1, 1));
+    liveness.handle_incoming(clock(1), PEER, &heartbeat(3, 1, 1));
     assert_eq!(liveness.take_silent(clock(100).now), None);
     liveness.paused(clock(100).now);
     assert_eq!(liveness.take_silent(clock(199).now), None);

@@ -3,7 +3,7 @@
 //! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
 //! while its disk is slow. A failure is reported, and the file is written again later.
 
-use crate::model::atomic_file::{AtomicFile, Content, FileStep};
+use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::error::Error;
 use crate::model::options::Options;
 use std::path::PathBuf;
@@ -119,7 +119,7 @@ impl SmallFile {
         let result = match self.failed.take() {
             Some(error) => Err(error),
             None if matches!(file.step(), FileStep::Write(_)) => {
-                result.map(|_| file.commit(Content::Durable, None))
+                result.map(|_| file.commit(ContentState::Durable, None))
             }
             None => file.complete(result).map(drop),
         };

@@ -11,7 +11,7 @@ use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::lifecycle::recovery::{InitialPlacement, Recovering};
+use crate::shard::lifecycle::recovery::{InitialPlacement, ReplayCollector};
 use crate::snapshot::Snapshots;
 use open_wal::OpenWal;
 use state::{Draining, State};
@@ -41,7 +41,7 @@ fn deleted(data_dir: &DataDir, segment: &Path) -> Error {
 /// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedWal {
     pub(super) wal: Wal,
-    pub(super) recovering: Recovering,
+    pub(super) recovering: ReplayCollector,
     pub(super) initial_placement: InitialPlacement,
     pub(super) cluster: u32,
     epoch: u64,
@@ -61,7 +61,7 @@ impl OpenedWal {
         let bootstrapped =
             identity.bootstrapped.as_ref().expect("the WAL is opened once the cluster is bootstrapped");
         let initial_placement = InitialPlacement::new(bootstrapped);
-        let mut recovering = Recovering::new(options.node);
+        let mut recovering = ReplayCollector::new(options.node);
         let options = recovery::wal_options(options, identity, bootstrapped);
         let (wal, report) = Wal::open_beside(io, options, &mut recovering, others)?;
         let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
@@ -137,7 +137,7 @@ impl Shard {
             opened.wal.note_space(space);
         }
         if let Some(until) = self.disk.space.backs_off_until(clock.now) {
-            opened.wal.doubt_space(until);
+            opened.wal.refuse_entries_until(until);
         }
         let mut open = self.population.start(io, clock, opened, excluded, &mut others)?;
         open.disk = self.disk.health.disk();

@@ -5,17 +5,17 @@ use super::state::State;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
 use crate::replica::queued::{BATCH_BYTES_ENOUGH, QueuedRequest};
-use crate::replica::{Applying, Context, Outbox, Scratch};
-use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
+use crate::replica::{ApplyBudget, Context, Outbox, Scratch};
+use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
 use crate::shard::network::Network;
 use crate::shard::population::catalog::{CatalogFollower, Presence};
 use crate::shard::replicas::Replicas;
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use tidelog_consensus::{Disk, Observation};
+use tidelog_consensus::{DiskState, Observation};
 use tidelog_io::Io;
-use tidelog_metadata::Granted;
+use tidelog_metadata::GrantedTokens;
 use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{Wal, WalError};
 
@@ -35,16 +35,16 @@ pub(in crate::shard) struct OpenWal {
     /// The longest wait for a new partition. It leaves a client the time to try another node.
     early_wait: std::time::Duration,
     load: WalLoad,
-    pub(in crate::shard) applying: Applying,
-    ration: crate::services::Ration,
+    pub(in crate::shard) applying: ApplyBudget,
+    ration: crate::services::FullDiskBudget,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(in crate::shard) granted: Arc<Granted>,
+    pub(in crate::shard) granted: Arc<GrantedTokens>,
     pub(in crate::shard) outbox: Outbox,
     scratch: Scratch,
     pub(in crate::shard) replicas: Replicas,
     pub(in crate::shard) snapshots: Snapshots,
     /// The health of the disk, as of this turn.
-    pub(in crate::shard) disk: Disk,
+    pub(in crate::shard) disk: DiskState,
     /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
     blocked_since: Option<Monotonic>,
     /// The failure of the WAL, until the turn has given it all of its completions.
@@ -79,18 +79,18 @@ impl OpenWal {
             liveness: Liveness::new(
                 options.replication.heartbeat,
                 options.replication.election_timeout,
-                Leases::of(options),
+                LeaseSettings::of(options),
             ),
             early_wait: options.replication.election_timeout / 2,
             load: WalLoad::default(),
-            applying: Applying::default(),
+            applying: ApplyBudget::default(),
             ration: Default::default(),
             granted: Arc::default(),
             outbox,
             scratch: Scratch::default(),
             replicas,
             snapshots: Snapshots::new(options.data_dir.clone()),
-            disk: Disk::default(),
+            disk: DiskState::default(),
             blocked_since: None,
             failure: None,
         }

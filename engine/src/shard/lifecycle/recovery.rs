@@ -1,28 +1,33 @@
 //! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
 //! state of each partition, gathered from the replayed records.
 
-use crate::model::bootstrap::Bootstrapped;
+use crate::model::bootstrap::BootstrapRecord;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::shard::population::origins::{Origins, PartitionOrigin};
 use std::collections::BTreeMap;
-use tidelog_consensus::{Configuration, DamagedRange, Restored};
+use tidelog_consensus::{Configuration, DamagedRange, RestoredState};
 use tidelog_metadata::first_voters;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
-use tidelog_wal::{Lost, RecoveryReport, Replay};
+use tidelog_wal::{LostEntries, RecoveryReport, Replay};
 
 /// Gathers what recovery replays, per partition, for the replicas.
-pub(crate) struct Recovering {
+pub(crate) struct ReplayCollector {
     node: NodeId,
-    partitions: BTreeMap<PartitionId, Restored>,
+    partitions: BTreeMap<PartitionId, RestoredState>,
     origins: Origins,
     /// Partitions whose saved state could not be loaded, with the reasons.
     faults: BTreeMap<PartitionId, String>,
 }
 
-impl Recovering {
-    pub(crate) fn new(node: NodeId) -> Recovering {
-        Recovering { node, partitions: BTreeMap::new(), origins: Origins::new(), faults: BTreeMap::new() }
+impl ReplayCollector {
+    pub(crate) fn new(node: NodeId) -> ReplayCollector {
+        ReplayCollector {
+            node,
+            partitions: BTreeMap::new(),
+            origins: Origins::new(),
+            faults: BTreeMap::new(),
+        }
     }
 
     pub(in crate::shard) fn take_origins(&mut self) -> Origins {
@@ -38,25 +43,25 @@ impl Recovering {
     ///
     /// # Errors
     /// If the partition's state in the checkpoint cannot be decoded.
-    pub(crate) fn take(&mut self, partition: PartitionId) -> Result<Restored, String> {
+    pub(crate) fn take(&mut self, partition: PartitionId) -> Result<RestoredState, String> {
         match self.faults.remove(&partition) {
             Some(fault) => Err(fault),
             None => Ok(self.partitions.remove(&partition).unwrap_or_default()),
         }
     }
 
-    fn of(&mut self, partition: PartitionId) -> &mut Restored {
+    fn of(&mut self, partition: PartitionId) -> &mut RestoredState {
         self.partitions.entry(partition).or_default()
     }
 
     /// Returns a partition's state, unless its replica was removed. The WAL still maintains the entries of a removed
     /// replica, and those records are ignored here.
-    fn member(&mut self, partition: PartitionId) -> Option<&mut Restored> {
+    fn member(&mut self, partition: PartitionId) -> Option<&mut RestoredState> {
         Some(self.of(partition)).filter(|restored| !restored.is_removed())
     }
 }
 
-impl Replay for Recovering {
+impl Replay for ReplayCollector {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
         let node = self.node;
         match meta.kind {
@@ -70,8 +75,8 @@ impl Replay for Recovering {
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
         self.of(partition).hard_state(generation, vote);
     }
-    fn damaged(&mut self, partition: PartitionId, lost: Lost) {
-        let Lost { first, last, generation, suspect, kind } = lost;
+    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
+        let LostEntries { first, last, generation, suspect, kind } = lost;
         let Some(restored) = self.member(partition) else { return };
         let range = DamagedRange { first, last, generation };
         if suspect {
@@ -103,7 +108,7 @@ impl Replay for Recovering {
         if state.is_empty() {
             return;
         }
-        match Restored::load(state) {
+        match RestoredState::load(state) {
             Ok(restored) => _ = self.partitions.insert(partition, restored),
             Err(fault) => _ = self.faults.insert(partition, fault.to_string()),
         }
@@ -150,7 +155,7 @@ pub(crate) struct InitialPlacement {
 }
 
 impl InitialPlacement {
-    pub(crate) fn new(bootstrapped: &Bootstrapped) -> InitialPlacement {
+    pub(crate) fn new(bootstrapped: &BootstrapRecord) -> InitialPlacement {
         let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
         InitialPlacement { core: first_voters(&initial_members), initial_members }
     }
@@ -169,7 +174,7 @@ impl InitialPlacement {
 pub(crate) fn wal_options(
     options: &Options,
     identity: &Identity,
-    bootstrapped: &Bootstrapped,
+    bootstrapped: &BootstrapRecord,
 ) -> tidelog_wal::Options {
     tidelog_wal::Options {
         dir: options.data_dir.wal(options.shard),
@@ -265,7 +270,7 @@ mod tests {
     #[test]
     fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
-        let mut recovering = Recovering::new(NodeId(1));
+        let mut recovering = ReplayCollector::new(NodeId(1));
         recovering.left(partition, added);
         assert_eq!(recovering.take(partition).unwrap().added(), added);
     }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use tidelog_metadata::{Map, PartitionEntry, PartitionLifecycle};
+use tidelog_metadata::{PartitionEntry, PartitionLifecycle, PartitionMap};
 use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Position};
 
 /// The durable part of a shard's progress.
@@ -62,7 +62,7 @@ pub(in crate::shard) struct CatalogFollower {
     /// The newest mark that the WAL has taken.
     mark: Mark,
     /// The catalog from which `steps` were made.
-    map: Option<Arc<Map>>,
+    map: Option<Arc<PartitionMap>>,
     steps: VecDeque<CatalogStep>,
     /// Partitions of this shard that `map` does not list. A later catalog may have deleted them without ever listing them.
     unlisted: BTreeSet<PartitionId>,
@@ -79,34 +79,38 @@ impl CatalogFollower {
     }
 
     /// The catalog that the shard follows.
-    pub(in crate::shard) fn map(&self) -> Option<&Map> {
+    pub(in crate::shard) fn map(&self) -> Option<&PartitionMap> {
         self.map.as_deref()
     }
 
     /// Whether all steps for the node's catalog are done.
-    pub(in crate::shard) fn has_followed(&self, newest: Option<&Arc<Map>>) -> bool {
+    pub(in crate::shard) fn has_followed(&self, newest: Option<&Arc<PartitionMap>>) -> bool {
         self.steps.is_empty() && newest.map(Arc::as_ptr) == self.map.as_ref().map(Arc::as_ptr)
     }
 
     /// The catalog in which a leader's message may find a partition that the WAL does not know.
-    pub(in crate::shard) fn trusted(&self) -> Option<&Map> {
+    pub(in crate::shard) fn trusted(&self) -> Option<&PartitionMap> {
         self.map().filter(|map| self.steps.is_empty() && map.version() >= self.mark.version)
     }
 
     /// Whether the shard has yet to learn of a partition, or to begin its initial replica.
     pub(in crate::shard) fn awaits(&self, id: PartitionId) -> bool {
         self.map().is_none_or(|map| match map.held(id) {
-            Some(held) => self.is_to_begin(held),
-            None => map.fate(id) == PartitionLifecycle::Unknown,
+            Some(held) => self.should_start(held),
+            None => map.lifecycle(id) == PartitionLifecycle::Unknown,
         })
     }
 
-    fn is_to_begin(&self, held: &PartitionEntry) -> bool {
+    fn should_start(&self, held: &PartitionEntry) -> bool {
         held.since > self.mark.version && held.begins_on(self.own.0, self.own.1)
     }
 
     /// Makes the steps for a newer catalog, once those of the previous one are done.
-    pub(in crate::shard) fn follow(&mut self, map: &Arc<Map>, presence: impl Fn(PartitionId) -> Presence) {
+    pub(in crate::shard) fn follow(
+        &mut self,
+        map: &Arc<PartitionMap>,
+        presence: impl Fn(PartitionId) -> Presence,
+    ) {
         if !self.steps.is_empty() || self.has_followed(Some(map)) {
             return;
         }
@@ -114,8 +118,8 @@ impl CatalogFollower {
         ids.extend(map.changes_since(self.map()));
         let mut drops = Vec::new();
         for id in ids {
-            match (presence(id), map.fate(id)) {
-                (Presence::Absent, _) if map.held(id).is_some_and(|held| self.is_to_begin(held)) => {
+            match (presence(id), map.lifecycle(id)) {
+                (Presence::Absent, _) if map.held(id).is_some_and(|held| self.should_start(held)) => {
                     self.steps.push_back(CatalogStep::Begin(id));
                 }
                 (Presence::OtherShard | Presence::Absent, _)
@@ -137,7 +141,7 @@ impl CatalogFollower {
 
     /// Records a partition that a leader's message has brought to the shard.
     pub(in crate::shard) fn note_joined(&mut self, id: PartitionId) {
-        if self.map().is_none_or(|map| map.fate(id) != PartitionLifecycle::Live) {
+        if self.map().is_none_or(|map| map.lifecycle(id) != PartitionLifecycle::Live) {
             self.unlisted.insert(id);
         }
     }
@@ -158,16 +162,16 @@ impl CatalogFollower {
 pub(super) mod tests {
     use super::CatalogStep::{Begin, Drop, Wake};
     use super::*;
-    use tidelog_metadata::{Command, Core, LogSpec, Site};
+    use tidelog_metadata::{Command, Core, LogSpec, PlacementNode};
     use tidelog_types::LogId;
 
     const OWN: (NodeId, Incarnation) = (NodeId(1), Incarnation(0));
 
     /// Returns the id of a log's only partition, and the catalogs before its creation, during its life, and after it.
-    pub(in crate::shard) fn history() -> (PartitionId, [Arc<Map>; 3]) {
+    pub(in crate::shard) fn history() -> (PartitionId, [Arc<PartitionMap>; 3]) {
         let (mut core, log) = (Core::bootstrap([vec![OWN.0]], 1), LogId(7));
         let mut create = Command::create_log(log, "orders", LogSpec::default());
-        create.sites_mut().unwrap().insert(OWN.0, Site { is_up: true });
+        create.sites_mut().unwrap().insert(OWN.0, PlacementNode { is_up: true });
         let before = Arc::new(core.map().clone());
         let [live, after] =
             [(1, create), (2, Command::DeleteLog { log, force: true })].map(|(index, command)| {
@@ -177,11 +181,15 @@ pub(super) mod tests {
         (live.log(log).unwrap().partitions.get(0).unwrap(), [before, live, after])
     }
 
-    fn mark_of(map: &Map) -> Mark {
+    fn mark_of(map: &PartitionMap) -> Mark {
         Mark { version: map.version() }
     }
 
-    fn steps(follower: &mut CatalogFollower, map: &Arc<Map>, presence: Presence) -> Vec<CatalogStep> {
+    fn steps(
+        follower: &mut CatalogFollower,
+        map: &Arc<PartitionMap>,
+        presence: Presence,
+    ) -> Vec<CatalogStep> {
         follower.follow(map, |id| if id == PartitionId(0) { Presence::Present } else { presence });
         std::iter::from_fn(|| follower.next().inspect(|_| follower.done())).collect()
     }

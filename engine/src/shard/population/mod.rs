@@ -21,9 +21,9 @@ use origins::PartitionOrigin;
 use starter::Starter;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_consensus::{Observation, Restored};
+use tidelog_consensus::{Observation, RestoredState};
 use tidelog_io::{Completion, Foreground, Io, Op, Output};
-use tidelog_metadata::{Map, PartitionLifecycle};
+use tidelog_metadata::{PartitionLifecycle, PartitionMap};
 use tidelog_types::{Clock, Generation, PartitionId, Position};
 use tidelog_wal::RecoveryReport;
 
@@ -131,7 +131,7 @@ impl Population {
         open: &mut OpenWal,
         network: &mut Network,
         clock: Clock,
-        map: Option<&Arc<Map>>,
+        map: Option<&Arc<PartitionMap>>,
         is_stopping: bool,
     ) -> Result<Option<Vec<Completion>>, Error> {
         self.has_steps_left = false;
@@ -204,7 +204,7 @@ impl Population {
         let Some(origin) = PartitionOrigin::listed(open.catalog.map()?, id) else { return Some(()) };
         let ticket = open.wal.append_created(id, &origin.to_bytes()).ok()?;
         tracing::debug!(partition = %id, log = %origin.log, number = origin.number, "a replica of a new partition begins");
-        let restored = Restored::joining(Position::ZERO, ticket, (Generation::ZERO, None));
+        let restored = RestoredState::joining(Position::ZERO, ticket, (Generation::ZERO, None));
         let partition = self.starter(open, clock).begin(io, id, &origin, restored);
         open.insert(network, clock, partition);
         let (campaigns, until) = (origin.prefers(self.options.node), open.end_of_wait(clock.now));
@@ -337,7 +337,7 @@ impl OpenWal {
 
     /// Whether the shard knows that a partition was deleted.
     pub(super) fn is_deleted(&self, id: PartitionId) -> bool {
-        self.catalog.map().is_some_and(|map| map.fate(id) == PartitionLifecycle::Deleted)
+        self.catalog.map().is_some_and(|map| map.lifecycle(id) == PartitionLifecycle::Deleted)
     }
 
     /// Returns the origin of a partition for which a leader's message may begin a replica, and stores it if it is new.

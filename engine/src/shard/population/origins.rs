@@ -8,7 +8,7 @@ use crate::model::partition_name::PartitionName;
 use crate::shard::lifecycle::recovery::InitialPlacement;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, JoinedNode};
-use tidelog_metadata::{Map, directory_tag};
+use tidelog_metadata::{PartitionMap, directory_tag};
 use tidelog_protocol::frame::Reader;
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{Incarnation, LogName, NodeId, PartitionId};
@@ -41,7 +41,7 @@ impl PartitionOrigin {
     }
 
     /// The origin of a partition in the catalog.
-    pub(in crate::shard) fn listed(map: &Map, id: PartitionId) -> Option<PartitionOrigin> {
+    pub(in crate::shard) fn listed(map: &PartitionMap, id: PartitionId) -> Option<PartitionOrigin> {
         let held = map.held(id)?;
         let log = map.log(held.log)?.name.as_str().parse().ok()?;
         PartitionOrigin {

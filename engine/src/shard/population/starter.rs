@@ -6,10 +6,10 @@ use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
-use crate::model::snapshot_format::Header;
+use crate::model::snapshot_format::SnapshotHeader;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
 use crate::shard::lifecycle::recovery::{is_suspect, place, replica_config};
-use tidelog_consensus::{Observation, Replica, Restored};
+use tidelog_consensus::{Observation, Replica, RestoredState};
 use tidelog_io::{Completion, Foreground, Io};
 use tidelog_types::{Clock, PartitionId};
 use tidelog_wal::RecoveryReport;
@@ -33,7 +33,7 @@ impl Starter<'_> {
         io: &mut dyn Io,
         id: PartitionId,
         origin: &PartitionOrigin,
-        restored: Restored,
+        restored: RestoredState,
     ) -> PartitionReplica {
         let config = replica_config(self.options, id, origin.configuration(), io.random());
         let replica = Replica::new(config, restored, self.clock);
@@ -49,14 +49,14 @@ impl Starter<'_> {
         &mut self,
         io: &mut dyn Io,
         (id, origin): (PartitionId, &PartitionOrigin),
-        mut restored: Restored,
+        mut restored: RestoredState,
         others: &mut Vec<Completion>,
     ) -> Result<PartitionReplica, Error> {
         if let Some(report) = self.report {
             restored.interrupted(|index| is_suspect(report, id, index));
         }
         let config = replica_config(self.options, id, origin.configuration(), io.random());
-        let header = Header { partition: id, covered: restored.snapshot(), cluster: self.cluster };
+        let header = SnapshotHeader { partition: id, covered: restored.snapshot(), cluster: self.cluster };
         let mut replica = Replica::new(config, restored, self.clock);
         replica.observe(self.clock.now, Observation::EarlierLeasePromises);
         let machine = self.machines.take_or_make(self.options, self.cluster, &origin.name(id));
@@ -91,10 +91,10 @@ impl Starter<'_> {
 fn open_snapshot(
     fg: &mut Foreground<'_>,
     data_dir: &DataDir,
-    header: Header,
+    header: SnapshotHeader,
     replica: &mut Replica,
 ) -> Result<(), Error> {
-    let Header { partition, covered, .. } = header;
+    let SnapshotHeader { partition, covered, .. } = header;
     let dir = data_dir.snapshots(partition);
     let damaged = |fault: files::SnapshotFault| {
         let file = dir.join(files::name(covered));

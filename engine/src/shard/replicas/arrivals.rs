@@ -117,7 +117,7 @@ fn on_heap(pieces: &[Bytes], bytes: usize) -> Bytes {
 mod tests {
     use super::*;
     use crate::model::transport::PeerBody;
-    use tidelog_consensus::{Append, Free, Message};
+    use tidelog_consensus::{Append, FreeMessage, Message};
     use tidelog_types::{Generation, Index, PartitionId, Position};
 
     fn message(records: &[&'static [u8]]) -> PeerMessage {
@@ -132,7 +132,7 @@ mod tests {
         PeerMessage {
             partition: PartitionId(0),
             ends: crate::model::transport::ReplicaPair::default(),
-            message: PeerBody::Raft(Message::Free(Free::Append(append))),
+            message: PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
             records: records.iter().map(|piece| Bytes::from_static(piece)).collect(),
         }
     }

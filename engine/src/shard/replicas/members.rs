@@ -7,7 +7,7 @@
 //! that replica back.
 
 use std::collections::BTreeMap;
-use tidelog_consensus::{Configuration, Restored};
+use tidelog_consensus::{Configuration, RestoredState};
 use tidelog_types::{PartitionId, Position};
 
 /// A replica that has left its partition.
@@ -22,7 +22,7 @@ pub(in crate::shard) struct FormerReplica {
 }
 
 impl FormerReplica {
-    pub(in crate::shard) fn of(restored: &Restored) -> FormerReplica {
+    pub(in crate::shard) fn of(restored: &RestoredState) -> FormerReplica {
         let mut state = Vec::new();
         restored.save(&mut state);
         FormerReplica { added: restored.added(), state, last: restored.last_configuration().cloned() }

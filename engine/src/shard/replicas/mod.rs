@@ -18,7 +18,7 @@ use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
-use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched, Visits};
+use crate::replica::schedule::{AHEAD, IdleTracker, Partitions, TickQueue, TouchedPartitions, Visits};
 use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
@@ -30,11 +30,13 @@ use kept_logs::KeptLogs;
 use members::{FormerReplica, FormerReplicas};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_consensus::{DamagedRange, Disk, Free, Input, Message, Observation, Restored, Role};
-use tidelog_metadata::Map;
-use tidelog_types::memory::{QUEUE_KEPT, Visit};
+use tidelog_consensus::{
+    DamagedRange, DiskState, FreeMessage, Input, Message, Observation, RestoredState, Role,
+};
+use tidelog_metadata::PartitionMap;
+use tidelog_types::memory::{QUEUE_KEPT, VisitPurpose};
 use tidelog_types::{AppendOptions, Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
-use tidelog_wal::{ReadError, ReadId, Run, Wal, WalError, WalEvent};
+use tidelog_wal::{ReadError, ReadId, RecordRun, Wal, WalError, WalEvent};
 
 /// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
 /// than their time-outs, and restart.
@@ -51,16 +53,16 @@ const GREET_EVERY: Duration = Duration::from_micros(20);
 pub(super) struct Replicas {
     pub(super) partitions: Partitions,
     /// When each replica wants its tick.
-    ticks: Ticks,
+    ticks: TickQueue,
     /// Leaders that were touched since the last shard heartbeat, so their marks may have moved.
-    marked: Touched,
+    marked: TouchedPartitions,
     /// Replicas that are campaigning.
     candidates: BTreeSet<PartitionId>,
     /// Touched in this turn: marks to publish, ticks to reschedule, peers to feed.
-    pub(super) touched: Touched,
+    pub(super) touched: TouchedPartitions,
     /// A spare list that is reused for `touched`.
     visited: Vec<PartitionId>,
-    idle: Idle,
+    idle: IdleTracker,
     /// Prefetches the replicas that the current events concern.
     visits: Visits,
     /// Partitions whose entries wait for the WAL's next batch before they can be sent.
@@ -83,7 +85,7 @@ pub(super) struct Replicas {
     /// The origins of the created partitions of which the WAL has any state.
     pub(super) origins: Origins,
     /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
-    pub(super) dormant: BTreeMap<PartitionId, Restored>,
+    pub(super) dormant: BTreeMap<PartitionId, RestoredState>,
     pub(super) early: EarlyMessages,
     /// Peer messages of this turn whose partitions have no replica here.
     pub(super) strays: Vec<(NodeId, PeerMessage)>,
@@ -94,7 +96,7 @@ pub(super) struct Replicas {
 }
 
 /// A change of a replica that the end of a turn has found.
-pub(super) enum Change {
+pub(super) enum ReplicaChange {
     Leadership(Leadership),
     Members,
 }
@@ -115,7 +117,7 @@ impl Replicas {
 
     /// Tells every replica that the disk has stalled. A quiesced leader would not notice: it has no tick due, and its
     /// requests may wait for room in the WAL.
-    pub(super) fn note_stall(&mut self, disk: Disk) {
+    pub(super) fn note_stall(&mut self, disk: DiskState) {
         self.partitions.iter_mut().for_each(|partition| partition.note_disk(disk));
         self.touch_all();
     }
@@ -126,7 +128,7 @@ impl Replicas {
     }
 
     /// Passes a peer's message to its replica. Returns `false` if `message` is left as the part for which there is no room.
-    fn give_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
+    fn deliver_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
         if let Some((id, by)) = self.joining(message) {
             cx.outbox.added(id, by);
             return true;
@@ -244,7 +246,7 @@ impl Replicas {
 
     /// Looks the replica of each run up once, and gives it the writes. Returns `false` if the line has stopped.
     fn pass_runs(&mut self, cx: &mut Context<'_>) -> bool {
-        self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, Visit::Append)));
+        self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, VisitPurpose::Append)));
         while let Some(id) = self.writes.next_run() {
             self.visits.next(&self.partitions, Some(cx.wal));
             self.touched.insert(id);
@@ -302,7 +304,7 @@ impl Replicas {
         self.messages.push((from, message));
     }
 
-    /// Queues a shard heartbeat for [`Self::hear_heartbeats`].
+    /// Queues a shard heartbeat for [`Self::process_heartbeats`].
     pub(super) fn receive_heartbeat(&mut self, from: PeerShard, heartbeat: ShardHeartbeat) {
         self.heartbeats.push((from, heartbeat));
     }
@@ -318,7 +320,7 @@ impl Replicas {
     /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
     pub(super) fn deliver(&mut self, cx: &mut Context<'_>) {
         while let Some((from, mut message, held)) = self.arrivals.pop() {
-            if !self.give_message(cx, from, &mut message) {
+            if !self.deliver_message(cx, from, &mut message) {
                 self.arrivals.put_back(from, message, held);
                 break;
             }
@@ -337,13 +339,16 @@ impl Replicas {
     fn deliver_messages(&mut self, cx: &mut Context<'_>) {
         let mut messages = std::mem::take(&mut self.messages);
         let visits = messages.iter().map(|(_, message)| {
-            (message.partition, if message.records.is_empty() { Visit::Other } else { Visit::Append })
+            (
+                message.partition,
+                if message.records.is_empty() { VisitPurpose::Other } else { VisitPurpose::Append },
+            )
         });
         self.visits.begin(&self.partitions, visits);
         for (from, message) in &mut messages {
             self.visits.next(&self.partitions, Some(cx.wal));
             let waits = !message.records.is_empty() && !self.arrivals.is_empty();
-            if waits || !self.give_message(cx, *from, message) {
+            if waits || !self.deliver_message(cx, *from, message) {
                 self.arrivals.push(&cx.io.buffers(), *from, message.clone());
             }
         }
@@ -352,7 +357,7 @@ impl Replicas {
     }
 
     /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
-    pub(super) fn hear_heartbeats(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn process_heartbeats(&mut self, cx: &mut Context<'_>) {
         if self.heartbeats.is_empty() && cx.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
             return;
         }
@@ -361,7 +366,7 @@ impl Replicas {
             if cx.liveness.ends_wal(*from, heartbeat) {
                 self.keep_answers(*from, cx.liveness, cx.clock);
             }
-            let changes = cx.liveness.hear(cx.clock, *from, heartbeat);
+            let changes = cx.liveness.handle_incoming(cx.clock, *from, heartbeat);
             if changes.over {
                 self.visit_shared(*from, |p| {
                     p.observe(now, Observation::Unanswered(from.node));
@@ -381,7 +386,8 @@ impl Replicas {
                     self.touched.insert(*id);
                 }
             }
-            self.visits.begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| (*id, Visit::Other)));
+            self.visits
+                .begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| (*id, VisitPurpose::Other)));
             for (id, generation, mark) in &heartbeat.marks {
                 self.visits.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(*id) {
@@ -418,7 +424,7 @@ impl Replicas {
     /// Queues the high-water marks that have moved for the next shard heartbeats.
     pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
         let ids = self.marked.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, ids.iter().map(|id| (*id, Visit::Other)));
+        self.visits.begin(&self.partitions, ids.iter().map(|id| (*id, VisitPurpose::Other)));
         for &id in &ids {
             self.visits.next(&self.partitions, None);
             let Some(p) = self.partitions.get_mut(id) else { continue };
@@ -490,7 +496,7 @@ impl Replicas {
     /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
     /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
     fn keep_answers(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.heartbeats().hear(liveness, clock));
+        self.shared_with(peer).for_each(|p| p.heartbeats().handle_incoming(liveness, clock));
     }
 
     /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
@@ -513,7 +519,7 @@ impl Replicas {
         hub: &EventHub,
     ) -> Option<WalError> {
         let durable = events.iter().filter_map(|event| match event {
-            WalEvent::Durable { partition, .. } => Some((*partition, Visit::Other)),
+            WalEvent::Durable { partition, .. } => Some((*partition, VisitPurpose::Other)),
             _ => None,
         });
         self.visits.begin(&self.partitions, durable);
@@ -562,7 +568,7 @@ impl Replicas {
         failure
     }
 
-    fn read_ended(&mut self, cx: &mut Context<'_>, read: ReadId, result: Result<Run, ReadError>) {
+    fn read_ended(&mut self, cx: &mut Context<'_>, read: ReadId, result: Result<RecordRun, ReadError>) {
         let what = cx.reads.finish(read);
         if let (Some(what), Err(error)) = (&what, &result) {
             let partition = what.partition();
@@ -595,7 +601,7 @@ impl Replicas {
             }
             Some(ReadFor::Repair { partition, peer }) => {
                 if let (Ok(run), Some(p)) = (result, self.partitions.get(partition)) {
-                    crate::replica::give_run(cx, p.replica(), peer, run);
+                    crate::replica::serve_run(cx, p.replica(), peer, run);
                 }
             }
             Some(ReadFor::Apply { partition }) => {
@@ -680,7 +686,7 @@ impl Replicas {
     }
 
     /// Ticks the replicas whose time has come. `map` names further nodes that a candidate may ask.
-    pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
         let mut postponed = 0;
         while let Some(id) = self.ticks.pop(now) {
@@ -704,7 +710,7 @@ impl Replicas {
                 }
             }
             if is_due(p) {
-                p.ask_strangers(cx, map);
+                p.query_non_members(cx, map);
             }
             p.tick(cx);
         }
@@ -734,14 +740,14 @@ impl Replicas {
     pub(super) fn visit_touched(
         &mut self,
         cx: &mut Context<'_>,
-        mut changed: impl FnMut(PartitionId, Change),
+        mut changed: impl FnMut(PartitionId, ReplicaChange),
     ) -> bool {
         let now = cx.clock.now;
         self.unsent.iter().for_each(|id| self.touched.insert(*id));
         self.unsent.clear();
         cx.reads.sweep(cx.load, now, |id| self.touched.insert(id));
         let touched = self.touched.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, touched.iter().map(|id| (*id, Visit::Other)));
+        self.visits.begin(&self.partitions, touched.iter().map(|id| (*id, VisitPurpose::Other)));
         let mut led_otherwise = false;
         for &id in &touched {
             self.visits.next(&self.partitions, Some(cx.wal));
@@ -752,10 +758,10 @@ impl Replicas {
             }
             if p.publish() {
                 led_otherwise = true;
-                changed(id, Change::Leadership(p.leadership()));
+                changed(id, ReplicaChange::Leadership(p.leadership()));
             }
             if p.take_members_changed() {
-                changed(id, Change::Members);
+                changed(id, ReplicaChange::Members);
             }
             p.heartbeats().quiesce_if_led(cx.liveness, now);
             if p.heartbeats().leads_peers() {
@@ -826,7 +832,9 @@ impl Replicas {
     fn joining(&self, message: &PeerMessage) -> Option<(PartitionId, Position)> {
         let leads = matches!(
             &message.message,
-            PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. } | Free::Heartbeat { .. }))
+            PeerBody::Raft(Message::Free(
+                FreeMessage::Append(_) | FreeMessage::Base { .. } | FreeMessage::Heartbeat { .. }
+            ))
         );
         let (id, added) = (message.partition, message.ends.to);
         let here = self.partitions.get(id).map(|p| p.replica());
@@ -885,7 +893,7 @@ impl Replicas {
     pub(super) fn insert_former(
         &mut self,
         id: PartitionId,
-        restored: &Restored,
+        restored: &RestoredState,
         kept_until: Option<Monotonic>,
     ) {
         self.former.insert(id, FormerReplica::of(restored));
@@ -906,7 +914,7 @@ impl Replicas {
         if cx.wal.append_removed(id, added).is_err() {
             return cx.outbox.removed(id); // retried when there is room
         }
-        let mut restored = Restored::joining(added, Ticket(0), cx.wal.hard_state(id));
+        let mut restored = RestoredState::joining(added, Ticket(0), cx.wal.hard_state(id));
         restored.learn_members(partition.replica());
         restored.remove();
         self.former.insert(id, FormerReplica::of(&restored));
@@ -921,13 +929,13 @@ impl Replicas {
         cx: &mut Context<'_>,
         id: PartitionId,
         added: Position,
-    ) -> Option<Restored> {
+    ) -> Option<RestoredState> {
         let hard_state = cx.wal.hard_state(id);
         let ticket = cx.wal.append_joined(id, added).ok()?;
         self.kept_logs.forget(id);
         tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
-        Some(Restored::joining(added, ticket, hard_state))
+        Some(RestoredState::joining(added, ticket, hard_state))
     }
 
     /// Drops a replica, if there is one, and answers the requests that wait for it. Returns its state machine.

@@ -39,7 +39,7 @@ impl Refusals<'_> {
                 _ if open.is_deleted(partition) => RequestError::LogDeleted,
                 Request::Read(Read::Records { level: Level::Local | Level::Stale(_), .. })
                 | Request::Admin(Admin::Snapshot { .. }) => RequestError::NoSuchPartition(partition),
-                _ => self.elsewhere(open, partition),
+                _ => self.redirect_for(open, partition),
             });
         };
         // A full disk still allows reads, operations such as a trim, and the requests that move a partition away from it.
@@ -63,7 +63,7 @@ impl Refusals<'_> {
         // No client knows of a partition before the core's leader does.
         let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unheard_of = core.is_some_and(|core| {
-            core.map().is_bootstrapped() && core.map().fate(partition) == PartitionLifecycle::Unknown
+            core.map().is_bootstrapped() && core.map().lifecycle(partition) == PartitionLifecycle::Unknown
         });
         open.replicas.writes.is_held(partition, Lack::Leader)
             || open.awaits(partition) && !is_unheard_of && !self.is_stopping
@@ -74,7 +74,7 @@ impl Refusals<'_> {
     ///
     /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
     /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
-    fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
+    fn redirect_for(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
         let is_known = partition == PartitionId::CORE
             || open.replicas.origins.contains_key(&partition)
             || self.node.map.as_ref().is_some_and(|map| map.held(partition).is_some());

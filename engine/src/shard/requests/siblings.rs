@@ -11,7 +11,7 @@ use crate::mailbox::origin::Origin;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
-use crate::model::transport::Queue;
+use crate::model::transport::QueueLevel;
 use crate::request::{Read, Request, RequestError, Response, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(in crate::shard) struct Siblings {
 }
 
 enum ForwardedRequest {
-    One { origin: Origin, is_patient: bool },
+    One { origin: Origin, is_waitable_read: bool },
     Part { of: u64 },
 }
 
@@ -80,8 +80,8 @@ pub(in crate::shard) struct NodeRequest {
 
 impl Siblings {
     /// The requests that other shards have not answered.
-    pub(in crate::shard) fn queue(&self) -> Queue {
-        Queue::new("hop_requests", self.asked.len(), ASKED_MAX)
+    pub(in crate::shard) fn queue(&self) -> QueueLevel {
+        QueueLevel::new("hop_requests", self.asked.len(), ASKED_MAX)
     }
 
     pub(in crate::shard) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
@@ -102,7 +102,7 @@ impl Siblings {
     fn ask(&mut self, shard: ShardId, request: Request, asked: ForwardedRequest) -> u64 {
         self.last += 1;
         self.asked.insert(self.last, asked);
-        let asker = self.answers.asker(self.last);
+        let asker = self.answers.responder_for(self.last);
         // Dropping the `Responder` answers *unknown*.
         if let Some(inbox) = self.shared_view.inbox(shard)
             && inbox.hand_over(request, asker)
@@ -113,7 +113,7 @@ impl Siblings {
     }
 
     /// Whether a client is redirected to a partition's shard, instead of being served.
-    fn tells(&mut self, now: Monotonic, connection: u64, partition: PartitionId) -> bool {
+    fn redirects(&mut self, now: Monotonic, connection: u64, partition: PartitionId) -> bool {
         if self.told.len() >= TOLD_MAX {
             self.told.clear();
         }
@@ -186,18 +186,18 @@ impl Siblings {
                     | Write::Import { .. }
             )
         );
-        let is_patient = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
+        let is_waitable_read = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
         if let (Origin::Client(client), Some(address), Some(partition)) =
             (&origin, address(to), request.partition())
-            && (appends && self.tells(now, client.connection, partition)
-                || is_patient && self.patient >= PATIENT_MAX)
+            && (appends && self.redirects(now, client.connection, partition)
+                || is_waitable_read && self.patient >= PATIENT_MAX)
         {
             let hint = Some(options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
             refuse(origin, error);
         } else {
-            self.patient += usize::from(is_patient);
-            self.ask(to, request, ForwardedRequest::One { origin, is_patient });
+            self.patient += usize::from(is_waitable_read);
+            self.ask(to, request, ForwardedRequest::One { origin, is_waitable_read });
         }
         None
     }
@@ -221,8 +221,8 @@ impl Siblings {
                 |error: tidelog_api::Error| error.refusal().cloned().unwrap_or(RequestError::Unknown);
             let (tag, response) = (completed.tag, completed.outcome.map_err(refusal));
             match self.asked.remove(&tag) {
-                Some(ForwardedRequest::One { origin, is_patient }) => {
-                    self.patient -= usize::from(is_patient);
+                Some(ForwardedRequest::One { origin, is_waitable_read }) => {
+                    self.patient -= usize::from(is_waitable_read);
                     answer(origin, response);
                 }
                 Some(ForwardedRequest::Part { of }) => {

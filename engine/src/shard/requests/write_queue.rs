@@ -1,7 +1,7 @@
 //! [`WriteQueue`]: the only place in which a write waits between its arrival at the shard and its proposal.
 //!
 //! Writes stand in one *line*, and leave it in *runs*: consecutive writes to one partition. The line stops when the WAL's
-//! growing batch takes no more ([`Blocked`]). A new partition must not stop it, so its requests wait in a [`Hold`].
+//! growing batch takes no more ([`Blocked`]). A new partition must not stop it, so its requests wait in a [`HeldRequests`].
 //!
 //! - **Order.** The writes to one partition are proposed in the order of their arrival.
 //! - **Bounds.** A stopped line leaves further commands in the inbox, and the budgets of the connections bound the writes
@@ -47,7 +47,7 @@ pub(in crate::shard) enum Lack {
 
 /// The requests that wait for one partition, in order.
 #[derive(Debug)]
-struct Hold {
+struct HeldRequests {
     until: Monotonic,
     requests: Vec<QueuedRequest>,
 }
@@ -60,7 +60,7 @@ pub(in crate::shard) struct WriteQueue {
     blocked: Option<Blocked>,
     /// The number of paced writes in the line.
     paced: usize,
-    holds: BTreeMap<(PartitionId, Lack), Hold>,
+    holds: BTreeMap<(PartitionId, Lack), HeldRequests>,
     held: usize,
     held_bytes: usize,
 }
@@ -201,7 +201,7 @@ impl WriteQueue {
     /// Begins the hold of a partition whose first election runs, unless it has one, or there are too many.
     pub(in crate::shard) fn expect_leader(&mut self, id: PartitionId, until: Monotonic) {
         if self.holds.len() < HELD_MAX {
-            self.holds.entry((id, Lack::Leader)).or_insert(Hold { until, requests: Vec::new() });
+            self.holds.entry((id, Lack::Leader)).or_insert(HeldRequests { until, requests: Vec::new() });
         }
     }
 
@@ -270,7 +270,10 @@ impl WriteQueue {
             return refuse(queued.origin, RequestError::busy(RETRY_AFTER));
         }
         (self.held, self.held_bytes) = (self.held + 1, bytes);
-        let hold = self.holds.entry((queued.partition, lack)).or_insert(Hold { until, requests: Vec::new() });
+        let hold = self
+            .holds
+            .entry((queued.partition, lack))
+            .or_insert(HeldRequests { until, requests: Vec::new() });
         hold.requests.push(queued);
     }
 

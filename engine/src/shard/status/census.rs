@@ -8,8 +8,8 @@ use crate::request::{PeerReport, ReplicaCounts};
 use crate::services::Liveness;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
-use tidelog_consensus::{Health, Peer, Replica};
-use tidelog_metadata::Map;
+use tidelog_consensus::{DiskHealth, Peer, Replica};
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, ReplicatedMs, filled};
 
 /// The time for which one replica is counted, and the most replicas in one turn.
@@ -46,7 +46,12 @@ impl Census {
     }
 
     /// Counts the next replicas.
-    pub(in crate::shard) fn step(&mut self, clock: Clock, open: Option<&OpenWal>, map: Option<&Map>) {
+    pub(in crate::shard) fn step(
+        &mut self,
+        clock: Clock,
+        open: Option<&OpenWal>,
+        map: Option<&PartitionMap>,
+    ) {
         let passed = clock.now.since(std::mem::replace(&mut self.stepped, clock.now));
         let Some((first, mut count)) = self.pass.take() else { return };
         if let Some(open) = open {
@@ -71,7 +76,7 @@ impl Count {
         Clock { now, wall }: Clock,
         local: &PartitionReplica,
         liveness: &Liveness,
-        map: Option<&Map>,
+        map: Option<&PartitionMap>,
     ) {
         let (id, replica) = (local.id(), local.replica());
         let (log, members, own) = (replica.log(), replica.configuration(), replica.member().node);
@@ -117,7 +122,7 @@ impl Count {
 }
 
 /// The number of voters that a partition's log asks for, or 0 if the map does not have the partition.
-pub(in crate::shard) fn wanted_voters(id: PartitionId, map: Option<&Map>) -> u32 {
+pub(in crate::shard) fn wanted_voters(id: PartitionId, map: Option<&PartitionMap>) -> u32 {
     map.and_then(|map| map.held(id)).map_or(0, |held| held.replicas)
 }
 
@@ -128,7 +133,7 @@ pub(in crate::shard) fn is_in_sync(
     follower: &Peer,
     liveness: &Liveness,
 ) -> bool {
-    liveness.answered(follower.node, id).is_some_and(|answer| answer.disk.health != Health::Stalled)
+    liveness.answered(follower.node, id).is_some_and(|answer| answer.disk.health != DiskHealth::Stalled)
         && !(follower.lost || follower.stuck || follower.needs_snapshot)
         && follower.matched.get() > 0
         && follower.matched.next() >= leader.marks().low_water

@@ -1,6 +1,6 @@
 //! The shard's counters and histograms.
 
-use crate::replica::Measures;
+use crate::replica::ReplicaMetrics;
 use crate::request::{Histogram, Metrics, ShardReport};
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(in crate::shard) struct Meter {
     /// The batches that are in the histogram, and their bytes.
     batches_seen: (u64, u64),
     /// The measures of earlier openings.
-    measured: Measures,
+    measured: ReplicaMetrics,
     write_us: Histogram,
     turn_us: Histogram,
     batch_bytes: Histogram,
@@ -94,17 +94,17 @@ impl Meter {
 
     /// Returns a report with the histograms and the count of damage.
     pub(in crate::shard) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
-        let Measures { commit_us, apply_us, damage_found } =
+        let ReplicaMetrics { commit_us, apply_us, damage_found } =
             open.map_or(self.measured, |open| self.measures(open));
         let Meter { write_us, turn_us, batch_bytes, .. } = *self;
         filled!(ShardReport { commit_us, apply_us, damage_found, write_us, turn_us, batch_bytes })
     }
 
-    fn measures(&self, open: &OpenWal) -> Measures {
+    fn measures(&self, open: &OpenWal) -> ReplicaMetrics {
         let (before, now, scrubbed) = (&self.measured, &open.outbox.measures, open.wal.scrubbed());
         // The replicas have counted the entries that scrubbing found lost.
         let harmless = scrubbed.moved + scrubbed.rewritten + scrubbed.superseded;
-        Measures {
+        ReplicaMetrics {
             commit_us: before.commit_us.with(&now.commit_us),
             apply_us: before.apply_us.with(&now.apply_us),
             damage_found: before.damage_found + now.damage_found + harmless,

@@ -12,7 +12,7 @@ use super::requests::siblings::Siblings;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
-use crate::model::transport::Queue;
+use crate::model::transport::QueueLevel;
 use crate::model::view::NodeView;
 use crate::replica::{PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
@@ -25,7 +25,7 @@ use census::{is_in_sync, wanted_voters};
 use monitor::Monitor;
 use tidelog_consensus::{Peer, Replica, Role};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId, filled};
-use tidelog_wal::{ScrubStats, Slow, SlowCause};
+use tidelog_wal::{ScrubStats, SlowBatchStats, SlowCause};
 
 /// The parts of a shard that its status describes. It changes none of them.
 pub(crate) struct StatusView<'a> {
@@ -174,7 +174,7 @@ impl<'a> StatusView<'a> {
             disk_free_bytes: self.disk.space.reported().map(|space| space.free_bytes),
             disk_needed_bytes: SpaceRequirement::of(self.options).bytes(),
             disk_log_bytes: self.state.log_bytes(),
-            disk_trouble: self.space_trouble().unwrap_or_default(),
+            disk_trouble: self.describe_space_shortage().unwrap_or_default(),
             slow_batches: self
                 .state
                 .open()
@@ -203,7 +203,7 @@ impl<'a> StatusView<'a> {
     }
 
     /// Returns a description of the lack of space, if there is one.
-    pub(crate) fn space_trouble(&self) -> Option<String> {
+    pub(crate) fn describe_space_shortage(&self) -> Option<String> {
         if let Some(why) = self.state.lacks_space() {
             return Some(format!("the WAL is not open for lack of disk space: {why}"));
         }
@@ -260,7 +260,7 @@ impl<'a> StatusView<'a> {
     }
 
     /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
-    pub(super) fn queues(&self) -> impl Iterator<Item = Queue> + use<'a> {
+    pub(super) fn queues(&self) -> impl Iterator<Item = QueueLevel> + use<'a> {
         self.state.open().into_iter().flat_map(|open| {
             let mut longest = [0; 4];
             for (_, replica) in open.replicas.partitions.iter() {
@@ -272,28 +272,28 @@ impl<'a> StatusView<'a> {
             let [held, rounds, parked, transfers] = longest;
             let [disk_reads, queued_reads] = open.reads.queues();
             [
-                Queue { name: "peer_messages", used: open.replicas.messages(), limit: None },
-                Queue { name: "held_answers", used: held, limit: None },
+                QueueLevel { name: "peer_messages", used: open.replicas.messages(), limit: None },
+                QueueLevel { name: "held_answers", used: held, limit: None },
                 disk_reads,
                 queued_reads,
-                Queue::new("unconfirmed_reads", rounds, READS_WAITING_MAX),
-                Queue::new("parked_reads", parked, PARKED_MAX),
-                Queue::new("snapshot_requests", open.snapshots.asked_pieces(), PIECES_WAITING_MAX),
-                Queue::new("transfer_requests", transfers, TRANSFERS_WAITING_MAX),
+                QueueLevel::new("unconfirmed_reads", rounds, READS_WAITING_MAX),
+                QueueLevel::new("parked_reads", parked, PARKED_MAX),
+                QueueLevel::new("snapshot_requests", open.snapshots.asked_pieces(), PIECES_WAITING_MAX),
+                QueueLevel::new("transfer_requests", transfers, TRANSFERS_WAITING_MAX),
             ]
         })
     }
 
     /// The queues of the shard as a whole, and those of its transport.
-    fn own_queues(&self) -> Vec<Queue> {
+    fn own_queues(&self) -> Vec<QueueLevel> {
         let options = self.options;
         let mut queues = self.network.transport.queues();
-        queues.push(Queue::new("inbox_requests", self.inbox_requests, options.limits.inbox));
+        queues.push(QueueLevel::new("inbox_requests", self.inbox_requests, options.limits.inbox));
         queues.extend(self.siblings.map(Siblings::queue));
         if let Some(open) = self.state.open() {
             queues.extend([
-                Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.limits.peer_bytes),
-                Queue::new("cache_bytes", open.wal.stats().cache_bytes, options.wal.cache),
+                QueueLevel::new("peer_bytes", open.replicas.waiting_bytes(), options.limits.peer_bytes),
+                QueueLevel::new("cache_bytes", open.wal.stats().cache_bytes, options.wal.cache),
             ]);
         }
         queues
@@ -306,12 +306,12 @@ impl<'a> StatusView<'a> {
     }
 
     /// The uncommitted entries of the leader that has the most.
-    fn uncommitted(&self) -> Option<Queue> {
+    fn uncommitted(&self) -> Option<QueueLevel> {
         let leaders =
             self.state.open()?.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
         let most = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
         let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
-        Some(Queue::new(
+        Some(QueueLevel::new(
             "uncommitted_entries",
             most.map_or(0, count),
             count(self.options.replication.uncommitted_entries),
@@ -319,8 +319,8 @@ impl<'a> StatusView<'a> {
     }
 
     /// Describes the queues that have a limit of their own. `docs/guarantees.md` says what happens at each bound.
-    fn bounds(&self, queues: impl Iterator<Item = Queue>) -> Vec<BoundStatus> {
-        let status = |Queue { name, used, limit }| {
+    fn bounds(&self, queues: impl Iterator<Item = QueueLevel>) -> Vec<BoundStatus> {
+        let status = |QueueLevel { name, used, limit }| {
             let (name, shard) = (name.to_owned(), self.options.shard.get());
             Some(filled!(BoundStatus { name, shard, used: used as u64, limit: limit? as u64 }))
         };
@@ -383,7 +383,7 @@ fn scrub(shard: ShardId, stats: &ScrubStats) -> ScrubStatus {
     })
 }
 
-fn slow((cause, Slow { batches, lost }): (SlowCause, Slow)) -> SlowStatus {
+fn slow((cause, SlowBatchStats { batches, lost }): (SlowCause, SlowBatchStats)) -> SlowStatus {
     let lost_us = u64::try_from(lost.as_micros()).unwrap_or(u64::MAX);
     filled!(SlowStatus { cause: cause.name().to_owned(), batches, lost_us })
 }

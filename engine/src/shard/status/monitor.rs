@@ -14,7 +14,7 @@ use crate::shard::lifecycle::open_wal::OpenWal;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 
 const COUNT_EVERY: Duration = Duration::from_millis(10);
@@ -45,7 +45,7 @@ pub(in crate::shard) struct SymptomInputs<'a> {
 
 /// One bit for each of the last reports, the newest in the lowest.
 #[derive(Clone, Copy, Default)]
-struct Answers {
+struct ReportBits {
     silent: u32,
     /// Late or silent.
     late: u32,
@@ -60,7 +60,7 @@ pub(in crate::shard) struct Monitor {
     report_at: Monotonic,
     last: Arc<ShardReport>,
     delays: VecDeque<Delays>,
-    answers: BTreeMap<NodeId, Answers>,
+    answers: BTreeMap<NodeId, ReportBits>,
     /// For each waiting move, the sum of the indexes that its learners have confirmed, and the time at which it last rose.
     moves: BTreeMap<PartitionId, (u64, Monotonic)>,
     damage_at: Option<Monotonic>,
@@ -104,7 +104,7 @@ impl Monitor {
         &mut self,
         clock @ Clock { now, .. }: Clock,
         open: Option<&OpenWal>,
-        map: Option<&Map>,
+        map: Option<&PartitionMap>,
     ) -> bool {
         self.count_at = now.after(COUNT_EVERY);
         let reports = now >= self.report_at;
@@ -125,7 +125,7 @@ impl Monitor {
         self.delays.truncate(WINDOW - 1);
         self.delays.push_front(scene.delays);
         report.replicas = self.census.last.replicas;
-        self.hear_peers(&mut report, scene);
+        self.sample_peers(&mut report, scene);
         let slow_turns = self.slow_turns(report.shard);
         // A shard that seldom runs finds its disk and its peers slow.
         let runs = slow_turns.is_none();
@@ -179,7 +179,7 @@ impl Monitor {
     }
 
     /// Takes the round trips and the clocks of the peers from their last answers.
-    fn hear_peers(&mut self, report: &mut ShardReport, scene: &SymptomInputs<'_>) {
+    fn sample_peers(&mut self, report: &mut ShardReport, scene: &SymptomInputs<'_>) {
         report.peers.clone_from(&self.census.last.peers);
         self.answers.retain(|node, _| report.peers.iter().any(|peer| peer.node == *node));
         let mut leads = Vec::new();
@@ -207,7 +207,7 @@ impl Monitor {
         report.clock_skew_ms = leads.get(leads.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     }
 
-    fn peer(&self, node: NodeId, answers: Answers) -> Option<Symptom> {
+    fn peer(&self, node: NodeId, answers: ReportBits) -> Option<Symptom> {
         let late = (answers.late % (1 << WINDOW)).count_ones();
         let was_slow = self.last.symptoms.iter().any(|it| it.peer == Some(node));
         let (kind, text) = if answers.silent.trailing_ones() >= MISSES_MAX {

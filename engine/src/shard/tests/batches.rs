@@ -28,31 +28,31 @@ fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     let world = World::new(1);
     let mut options = Options::from(&config);
     options.scrub.rate = 0;
-    let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
     world.slow_disk(1, 20);
     let request = append_of(Bytes::from(vec![7; load.record_bytes]));
-    let (before, began) = (world.disk_ops(1), life.io.clock().now);
+    let (before, began) = (world.disk_ops(1), process.io.clock().now);
     let mut away: Vec<_> = (0..load.writers).map(|n| began.after(ROUND_TRIP / load.writers * n)).collect();
     let (mut waiting, mut answered) = (Vec::new(), 0);
     let cx = &mut Context::from_waker(Waker::noop());
     while answered < load.records {
-        let now = life.io.clock().now;
+        let now = process.io.clock().now;
         let arrived = away.iter().any(|at| *at <= now);
-        waiting.extend(away.extract_if(.., |at| *at <= now).map(|_| life.inbox.request(request.clone())));
-        if let (Wait::Until(wanted), Some(next)) = (life.wait, away.iter().min()) {
-            life.wait = Wait::Until(wanted.min(*next));
+        waiting.extend(away.extract_if(.., |at| *at <= now).map(|_| process.inbox.request(request.clone())));
+        if let (Wait::Until(wanted), Some(next)) = (process.wait, away.iter().min()) {
+            process.wait = Wait::Until(wanted.min(*next));
         }
         // The simulated back-end has no waker.
         if arrived {
-            life.wait = Wait::No;
+            process.wait = Wait::No;
         }
-        life.turn().unwrap();
+        process.turn().unwrap();
         for _ in waiting.extract_if(.., |append| append.poll(cx).map(Result::unwrap).is_ready()) {
             answered += 1;
-            away.push(life.io.clock().now.after(ROUND_TRIP));
+            away.push(process.io.clock().now.after(ROUND_TRIP));
         }
     }
-    (world.disk_ops(1) - before, life.io.clock().now.since(began))
+    (world.disk_ops(1) - before, process.io.clock().now.since(began))
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, LogSpec};
-use tidelog_sim::{Moment, World};
+use tidelog_sim::{CrashPoint, World};
 use tidelog_types::{AppendOptions, LogId, Offset, PartitionId, Position};
 
 const LOG: LogId = LogId(7);
@@ -17,52 +17,52 @@ fn open(world: &World) -> Process {
 }
 
 /// Returns `None` if the machine lost power, as do the functions below.
-fn ask(life: &mut Process, request: Request) -> Option<Response> {
-    let mut answer = life.inbox.request(request);
-    life.wait = Wait::No;
+fn ask(process: &mut Process, request: Request) -> Option<Response> {
+    let mut answer = process.inbox.request(request);
+    process.wait = Wait::No;
     loop {
         match answer.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(response) => return Some(response),
-            Poll::Pending => life.turn()?,
+            Poll::Pending => process.turn()?,
         }
     }
 }
 
-fn command(life: &mut Process, command: &Command) -> Option<()> {
-    ask(life, Request::Write(Write::Command { command: command.encode().into() }))?.unwrap();
+fn command(process: &mut Process, command: &Command) -> Option<()> {
+    ask(process, Request::Write(Write::Command { command: command.encode().into() }))?.unwrap();
     Some(())
 }
 
-fn create(life: &mut Process, log: LogId) -> Option<PartitionId> {
-    command(life, &Command::create_log(log, "orders", LogSpec::default()))?;
-    Some(life.node.shard().partition_map().unwrap().log(log).unwrap().partitions.get(0).unwrap())
+fn create(process: &mut Process, log: LogId) -> Option<PartitionId> {
+    command(process, &Command::create_log(log, "orders", LogSpec::default()))?;
+    Some(process.node.shard().partition_map().unwrap().log(log).unwrap().partitions.get(0).unwrap())
 }
 
-fn append(life: &mut Process, id: PartitionId) -> Option<Result<Offset, RequestError>> {
+fn append(process: &mut Process, id: PartitionId) -> Option<Result<Offset, RequestError>> {
     let request = Request::append(id, AppendOptions::new(), Batch::from(Bytes::from_static(b"record")));
-    Some(ask(life, request)?.map(|reply| match reply {
+    Some(ask(process, request)?.map(|reply| match reply {
         Reply::Appended { offsets, .. } => offsets.start,
         other => panic!("{other:?}"),
     }))
 }
 
 /// Deletes the log of a partition. Its replica must never be seen with an empty log meanwhile.
-fn delete(life: &mut Process, id: PartitionId) -> Option<()> {
-    if let Some(log) = life.node.shard().partition_map().unwrap().held(id).map(|held| held.log) {
-        command(life, &Command::DeleteLog { log, force: false })?;
+fn delete(process: &mut Process, id: PartitionId) -> Option<()> {
+    if let Some(log) = process.node.shard().partition_map().unwrap().held(id).map(|held| held.log) {
+        command(process, &Command::DeleteLog { log, force: false })?;
     }
-    let late = life.io.clock().now.after(Duration::from_secs(5));
-    while let Some(replica) = life.node.shard().replica(id) {
+    let late = process.io.clock().now.after(Duration::from_secs(5));
+    while let Some(replica) = process.node.shard().replica(id) {
         assert!(replica.log().last() != Position::ZERO, "the partition has come back");
-        assert!(life.io.clock().now < late, "the partition stays");
-        life.turn()?;
+        assert!(process.io.clock().now < late, "the partition stays");
+        process.turn()?;
     }
-    life.run_for(Duration::from_millis(100))
+    process.run_for(Duration::from_millis(100))
 }
 
-fn assert_gone(life: &mut Process, id: PartitionId) {
-    assert_eq!(append(life, id), Some(Err(RequestError::LogDeleted)));
-    let shard = life.node.shard();
+fn assert_gone(process: &mut Process, id: PartitionId) {
+    assert_eq!(append(process, id), Some(Err(RequestError::LogDeleted)));
+    let shard = process.node.shard();
     assert!(shard.replica(id).is_none() && shard.wal().unwrap().partitions().all(|known| known != id));
 }
 
@@ -74,15 +74,15 @@ fn with_crashes<T>(
 ) {
     for operation in 0.. {
         let mut has_ended = true;
-        for (seed, moment) in (1..).zip([Moment::Inside, Moment::Inside, Moment::After]) {
+        for (seed, moment) in (1..).zip([CrashPoint::Inside, CrashPoint::Inside, CrashPoint::After]) {
             let world = World::new(3 * operation + seed);
-            let mut life = open(&world);
-            life.run_for(Duration::from_secs(2)).unwrap(); // the spare segments are prepared
-            let prepared = prepare(&mut life);
+            let mut process = open(&world);
+            process.run_for(Duration::from_secs(2)).unwrap(); // the spare segments are prepared
+            let prepared = prepare(&mut process);
             world.crash_at(1, world.disk_ops(1) + operation, moment);
-            has_ended &= step(&mut life, &prepared).is_some();
+            has_ended &= step(&mut process, &prepared).is_some();
             world.crash(1);
-            drop(life);
+            drop(process);
             check(&world, &mut open(&world), &prepared);
         }
         if has_ended {
@@ -96,48 +96,48 @@ fn a_created_log_takes_its_first_append_at_once_and_starts_with_its_name() {
     let world = World::new(1);
     let mut small = options(keep());
     small.wal.checkpoint_every = 1 << 20;
-    let mut life = Process::open_with(&world, small, false).unwrap().unwrap();
-    life.run_for(Duration::from_secs(2)).unwrap();
-    let began = life.io.clock().now;
-    let id = create(&mut life, LOG).unwrap();
-    assert_eq!(append(&mut life, id), Some(Ok(Offset(0))));
-    assert!(life.io.clock().now.since(began) < Duration::from_millis(20));
-    (0..30).for_each(|_| _ = life.append(&vec![7; 1 << 20]).unwrap());
+    let mut process = Process::open_with(&world, small, false).unwrap().unwrap();
+    process.run_for(Duration::from_secs(2)).unwrap();
+    let began = process.io.clock().now;
+    let id = create(&mut process, LOG).unwrap();
+    assert_eq!(append(&mut process, id), Some(Ok(Offset(0))));
+    assert!(process.io.clock().now.since(began) < Duration::from_millis(20));
+    (0..30).for_each(|_| _ = process.append(&vec![7; 1 << 20]).unwrap());
     world.crash(1);
-    drop(life);
+    drop(process);
 
-    let life = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
-    assert!(life.node.shard().recovery().unwrap().checkpoint.is_some());
-    let status = life.node.status().partitions.into_iter().find(|status| status.partition == id).unwrap();
+    let process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    assert!(process.node.shard().recovery().unwrap().checkpoint.is_some());
+    let status = process.node.status().partitions.into_iter().find(|status| status.partition == id).unwrap();
     assert_eq!((&*status.log, status.number, status.start, status.end), ("orders", 0, Offset(0), Offset(1)));
 }
 
 #[test]
 fn a_create_goes_on_after_a_crash_at_any_step() {
-    let create_and_append = |life: &mut Process, _: &()| {
-        let id = create(life, LOG)?;
-        append(life, id).map(|appended| assert!(appended.is_ok(), "{appended:?}"))
+    let create_and_append = |process: &mut Process, _: &()| {
+        let id = create(process, LOG)?;
+        append(process, id).map(|appended| assert!(appended.is_ok(), "{appended:?}"))
     };
-    with_crashes(|_| (), create_and_append, |_, life, _| create_and_append(life, &()).unwrap());
+    with_crashes(|_| (), create_and_append, |_, process, _| create_and_append(process, &()).unwrap());
 }
 
 #[test]
 fn a_deleted_log_stays_deleted_after_a_crash_at_any_step() {
-    let prepare = |life: &mut Process| {
-        let id = create(life, LOG).unwrap();
-        append(life, id).unwrap().unwrap();
-        ask(life, Request::Admin(Admin::Snapshot { partition: id })).unwrap().unwrap();
+    let prepare = |process: &mut Process| {
+        let id = create(process, LOG).unwrap();
+        append(process, id).unwrap().unwrap();
+        ask(process, Request::Admin(Admin::Snapshot { partition: id })).unwrap().unwrap();
         id
     };
     with_crashes(
         prepare,
-        |life, id| delete(life, *id),
-        |world, life, id| {
-            delete(life, *id).unwrap();
-            assert_gone(life, *id);
+        |process, id| delete(process, *id),
+        |world, process, id| {
+            delete(process, *id).unwrap();
+            assert_gone(process, *id);
             let snapshots = format!("snap/{id}/");
             assert_eq!(world.files(1).into_iter().find(|(path, _)| path.contains(&snapshots)), None);
-            assert_ne!(create(life, LogId(8)), Some(*id), "a new log of the same name");
+            assert_ne!(create(process, LogId(8)), Some(*id), "a new log of the same name");
         },
     );
 }
@@ -145,11 +145,11 @@ fn a_deleted_log_stays_deleted_after_a_crash_at_any_step() {
 #[test]
 fn the_log_of_the_bootstrap_does_not_begin_again_once_it_is_deleted() {
     let world = World::new(1);
-    let mut life = open(&world);
-    life.append(b"one").unwrap();
-    delete(&mut life, P).unwrap();
+    let mut process = open(&world);
+    process.append(b"one").unwrap();
+    delete(&mut process, P).unwrap();
     world.crash(1);
-    drop(life);
+    drop(process);
     let mut io = world.node(1);
     let (_inbox, commands) = crate::mailbox::inbox::inbox(1, io.waker(), Default::default());
     let transport = Box::new(crate::model::transport::NoTransport);

@@ -45,13 +45,13 @@ fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
 
 /// A node with a snapshot, and entries after it that the next snapshot releases.
 fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
-    let mut life = opened(world, keep());
-    append_all(&mut life, acked, 40).unwrap();
-    assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
-    append_all(&mut life, acked, 20).unwrap();
-    life.trim_all();
-    life.machine.0.lock().unwrap().padding = 1200 << 10;
-    life
+    let mut process = opened(world, keep());
+    append_all(&mut process, acked, 40).unwrap();
+    assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+    append_all(&mut process, acked, 20).unwrap();
+    process.trim_all();
+    process.machine.0.lock().unwrap().padding = 1200 << 10;
+    process
 }
 
 /// Every operation of a snapshot, and of the WAL meanwhile, fails in every way. The previous snapshot stays valid, and
@@ -60,11 +60,11 @@ fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
 #[test]
 fn a_fault_at_every_operation_of_a_snapshot() {
     let world = World::new(8);
-    let mut life = with_a_snapshot(&world, &mut Vec::new());
+    let mut process = with_a_snapshot(&world, &mut Vec::new());
     let from = world.disk_ops(1);
     world.keep_log(1 << 16);
-    assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
-    life.run_for(Duration::from_millis(50)).unwrap();
+    assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+    process.run_for(Duration::from_millis(50)).unwrap();
     let owners = owners(&world, from);
     let job = owners.iter().filter(|(_, class)| *class == IoClass::Engine).count();
     assert!(job > 15 && owners.len() > job, "{job} of {} are the snapshot's", owners.len());
@@ -75,12 +75,12 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             let what = format!("{fault:?} at {number}, {class:?}");
             let world = World::new(8);
             let mut acked = Vec::new();
-            let mut life = with_a_snapshot(&world, &mut acked);
-            let (covered, low) = (life.covered(), life.low_water());
+            let mut process = with_a_snapshot(&world, &mut acked);
+            let (covered, low) = (process.covered(), process.low_water());
             let before = snapshots(&world);
             assert_eq!((before.len(), low), (1, covered + 1));
             world.fail_at(1, number, fault);
-            let answer = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+            let answer = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
             let logs_own = class == IoClass::Wal;
             match answer {
                 Ok(_) => harmless += usize::from(!logs_own),
@@ -92,43 +92,45 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                     let dir = DataDir::new(DIR).snapshots(P).display().to_string();
                     let named = why.contains(&dir) || why.contains(DIR);
                     assert!(why.contains("no snapshot of partition 0 was taken") && named, "{what}: {why}");
-                    assert_eq!((life.covered(), life.low_water()), (covered, low), "{what}");
+                    assert_eq!((process.covered(), process.low_water()), (covered, low), "{what}");
                     assert!(snapshots(&world).contains(&before[0]), "{what}: the old one stays");
                     if number % 3 == 0 {
                         // The next process starts from the old snapshot.
                         world.crash(1);
-                        drop(life);
-                        life = opened(&world, keep());
-                        whole(&life, &acked);
-                        assert_eq!((life.covered(), life.low_water()), (covered, low), "{what}");
+                        drop(process);
+                        process = opened(&world, keep());
+                        whole(&process, &acked);
+                        assert_eq!((process.covered(), process.low_water()), (covered, low), "{what}");
                         assert_eq!(snapshots(&world), before, "{what}");
-                        assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+                        assert!(
+                            process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok()
+                        );
                     }
                 }
                 Err(other) => panic!("{what}: {other}"),
             }
             // A WAL that found no space takes no entries for a moment.
             let is_full = logs_own && fault == DiskFault::NoSpace;
-            life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
-            failed += life.node.shard().disk.health.failures();
+            process.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
+            failed += process.node.shard().disk.health.failures();
             assert!(
-                logs_own || life.node.shard().disk.health.failures() == 0,
+                logs_own || process.node.shard().disk.health.failures() == 0,
                 "{what}: the WAL has not failed"
             );
-            append_all(&mut life, &mut acked, 5).unwrap();
+            append_all(&mut process, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
-                assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+                assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
             }
-            life.run_for(Duration::from_secs(6)).unwrap();
-            assert!(life.covered() > covered, "{what}: the next attempt succeeds");
-            life.trim_all();
-            assert_eq!(life.low_water(), life.covered() + 1, "{what}");
+            process.run_for(Duration::from_secs(6)).unwrap();
+            assert!(process.covered() > covered, "{what}: the next attempt succeeds");
+            process.trim_all();
+            assert_eq!(process.low_water(), process.covered() + 1, "{what}");
             world.crash(1);
-            drop(life);
-            let life = opened(&world, keep());
-            whole(&life, &acked);
-            let marked = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
+            drop(process);
+            let process = opened(&world, keep());
+            whole(&process, &acked);
+            let marked = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
             assert_eq!(snapshots(&world), [marked], "{what}");
         }
     }
@@ -144,10 +146,10 @@ fn a_fault_at_every_operation_of_a_snapshot() {
 fn a_disk_without_room_for_a_snapshot() {
     let world = World::new(9);
     let mut acked = Vec::new();
-    let mut life = with_a_snapshot(&world, &mut acked);
-    let (covered, low, before) = (life.covered(), life.low_water(), snapshots(&world));
+    let mut process = with_a_snapshot(&world, &mut acked);
+    let (covered, low, before) = (process.covered(), process.low_water(), snapshots(&world));
     world.set_capacity(1, Some(world.disk_used(1) + (64 << 10)));
-    let answer = life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+    let answer = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
     match answer {
         Err(RequestError::Unavailable { why, .. }) => {
             assert!(why.contains("no space") || why.contains("No space"), "{why}");
@@ -156,31 +158,31 @@ fn a_disk_without_room_for_a_snapshot() {
         other => panic!("{other:?}"),
     }
     for _ in 0..3 {
-        append_all(&mut life, &mut acked, 3).unwrap();
-        life.run_for(Duration::from_secs(6)).unwrap();
-        assert_eq!((life.covered(), life.low_water()), (covered, low));
+        append_all(&mut process, &mut acked, 3).unwrap();
+        process.run_for(Duration::from_secs(6)).unwrap();
+        assert_eq!((process.covered(), process.low_water()), (covered, low));
         // An attempt may be under way at this very moment: it ends within a second.
         for _ in 0..100 {
             if snapshots(&world) != before {
-                life.run_for(Duration::from_millis(10)).unwrap();
+                process.run_for(Duration::from_millis(10)).unwrap();
             }
         }
         assert_eq!(snapshots(&world), before, "what did not fit is removed");
     }
-    assert_eq!(life.node.shard().disk.health.failures(), 0);
+    assert_eq!(process.node.shard().disk.health.failures(), 0);
     world.set_capacity(1, None);
-    life.run_for(Duration::from_secs(6)).unwrap();
-    life.trim_all();
-    assert!(life.covered() > covered && life.low_water() == life.covered() + 1);
+    process.run_for(Duration::from_secs(6)).unwrap();
+    process.trim_all();
+    assert!(process.covered() > covered && process.low_water() == process.covered() + 1);
     world.crash(1);
-    drop(life);
+    drop(process);
     whole(&opened(&world, keep()), &acked);
 }
 
 /// Appends until the requested snapshot is answered, or the WAL fails. Returns whether the snapshot was taken.
 /// `counted` is the expected number of disk failures; a batch that finds no space is not one.
-fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: usize) -> bool {
-    let mut answer = life.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
+fn snapshot_beside_appends(process: &mut Process, acked: &mut Vec<u64>, counted: usize) -> bool {
+    let mut answer = process.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
     loop {
         match answer.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(_)) => return true,
@@ -191,7 +193,7 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
             Poll::Ready(other) => panic!("{other:?}"),
             Poll::Pending => {}
         }
-        match life.ask(append(None, &payload(acked.len()))).unwrap() {
+        match process.ask(append(None, &payload(acked.len()))).unwrap() {
             Ok(Reply::Appended { position, .. }) => acked.push(position.index.0),
             // The entry may or may not be in the log, and `whole` tolerates at most one such entry. `NotLeader` comes
             // from a single voter whose WAL was reopened in this very turn, and that has not elected itself yet.
@@ -201,14 +203,14 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
                 | RequestError::NotLeader { hint: None, .. },
             ) => {
                 assert_eq!(
-                    life.node.shard().disk.health.failures(),
+                    process.node.shard().disk.health.failures(),
                     counted,
                     "only a WAL that fails refuses"
                 );
             }
             Err(RequestError::Busy { reason: BusyReason::DiskFull, .. }) => {
                 assert_eq!(
-                    (life.node.shard().disk.health.failures(), counted),
+                    (process.node.shard().disk.health.failures(), counted),
                     (0, 0),
                     "only a WAL that found no space refuses for that"
                 );
@@ -224,10 +226,10 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
 fn the_log_fails_while_a_snapshot_is_under_way() {
     let world = World::new(10);
     let mut acked = Vec::new();
-    let mut life = with_a_snapshot(&world, &mut acked);
+    let mut process = with_a_snapshot(&world, &mut acked);
     let from = world.disk_ops(1);
     world.keep_log(1 << 16);
-    assert!(snapshot_beside_appends(&mut life, &mut acked, 0));
+    assert!(snapshot_beside_appends(&mut process, &mut acked, 0));
     let owners = owners(&world, from);
     let of_job = |(_, class): &&(u64, IoClass)| *class == IoClass::Engine;
     let (first, last) = (owners.iter().find(of_job).unwrap().0, owners.iter().rev().find(of_job).unwrap().0);
@@ -243,23 +245,23 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
             let what = format!("{fault:?} at {number}");
             let world = World::new(10);
             let mut acked = Vec::new();
-            let mut life = with_a_snapshot(&world, &mut acked);
-            let (covered, low) = (life.covered(), life.low_water());
+            let mut process = with_a_snapshot(&world, &mut acked);
+            let (covered, low) = (process.covered(), process.low_water());
             world.fail_at(1, number, fault);
             let counted = usize::from(fault != DiskFault::NoSpace);
-            let taken = snapshot_beside_appends(&mut life, &mut acked, counted);
-            while !life.node.shard().is_settled() {
-                life.turn().unwrap();
+            let taken = snapshot_beside_appends(&mut process, &mut acked, counted);
+            while !process.node.shard().is_settled() {
+                process.turn().unwrap();
             }
-            assert!(life.node.shard().disk.health.failures() <= 1, "{what}");
-            assert!(taken || life.node.shard().disk.health.failures() == counted, "{what}");
-            let name = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
+            assert!(process.node.shard().disk.health.failures() <= 1, "{what}");
+            assert!(taken || process.node.shard().disk.health.failures() == counted, "{what}");
+            let name = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
             assert!(snapshots(&world).contains(&name), "{what}: what is marked is there");
             if !taken {
                 given_up += 1;
-                assert!(life.low_water() >= low, "{what}");
-                if life.covered() == covered {
-                    assert_eq!(life.low_water(), low, "{what}");
+                assert!(process.low_water() >= low, "{what}");
+                if process.covered() == covered {
+                    assert_eq!(process.low_water(), low, "{what}");
                     assert_eq!(
                         snapshots(&world),
                         [name],
@@ -269,16 +271,16 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
             }
             if counted == 0 {
                 // The WAL takes no entries for a moment.
-                life.run_for(Duration::from_secs(2)).unwrap();
+                process.run_for(Duration::from_secs(2)).unwrap();
             }
-            assert!(life.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok(), "{what}");
-            append_all(&mut life, &mut acked, 1).unwrap();
-            life.trim_all();
-            assert!(life.covered() > covered && life.low_water() == life.covered() + 1, "{what}");
+            assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok(), "{what}");
+            append_all(&mut process, &mut acked, 1).unwrap();
+            process.trim_all();
+            assert!(process.covered() > covered && process.low_water() == process.covered() + 1, "{what}");
             world.crash(1);
-            drop(life);
-            let life = opened(&world, keep());
-            let kept = life.machine.0.lock().unwrap();
+            drop(process);
+            let process = opened(&world, keep());
+            let kept = process.machine.0.lock().unwrap();
             let mut entries = kept.entries.iter();
             for at in &acked {
                 assert!(entries.any(|(index, _)| index == at), "{what}: {at} was acknowledged");
@@ -294,42 +296,42 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
 fn a_snapshot_is_due_by_time() {
     let world = World::new(11);
     let keep = RetentionOptions { snapshot_interval: Some(Duration::from_secs(60)), ..keep() };
-    let mut life = opened(&world, keep);
+    let mut process = opened(&world, keep);
     let mut acked = Vec::new();
-    append_all(&mut life, &mut acked, 10).unwrap();
-    life.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!((life.covered(), snapshots(&world).len()), (0, 0), "not yet");
-    life.run_for(Duration::from_secs(15)).unwrap();
-    let first = life.covered();
-    assert_eq!((first, life.low_water()), (acked[9], 1), "it covers all, and removes nothing");
+    append_all(&mut process, &mut acked, 10).unwrap();
+    process.run_for(Duration::from_secs(50)).unwrap();
+    assert_eq!((process.covered(), snapshots(&world).len()), (0, 0), "not yet");
+    process.run_for(Duration::from_secs(15)).unwrap();
+    let first = process.covered();
+    assert_eq!((first, process.low_water()), (acked[9], 1), "it covers all, and removes nothing");
     assert_eq!(snapshots(&world).len(), 1);
 
     // Without new entries, nothing is written, however long it takes.
     let operations = world.disk_ops(1);
-    life.run_for(Duration::from_secs(600)).unwrap();
-    assert_eq!((life.covered(), world.disk_ops(1)), (first, operations));
+    process.run_for(Duration::from_secs(600)).unwrap();
+    assert_eq!((process.covered(), world.disk_ops(1)), (first, operations));
 
     // The last snapshot is old, so the next entry triggers one.
-    append_all(&mut life, &mut acked, 1).unwrap();
-    life.run_for(Duration::from_secs(1)).unwrap();
-    assert_eq!(life.covered(), acked[10]);
+    append_all(&mut process, &mut acked, 1).unwrap();
+    process.run_for(Duration::from_secs(1)).unwrap();
+    assert_eq!(process.covered(), acked[10]);
 
     // A failed snapshot is tried again soon, not after another interval.
-    append_all(&mut life, &mut acked, 1).unwrap();
-    life.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!(life.covered(), acked[10], "not due");
+    append_all(&mut process, &mut acked, 1).unwrap();
+    process.run_for(Duration::from_secs(50)).unwrap();
+    assert_eq!(process.covered(), acked[10], "not due");
     world.set_capacity(1, Some(world.disk_used(1)));
-    life.run_for(Duration::from_secs(15)).unwrap();
-    assert_eq!(life.covered(), acked[10], "it does not fit");
+    process.run_for(Duration::from_secs(15)).unwrap();
+    assert_eq!(process.covered(), acked[10], "it does not fit");
     world.set_capacity(1, None);
-    life.run_for(Duration::from_secs(6)).unwrap();
-    assert_eq!(life.covered(), acked[11]);
-    assert_eq!(life.node.shard().disk.health.failures(), 0);
+    process.run_for(Duration::from_secs(6)).unwrap();
+    assert_eq!(process.covered(), acked[11]);
+    assert_eq!(process.node.shard().disk.health.failures(), 0);
     world.crash(1);
-    drop(life);
-    let life = opened(&world, keep);
-    whole(&life, &acked);
-    assert_eq!(life.covered(), acked[11]);
+    drop(process);
+    let process = opened(&world, keep);
+    whole(&process, &acked);
+    assert_eq!(process.covered(), acked[11]);
 }
 
 /// Regression: a WAL failed, and the disk did not complete its other write. The node waited for that in one turn
@@ -341,36 +343,36 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
         let world = World::new(seed);
         let mut options = options(keep());
         options.wal.in_flight = 2;
-        let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
+        let mut process = Process::open_with(&world, options, true).unwrap().unwrap();
         let mut acked = Vec::new();
-        append_all(&mut life, &mut acked, 3).unwrap();
+        append_all(&mut process, &mut acked, 3).unwrap();
         world.fail_next(1, DiskFault::WriteError);
-        let append = |life: &Process, payload: &[u8]| life.inbox.request(append(None, payload));
-        let first = append(&life, b"fails");
-        life.turn().unwrap();
-        let second = append(&life, b"beside it");
-        while life.node.shard().disk.health.failures() == 0 {
-            life.turn().unwrap();
+        let append = |process: &Process, payload: &[u8]| process.inbox.request(append(None, payload));
+        let first = append(&process, b"fails");
+        process.turn().unwrap();
+        let second = append(&process, b"beside it");
+        while process.node.shard().disk.health.failures() == 0 {
+            process.turn().unwrap();
         }
         world.hang_disk(1, Duration::from_secs(30));
-        let before = tidelog_io::Io::clock(&life.io).now;
-        life.wait = Wait::No;
-        life.turn().unwrap();
-        if life.node.shard().wal().is_some() {
+        let before = tidelog_io::Io::clock(&process.io).now;
+        process.wait = Wait::No;
+        process.turn().unwrap();
+        if process.node.shard().wal().is_some() {
             continue; // the other write had ended already
         }
         held_up += 1;
-        life.wait = Wait::No; // nothing wakes a simulated back-end
-        assert!(matches!(life.read(1), Some(Err(RequestError::Unavailable { .. }))));
-        let took = tidelog_io::Io::clock(&life.io).now.since(before);
+        process.wait = Wait::No; // nothing wakes a simulated back-end
+        assert!(matches!(process.read(1), Some(Err(RequestError::Unavailable { .. }))));
+        let took = tidelog_io::Io::clock(&process.io).now.since(before);
         assert!(took < Duration::from_secs(1), "a refusal took {took:?}");
         for answer in [first, second] {
             assert!(answer.wait().is_err(), "nothing of it is acknowledged");
         }
         world.thaw_disk(1);
-        life.run_for(Duration::from_secs(2)).unwrap();
-        append_all(&mut life, &mut acked, 3).unwrap();
-        let kept = life.machine.0.lock().unwrap();
+        process.run_for(Duration::from_secs(2)).unwrap();
+        append_all(&mut process, &mut acked, 3).unwrap();
+        let kept = process.machine.0.lock().unwrap();
         let there = |(number, at): (usize, &u64)| kept.entries.contains(&(*at, payload(number)));
         assert!(acked.iter().enumerate().all(there), "seed {seed}");
     }

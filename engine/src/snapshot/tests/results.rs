@@ -13,26 +13,27 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         let world = World::new(seed);
         let mut options = options(keep());
         options.wal.in_flight = 4;
-        let machine = Machine(Arc::new(Mutex::new(Kept { on_shard: true, ..Kept::default() })));
-        let mut life = Process::open_as(&world, options, true, machine).unwrap().unwrap();
-        append_all(&mut life, &mut Vec::new(), 3).unwrap();
-        let append = |life: &mut Process| {
-            let answer = life.inbox.request(append(None, &vec![7; PAYLOAD_BYTES_MAX]));
-            life.wait = Wait::No;
-            life.turn().unwrap();
+        let machine =
+            Machine(Arc::new(Mutex::new(AppliedEntries { on_shard: true, ..AppliedEntries::default() })));
+        let mut process = Process::open_as(&world, options, true, machine).unwrap().unwrap();
+        append_all(&mut process, &mut Vec::new(), 3).unwrap();
+        let append = |process: &mut Process| {
+            let answer = process.inbox.request(append(None, &vec![7; PAYLOAD_BYTES_MAX]));
+            process.wait = Wait::No;
+            process.turn().unwrap();
             answer
         };
         world.fail_at(1, world.disk_ops(1) + 3, DiskFault::WriteError);
-        let appends: Vec<_> = (0..5).map(|_| append(&mut life)).collect();
+        let appends: Vec<_> = (0..5).map(|_| append(&mut process)).collect();
         // All of these writes end before the node's next turn.
         let end = world.now() + 1_000_000_000;
         while world.step_until(end).is_some() {}
-        life.wait = Wait::No;
-        life.turn().unwrap();
-        if life.node.shard().disk.health.failures() == 0 {
+        process.wait = Wait::No;
+        process.turn().unwrap();
+        if process.node.shard().disk.health.failures() == 0 {
             continue; // there were fewer writes
         }
-        let applied = life.machine.0.lock().unwrap().entries.len();
+        let applied = process.machine.0.lock().unwrap().entries.len();
         let mut acked = Vec::new();
         for (number, answer) in (4..).zip(appends) {
             match answer.wait() {
@@ -51,8 +52,8 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
             }
         }
         assert!(acked.len() < 5, "seed {seed}: one was not written");
-        life.run_for(Duration::from_secs(2)).unwrap();
-        let kept = life.machine.0.lock().unwrap();
+        process.run_for(Duration::from_secs(2)).unwrap();
+        let kept = process.machine.0.lock().unwrap();
         let there = |at: &u64| kept.entries.iter().any(|(index, _)| index == at);
         assert!(acked.iter().all(there), "seed {seed}: what was acknowledged is applied later");
     }

@@ -6,8 +6,8 @@
 //! `spans` has the lists for the footer.
 
 use crate::batch::chunk::Chunk;
-use crate::batch::frozen::{Frozen, Identity, Link, OffsetPieces};
-use crate::batch::layout::{Class, Shape, measure};
+use crate::batch::frozen::{BatchIdentity, BatchLink, FrozenBatch, OffsetPieces};
+use crate::batch::layout::{RecordClass, RecordShape, measure};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
 use crate::format::{
     BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN, Footer, SPAN_BYTES, footer_bytes,
@@ -24,16 +24,16 @@ const CONTROL_BYTES_MAX: usize = 256 << 10;
 const CHUNK_DOUBLING_MAX: usize = 1 << 20;
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// A placement of records that [`Growing::plan`] has found to fit.
+/// A placement of records that [`GrowingBatch::plan`] has found to fit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct RecordPlacement {
     /// The minimum size of a new chunk that must be added first, if any.
     chunk: Option<usize>,
 }
 
 /// The batch that is being filled.
 #[derive(Debug)]
-pub(crate) struct Growing {
+pub(crate) struct GrowingBatch {
     pub(crate) lsn: Lsn,
     pub(crate) seq: u64,
     pool: BufferPool,
@@ -60,9 +60,9 @@ pub(crate) struct Growing {
     borrowed: usize,
 }
 
-impl Growing {
-    pub(crate) fn new(pool: BufferPool, lsn: Lsn, seq: u64) -> Growing {
-        Growing {
+impl GrowingBatch {
+    pub(crate) fn new(pool: BufferPool, lsn: Lsn, seq: u64) -> GrowingBatch {
+        GrowingBatch {
             lsn,
             seq,
             pool,
@@ -101,10 +101,10 @@ impl Growing {
     }
 
     /// Whether a footer with `more` further spans still fits when the records end at `end`.
-    fn fits(&self, end: usize, more: usize, class: Class) -> bool {
+    fn fits(&self, end: usize, more: usize, class: RecordClass) -> bool {
         let (spans_max, reserve) = match class {
-            Class::Bulk | Class::Room => (ENTRY_SPANS_MAX, self.reserve),
-            Class::Control => (SPANS_MAX, 0),
+            RecordClass::Bulk | RecordClass::Room => (ENTRY_SPANS_MAX, self.reserve),
+            RecordClass::Control => (SPANS_MAX, 0),
         };
         let footer = self.spans.footer_bytes(more).next_multiple_of(PAGE_BYTES);
         self.spans.own().len() + more <= spans_max
@@ -114,10 +114,10 @@ impl Growing {
     /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
     pub(crate) fn plan(
         &self,
-        shapes: impl Iterator<Item = Shape>,
+        shapes: impl Iterator<Item = RecordShape>,
         spans: usize,
-        class: Class,
-    ) -> Option<Plan> {
+        class: RecordClass,
+    ) -> Option<RecordPlacement> {
         let at = self.at.max(BATCH_HEADER_BYTES);
         let (bytes, borrowed) = measure(shapes);
         let (end, chunk) = match self.chunks.last() {
@@ -125,7 +125,7 @@ impl Growing {
             Some(chunk) if at + bytes - borrowed <= chunk.end() => (at + bytes, None),
             Some(_) => (at.next_multiple_of(PAGE_BYTES) + bytes, Some(bytes - borrowed)),
         };
-        self.fits(end, spans, class).then_some(Plan { chunk })
+        self.fits(end, spans, class).then_some(RecordPlacement { chunk })
     }
 
     /// The payload size of one record that is guaranteed to fit.
@@ -153,11 +153,11 @@ impl Growing {
 
     /// Whether the batch, which is empty, has room for its footer.
     pub(crate) fn takes_marker(&self) -> bool {
-        self.fits(PAGE_BYTES, 0, Class::Control)
+        self.fits(PAGE_BYTES, 0, RecordClass::Control)
     }
 
     /// Allocates the plan's chunk. The caller must put all records of the plan next.
-    pub(crate) fn begin(&mut self, plan: Plan) {
+    pub(crate) fn begin(&mut self, plan: RecordPlacement) {
         let Some(need) = plan.chunk else { return };
         if self.at == 0 {
             self.add_chunk(0, need.max(self.predicted));
@@ -210,7 +210,7 @@ impl Growing {
         };
         self.put_head(&header);
         self.next(zeros.len()).fill(0);
-        self.not_the_clients(zeros.len());
+        self.exclude_from_payload(zeros.len());
     }
 
     /// Pads the batch until the offset `ahead` bytes further has the place in its page that `bytes` have in memory.
@@ -253,7 +253,12 @@ impl Growing {
     }
 
     /// Like [`Self::put`], for a shape that borrows its payload. The payload must begin at a multiple of 64 in memory.
-    pub(crate) fn put_borrowing(&mut self, header: &RecordHeader, payload: &Bytes, shape: Shape) -> usize {
+    pub(crate) fn put_borrowing(
+        &mut self,
+        header: &RecordHeader,
+        payload: &Bytes,
+        shape: RecordShape,
+    ) -> usize {
         self.pad_for(payload, shape.head);
         let offset = self.put_head(header);
         self.borrow(payload, shape.borrowed);
@@ -262,7 +267,7 @@ impl Growing {
     }
 
     /// Copies an already encoded record and returns its offset.
-    pub(crate) fn put_encoded(&mut self, record: &[u8], shape: Shape) -> usize {
+    pub(crate) fn put_encoded(&mut self, record: &[u8], shape: RecordShape) -> usize {
         let offset = self.at;
         self.next(record.len()).copy_from_slice(record);
         self.count(record, shape.payload);
@@ -271,7 +276,7 @@ impl Growing {
 
     /// Copies or borrows encoded records, as `shape` says, and returns their offset. The caller must [count](Self::count)
     /// each of them. Borrowed records must begin at a multiple of 64 in memory.
-    pub(crate) fn put_run(&mut self, records: &Bytes, shape: Shape) -> usize {
+    pub(crate) fn put_run(&mut self, records: &Bytes, shape: RecordShape) -> usize {
         if shape.borrowed > 0 {
             self.pad_for(records, 0);
             self.borrow(records, shape.borrowed);
@@ -294,13 +299,13 @@ impl Growing {
     /// Puts a record that is local to this WAL, with its span, and returns its offset.
     pub(crate) fn put_local(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
         let offset = self.put(header, payload);
-        self.not_the_clients(payload.len());
+        self.exclude_from_payload(payload.len());
         self.spans.control(header, offset);
         offset
     }
 
     /// Excludes `bytes` of the last record from the payload count, because they are not new client data.
-    pub(crate) fn not_the_clients(&mut self, bytes: usize) {
+    pub(crate) fn exclude_from_payload(&mut self, bytes: usize) {
         self.payload_bytes -= bytes as u64;
     }
 
@@ -325,10 +330,10 @@ impl Growing {
     }
 
     /// Finishes the batch and begins the next one, which has no position until [`Self::place_at`] is called.
-    pub(crate) fn freeze(&mut self, identity: &Identity, prev: Link, flags: u32) -> Frozen {
+    pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
         if self.at == 0 {
             let need = PAGE_BYTES + self.spans.footer_bytes(0);
-            self.begin(Plan { chunk: Some(need) });
+            self.begin(RecordPlacement { chunk: Some(need) });
         }
         let records_end = self.at;
         let footer_len = self.spans.footer_bytes(0);
@@ -394,8 +399,8 @@ impl Growing {
         let (mut pages, mut pieces) = (Vec::with_capacity(count), OffsetPieces::with_capacity(count));
         self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut pieces));
 
-        let frozen = Frozen {
-            link: Link { lsn: self.lsn, crc, seq: self.seq },
+        let frozen = FrozenBatch {
+            link: BatchLink { lsn: self.lsn, crc, seq: self.seq },
             bytes: total as u64,
             held: self.held,
             payload_bytes: self.payload_bytes,
@@ -432,7 +437,7 @@ const fn reserve(limit: usize) -> usize {
 }
 
 const _: () = assert!(
-    Growing::room_of_empty(BATCH_BYTES_MAX) >= APPEND_BYTES_MAX,
+    GrowingBatch::room_of_empty(BATCH_BYTES_MAX) >= APPEND_BYTES_MAX,
     "any append message fits an empty batch, whatever the batch before it held"
 );
 
@@ -447,15 +452,15 @@ mod tests {
 
     const STORE: Incarnation = Incarnation(0x1122_3344_5566_7788);
 
-    fn growing(lsn: u64, seq: u64, limit: usize) -> Growing {
-        let mut growing = Growing::new(BufferPool::new(1 << 20), Lsn(lsn), seq);
+    fn growing(lsn: u64, seq: u64, limit: usize) -> GrowingBatch {
+        let mut growing = GrowingBatch::new(BufferPool::new(1 << 20), Lsn(lsn), seq);
         growing.place_at(Lsn(lsn), limit);
         growing
     }
 
-    fn identity(durable: u64) -> Identity {
+    fn identity(durable: u64) -> BatchIdentity {
         let (store, wall) = (STORE, WallMs(1_790_000_000_123));
-        Identity {
+        BatchIdentity {
             store,
             segment_seq: 2,
             epoch: 2,
@@ -480,8 +485,13 @@ mod tests {
         }
     }
 
-    fn put(growing: &mut Growing, log: &mut PartitionLog, header: &RecordHeader, payload: &[u8]) -> bool {
-        put_as(growing, log, header, Shape::of(header), |growing| growing.put(header, payload))
+    fn put(
+        growing: &mut GrowingBatch,
+        log: &mut PartitionLog,
+        header: &RecordHeader,
+        payload: &[u8],
+    ) -> bool {
+        put_as(growing, log, header, RecordShape::of(header), |growing| growing.put(header, payload))
     }
 
     /// A copy of `bytes` that begins `at` bytes behind the start of a page.
@@ -493,7 +503,7 @@ mod tests {
 
     /// Borrows a payload as a leader does, or the whole record as a follower does. Its memory begins `at` in a page.
     fn borrow(
-        growing: &mut Growing,
+        growing: &mut GrowingBatch,
         log: &mut PartitionLog,
         header: &RecordHeader,
         payload: &[u8],
@@ -501,7 +511,7 @@ mod tests {
     ) -> bool {
         let Some(at) = at else {
             let payload = placed(payload, 0);
-            let shape = Shape { borrowed: whole_pages(&payload).len(), ..Shape::of(header) };
+            let shape = RecordShape { borrowed: whole_pages(&payload).len(), ..RecordShape::of(header) };
             return put_as(growing, log, header, shape, |growing| {
                 growing.put_borrowing(header, &payload, shape)
             });
@@ -510,7 +520,7 @@ mod tests {
         header.encode(&mut record);
         record[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
         let record = placed(&record, at);
-        let shape = Shape { head: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
+        let shape = RecordShape { head: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
         put_as(growing, log, header, shape, |growing| {
             let offset = growing.put_run(&record, shape);
             growing.count(&record, payload.len());
@@ -519,13 +529,13 @@ mod tests {
     }
 
     fn put_as(
-        growing: &mut Growing,
+        growing: &mut GrowingBatch,
         log: &mut PartitionLog,
         header: &RecordHeader,
-        shape: Shape,
-        put: impl FnOnce(&mut Growing) -> usize,
+        shape: RecordShape,
+        put: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> bool {
-        let Some(plan) = growing.plan(std::iter::once(shape), 1, Class::Bulk) else { return false };
+        let Some(plan) = growing.plan(std::iter::once(shape), 1, RecordClass::Bulk) else { return false };
         growing.begin(plan);
         let offset = put(growing);
         let span = EntrySpan {
@@ -539,7 +549,7 @@ mod tests {
         true
     }
 
-    fn bytes(frozen: &Frozen) -> Vec<u8> {
+    fn bytes(frozen: &FrozenBatch) -> Vec<u8> {
         let mut all = Vec::new();
         for (start, piece) in &frozen.pieces {
             assert_eq!(*start, all.len());
@@ -564,17 +574,18 @@ mod tests {
         let mut growing = growing(0x40_2000, 5, 1 << 20);
         let mut log = PartitionLog::default();
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
-        let before = growing.freeze(&identity(0x40_2000), Link::default(), FLAG_OPEN | FLAG_DONE);
+        let before = growing.freeze(&identity(0x40_2000), BatchLink::default(), FLAG_OPEN | FLAG_DONE);
         growing.place_at(before.end(), 1 << 20);
         let hard_state = RecordHeader {
             cluster: 0xc1a5_7e12,
             ..RecordHeader::hard_state(PartitionId(3), Generation(2), Some(NodeId(1)))
         };
-        let plan = growing.plan(std::iter::once(Shape::of(&hard_state)), 1, Class::Control).unwrap();
+        let plan =
+            growing.plan(std::iter::once(RecordShape::of(&hard_state)), 1, RecordClass::Control).unwrap();
         growing.begin(plan);
         growing.put_control(&hard_state);
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
-        let link = Link { crc: 0xb0a7_0001, ..before.link };
+        let link = BatchLink { crc: 0xb0a7_0001, ..before.link };
         let got = bytes(&growing.freeze(&identity(0x40_3000), link, 0));
         let dump: String = got
             .chunks(16)
@@ -600,7 +611,7 @@ mod tests {
                     log.footer_span = (growing.seq, 0)
                 }
             }
-            let frozen = growing.freeze(&identity(8192), Link::default(), 0);
+            let frozen = growing.freeze(&identity(8192), BatchLink::default(), 0);
             assert!(frozen.bytes as f64 <= 1.1 * 256.0 * 1024.0, "{} bytes", frozen.bytes);
             growing.place_at(frozen.end(), 4 << 20);
         }
@@ -635,7 +646,7 @@ mod tests {
                     break;
                 }
             }
-            let frozen = growing.freeze(&identity(8192), Link::default(), FLAG_OPEN);
+            let frozen = growing.freeze(&identity(8192), BatchLink::default(), FLAG_OPEN);
             let all = bytes(&frozen);
             prop_assert!(all.len() <= limit);
             let header = BatchHeader::decode(&all).unwrap();

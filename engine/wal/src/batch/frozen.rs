@@ -8,7 +8,7 @@ pub(crate) type OffsetPieces = smallvec::SmallVec<[(usize, Bytes); 1]>;
 
 /// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Link {
+pub(crate) struct BatchLink {
     pub(crate) lsn: Lsn,
     pub(crate) crc: u32,
     pub(crate) seq: u64,
@@ -16,7 +16,7 @@ pub(crate) struct Link {
 
 /// The header fields of a batch that come from the WAL and not from the batch's content.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct BatchIdentity {
     pub(crate) store: Incarnation,
     pub(crate) segment_seq: u64,
     pub(crate) epoch: u64,
@@ -28,8 +28,8 @@ pub(crate) struct Identity {
 
 /// A finished batch, ready for the disk.
 #[derive(Debug)]
-pub(crate) struct Frozen {
-    pub(crate) link: Link,
+pub(crate) struct FrozenBatch {
+    pub(crate) link: BatchLink,
     pub(crate) bytes: u64,
     /// Bytes of memory that the pieces hold.
     pub(crate) held: usize,
@@ -42,7 +42,7 @@ pub(crate) struct Frozen {
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }
 
-impl Frozen {
+impl FrozenBatch {
     pub(crate) fn end(&self) -> Lsn {
         self.link.lsn.plus(self.bytes)
     }

@@ -8,7 +8,7 @@ use tidelog_types::limits::{PAGE_BYTES, RECORD_ALIGN};
 
 /// The sizes that determine the placement of a record, or of encoded records that lie back to back.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct RecordShape {
     /// Bytes of the header and its extension.
     pub(crate) head: usize,
     pub(crate) payload: usize,
@@ -16,9 +16,9 @@ pub(crate) struct Shape {
     pub(crate) borrowed: usize,
 }
 
-impl Shape {
-    pub(crate) const fn of(header: &RecordHeader) -> Shape {
-        Shape { head: header.head_bytes(), payload: header.payload_len as usize, borrowed: 0 }
+impl RecordShape {
+    pub(crate) const fn of(header: &RecordHeader) -> RecordShape {
+        RecordShape { head: header.head_bytes(), payload: header.payload_len as usize, borrowed: 0 }
     }
     pub(crate) const fn bytes(self) -> usize {
         (self.head + self.payload).next_multiple_of(RECORD_ALIGN)
@@ -37,7 +37,7 @@ pub(crate) fn whole_pages(bytes: &[u8]) -> Range<usize> {
 
 /// The class of a record, which decides whether it may use reserved space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Class {
+pub(crate) enum RecordClass {
     /// Entries leave room for control records.
     Bulk,
     /// Records that free space on a full disk. Within a batch they count as entries, but they may also go to a segment
@@ -48,6 +48,6 @@ pub(crate) enum Class {
 }
 
 /// The most bytes that `shapes` take in a batch, and how many of them are borrowed.
-pub(crate) fn measure(shapes: impl Iterator<Item = Shape>) -> (usize, usize) {
+pub(crate) fn measure(shapes: impl Iterator<Item = RecordShape>) -> (usize, usize) {
     shapes.fold((0, 0), |(bytes, borrowed), shape| (bytes + shape.bytes_max(), borrowed + shape.borrowed))
 }

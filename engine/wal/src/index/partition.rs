@@ -7,12 +7,12 @@
 //! whose summary has the spans. It reaches up to the next ref or span: every run of old entries begins with a ref of
 //! its own. So spans and refs tile the log, and each has the [`Boundary`] at its start, for searches by offset and time.
 //!
-//! Every span and every ref holds a reference to its segment, which [`Holds`] counts. A segment without references has
+//! Every span and every ref holds a reference to its segment, which [`SegmentRefCounts`] counts. A segment without references has
 //! no live entries. The index follows what was sequenced, and says nothing about durability.
 
 use crate::format::Boundary;
 use crate::index::seek::Seek;
-use crate::index::span::{GenerationRun, LookupSpan, Place, Ref};
+use crate::index::span::{EntryLocation, GenerationRun, LookupSpan, SegmentRef};
 use std::collections::VecDeque;
 use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, ReplicatedMs, Ticket};
 
@@ -20,11 +20,11 @@ use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, Repl
 pub(crate) const SPAN_RANGE_MAX: u64 = 64 << 10;
 
 /// The reference counts of segments.
-pub(crate) trait Holds {
+pub(crate) trait SegmentRefCounts {
     /// Counts one more span or ref in the segment that contains `lsn`.
     fn hold(&mut self, lsn: Lsn);
     /// Counts one span or ref less in the segment that contains `lsn`.
-    fn let_go(&mut self, lsn: Lsn);
+    fn release_hold(&mut self, lsn: Lsn);
 }
 
 /// One partition's log as this shard knows it.
@@ -59,7 +59,7 @@ pub(crate) struct PartitionLog {
     /// Ascending by index, none overlapping another.
     pub(crate) spans: VecDeque<LookupSpan>,
     /// Ascending by index.
-    pub(crate) refs: Vec<Ref>,
+    pub(crate) refs: Vec<SegmentRef>,
 }
 
 impl PartitionLog {
@@ -72,7 +72,7 @@ impl PartitionLog {
         lsn: Lsn,
         bytes: u32,
         batch: Lsn,
-        holds: &mut impl Holds,
+        holds: &mut impl SegmentRefCounts,
     ) {
         if position.generation != self.last.generation || self.runs.is_empty() {
             if self.runs.capacity() == 0 {
@@ -96,7 +96,13 @@ impl PartitionLog {
     }
 
     /// Appends entries whose bytes are damaged. The batch at `lsn` held them.
-    pub(crate) fn note_damaged(&mut self, first: Index, last: Position, lsn: Lsn, holds: &mut impl Holds) {
+    pub(crate) fn note_damaged(
+        &mut self,
+        first: Index,
+        last: Position,
+        lsn: Lsn,
+        holds: &mut impl SegmentRefCounts,
+    ) {
         if last.generation != self.last.generation || self.runs.is_empty() {
             self.runs.push(GenerationRun { first, generation: last.generation });
         }
@@ -118,7 +124,7 @@ impl PartitionLog {
     }
 
     /// Marks the newest copy of an entry as damaged.
-    pub(crate) fn mark_damaged(&mut self, position: Position, lsn: Lsn, holds: &mut impl Holds) {
+    pub(crate) fn mark_damaged(&mut self, position: Position, lsn: Lsn, holds: &mut impl SegmentRefCounts) {
         self.repoint(position, [Boundary::UNKNOWN; 2], lsn, 0, Lsn(u64::MAX), holds);
     }
 
@@ -148,7 +154,13 @@ impl PartitionLog {
     }
 
     /// Records that an entry was copied to `lsn`. This never changes which entries the log has.
-    pub(crate) fn relocate(&mut self, entry: &RecordHeader, lsn: Lsn, batch: Lsn, holds: &mut impl Holds) {
+    pub(crate) fn relocate(
+        &mut self,
+        entry: &RecordHeader,
+        lsn: Lsn,
+        batch: Lsn,
+        holds: &mut impl SegmentRefCounts,
+    ) {
         let around = [Boundary::before(entry), Boundary::after(entry)];
         let bytes = entry.record_bytes() as u32; // a record
         self.repoint(entry.position(), around, lsn, bytes, batch, holds);
@@ -162,15 +174,15 @@ impl PartitionLog {
         lsn: Lsn,
         bytes: u32,
         batch: Lsn,
-        holds: &mut impl Holds,
+        holds: &mut impl SegmentRefCounts,
     ) {
         let index = position.index;
         if let Some(known) = self.boundary_at(index) {
             before = before.tighter(*known);
         }
         match self.find(index) {
-            Some(Place::Span(at)) => self.split_span(at, index, after, holds),
-            Some(Place::Segment { last, .. }) => self.split_ref(index, last, after, holds),
+            Some(EntryLocation::Span(at)) => self.split_span(at, index, after, holds),
+            Some(EntryLocation::Segment { last, .. }) => self.split_ref(index, last, after, holds),
             None => {}
         }
         // A repair makes the boundary after the entry known again.
@@ -202,7 +214,7 @@ impl PartitionLog {
 
     /// Takes the entry `index` out of the span at `at`. The other entries stay where they are, except those below the
     /// low-water mark. Such a remainder would hold its segment until the mark moves on.
-    fn split_span(&mut self, at: usize, index: Index, after: Boundary, holds: &mut impl Holds) {
+    fn split_span(&mut self, at: usize, index: Index, after: Boundary, holds: &mut impl SegmentRefCounts) {
         let Some(span) = self.spans.remove(at) else { return };
         let mut parts = 0;
         if index < span.last() {
@@ -214,20 +226,20 @@ impl PartitionLog {
             parts += 1;
         }
         match parts {
-            0 => holds.let_go(span.lsn),
+            0 => holds.release_hold(span.lsn),
             2 => holds.hold(span.lsn),
             _ => {}
         }
     }
 
     /// Takes the entry `index` out of its ref, which reaches up to `last`.
-    fn split_ref(&mut self, index: Index, last: Index, after: Boundary, holds: &mut impl Holds) {
+    fn split_ref(&mut self, index: Index, last: Index, after: Boundary, holds: &mut impl SegmentRefCounts) {
         let Some(at) = self.refs.partition_point(|r| r.first <= index).checked_sub(1) else { return };
         let Some(found) = self.refs.get_mut(at) else { return };
-        let rest = Ref { first: index.next(), before: after, ..*found };
+        let rest = SegmentRef { first: index.next(), before: after, ..*found };
         match (found.first < index, index < last) {
             (false, true) => *found = rest,
-            (false, false) => holds.let_go(self.refs.remove(at).segment),
+            (false, false) => holds.release_hold(self.refs.remove(at).segment),
             (true, true) => {
                 self.refs.insert(at + 1, rest);
                 holds.hold(rest.segment);
@@ -237,10 +249,10 @@ impl PartitionLog {
     }
 
     /// Forgets every entry above `keep`.
-    pub(crate) fn truncate(&mut self, keep: Position, holds: &mut impl Holds) {
+    pub(crate) fn truncate(&mut self, keep: Position, holds: &mut impl SegmentRefCounts) {
         while let Some(span) = self.spans.back().copied().filter(|s| s.first > keep.index) {
             self.spans.pop_back();
-            holds.let_go(span.lsn);
+            holds.release_hold(span.lsn);
         }
         if let Some(span) = self.spans.back_mut()
             && span.last() > keep.index
@@ -249,7 +261,7 @@ impl PartitionLog {
         }
         while let Some(last) = self.refs.last().copied().filter(|r| r.first > keep.index) {
             self.refs.pop();
-            holds.let_go(last.segment);
+            holds.release_hold(last.segment);
         }
         while self.runs.last().is_some_and(|r| r.first > keep.index) {
             self.runs.pop();
@@ -263,7 +275,7 @@ impl PartitionLog {
     }
 
     /// Forgets all entries and marks. The hard state stays.
-    pub(crate) fn clear(&mut self, holds: &mut impl Holds) {
+    pub(crate) fn clear(&mut self, holds: &mut impl SegmentRefCounts) {
         self.low_water = Index::ZERO;
         self.truncate(Position::ZERO, holds);
         (self.high_water, self.high_water_written) = (Index::ZERO, Index::ZERO);
@@ -272,7 +284,7 @@ impl PartitionLog {
     }
 
     /// Restarts the log after `base`, an entry that it does not have. The hard state and the snapshot mark stay.
-    pub(crate) fn begin_behind(&mut self, base: Position, holds: &mut impl Holds) {
+    pub(crate) fn restart_after(&mut self, base: Position, holds: &mut impl SegmentRefCounts) {
         let snapshot = self.snapshot;
         self.clear(holds);
         self.runs.push(GenerationRun { first: base.index, generation: base.generation });
@@ -281,44 +293,44 @@ impl PartitionLog {
     }
 
     /// Makes the log start after `base`, an entry that it has. All entries up to `base` are committed.
-    pub(crate) fn begin_behind_own(&mut self, base: Index, holds: &mut impl Holds) {
+    pub(crate) fn start_after_own_entry(&mut self, base: Index, holds: &mut impl SegmentRefCounts) {
         self.high_water = self.high_water.max(base);
         self.trim(base.next(), holds);
     }
 
     /// Releases the entries below `first`.
-    pub(crate) fn trim(&mut self, first: Index, holds: &mut impl Holds) {
+    pub(crate) fn trim(&mut self, first: Index, holds: &mut impl SegmentRefCounts) {
         self.low_water = self.low_water.max(first);
         let first = self.low_water;
         while let Some(span) = self.spans.front().copied().filter(|s| s.last() < first) {
             self.spans.pop_front();
-            holds.let_go(span.lsn);
+            holds.release_hold(span.lsn);
         }
         let mut dead = self.refs.partition_point(|r| r.first <= first);
-        if matches!(self.find(first), Some(Place::Segment { .. })) {
+        if matches!(self.find(first), Some(EntryLocation::Segment { .. })) {
             dead -= 1; // the last of them has the entry
             // Its boundary stays true, because no entry before it is left.
             self.refs[dead].first = first;
         }
-        self.refs.drain(..dead).for_each(|old| holds.let_go(old.segment));
+        self.refs.drain(..dead).for_each(|old| holds.release_hold(old.segment));
         let runs = self.runs.partition_point(|r| r.first < first).saturating_sub(1);
         self.runs.drain(..runs);
     }
 
     /// Replaces the spans in the segment at `base .. end` by refs, now that the segment has a durable summary.
-    pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl Holds) {
+    pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl SegmentRefCounts) {
         let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end;
         let mut reached = None;
         for span in self.spans.iter().filter(|s| inside(s)) {
             // Adjacent spans share one ref, which takes over the hold of the first.
             if reached == Some(span.first) {
-                holds.let_go(span.lsn);
+                holds.release_hold(span.lsn);
             } else {
                 // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
                 // needlessly.
                 let first = span.first.max(self.low_water);
                 let at = self.refs.partition_point(|r| r.first < first);
-                self.refs.insert(at, Ref { first, segment: base, before: span.before });
+                self.refs.insert(at, SegmentRef { first, segment: base, before: span.before });
             }
             reached = Some(span.last().next());
         }
@@ -340,7 +352,7 @@ impl PartitionLog {
     }
 
     /// Locates the entry at `index`. Returns `None` if it is not in the log.
-    pub(crate) fn find(&self, index: Index) -> Option<Place> {
+    pub(crate) fn find(&self, index: Index) -> Option<EntryLocation> {
         if index < self.low_water || index > self.last.index || index == Index::ZERO {
             return None;
         }
@@ -353,7 +365,7 @@ impl PartitionLog {
         if let Some(at) = behind.checked_sub(1)
             && self.spans.get(at).is_some_and(|s| s.last() >= index)
         {
-            return Some(Place::Span(at));
+            return Some(EntryLocation::Span(at));
         }
         let after = self.refs.partition_point(|r| r.first <= index);
         let segment = self.refs.get(after.checked_sub(1)?)?.segment;
@@ -364,7 +376,7 @@ impl PartitionLog {
         if let Some(next) = self.spans.get(behind) {
             last = last.min(next.first.prev());
         }
-        Some(Place::Segment { segment, last })
+        Some(EntryLocation::Segment { segment, last })
     }
 
     pub(crate) fn span(&self, at: usize) -> Option<&LookupSpan> {
@@ -398,11 +410,11 @@ mod tests {
     #[derive(Default, PartialEq, Eq, Debug)]
     struct Counts(BTreeMap<u64, u32>);
 
-    impl Holds for Counts {
+    impl SegmentRefCounts for Counts {
         fn hold(&mut self, lsn: Lsn) {
             *self.0.entry(lsn.0 / SEGMENT).or_default() += 1;
         }
-        fn let_go(&mut self, lsn: Lsn) {
+        fn release_hold(&mut self, lsn: Lsn) {
             let segment = lsn.0 / SEGMENT;
             let count = self.0.get_mut(&segment).expect("held");
             *count -= 1;
@@ -472,12 +484,12 @@ mod tests {
         }
         log.trim(Index(3), &mut holds);
         assert_eq!(log.generation_at(Index(2)), Some(Generation(1)));
-        assert_eq!((log.find(Index(2)), log.find(Index(3))), (None, Some(Place::Span(0))));
+        assert_eq!((log.find(Index(2)), log.find(Index(3))), (None, Some(EntryLocation::Span(0))));
         log.trim(Index(5), &mut holds);
         assert_eq!(log.generation_at(Index(4)), Some(Generation(5)));
         assert!(holds.0.is_empty(), "nothing is held for a log that is trimmed to its end");
         note(&mut log, position(5, 5), Lsn(90_000), 64, Lsn(89_000), &mut holds);
-        assert_eq!(log.find(Index(5)), Some(Place::Span(0)));
+        assert_eq!(log.find(Index(5)), Some(EntryLocation::Span(0)));
     }
 
     #[test]
@@ -489,7 +501,7 @@ mod tests {
         }
         log.trim(Index(3), &mut holds);
         log.demote(Lsn(0), Lsn(1 << 20), &mut holds);
-        assert!(matches!(log.refs[..], [Ref { first: Index(3), segment: Lsn(0), .. }]));
+        assert!(matches!(log.refs[..], [SegmentRef { first: Index(3), segment: Lsn(0), .. }]));
         for i in 3..=4u64 {
             log.relocate(&entry(position(i, 1)), Lsn((2 << 20) + i * 64), Lsn(2 << 20), &mut holds);
         }
@@ -586,12 +598,12 @@ mod tests {
                     prop_assert!(floor <= index && log.find(floor) == log.find(index), "{} for {}", floor, index);
                     prop_assert!(log.floor(Seek::Time(ReplicatedMs(index.0 * 10))) <= index);
                     match log.find(index) {
-                        Some(Place::Span(at)) => {
+                        Some(EntryLocation::Span(at)) => {
                             let span = log.span(at).unwrap();
                             prop_assert!(span.lsn.0 <= *lsn && *lsn < span.end().0);
                             if span.pure && span.first == index { prop_assert_eq!(span.lsn.0, *lsn); }
                         }
-                        Some(Place::Segment { segment, last }) => {
+                        Some(EntryLocation::Segment { segment, last }) => {
                             prop_assert_eq!(segment.0 / SEGMENT, lsn / SEGMENT);
                             prop_assert!(demoted.contains(&(lsn / SEGMENT)));
                             prop_assert!(last >= index);

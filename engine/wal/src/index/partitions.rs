@@ -3,21 +3,21 @@
 //! Ids are sparse, and partitions come and go. A table finds each directly, because with thousands of partitions a
 //! search would cost more than the work that follows. Checkpoints and summaries need the order, which a set keeps.
 
-use crate::index::partition::{Holds, PartitionLog};
+use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use std::collections::BTreeSet;
 use tidelog_io::Processor;
 use tidelog_types::memory::Prefetch;
-use tidelog_types::{PartitionId, Slots};
+use tidelog_types::{PartitionId, PartitionSlots};
 
 /// The index of each partition, by id.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Partitions {
-    logs: Slots<Box<PartitionLog>>,
+pub(crate) struct PartitionIndexes {
+    logs: PartitionSlots<Box<PartitionLog>>,
     /// The keys of `logs`.
     ids: BTreeSet<PartitionId>,
 }
 
-impl Partitions {
+impl PartitionIndexes {
     #[inline]
     pub(crate) fn get(&self, id: PartitionId) -> Option<&PartitionLog> {
         self.logs.get(id).map(|log| &**log)
@@ -58,7 +58,7 @@ impl Partitions {
     }
 
     /// Removes a partition, and releases its segments.
-    pub(crate) fn forget(&mut self, id: PartitionId, holds: &mut impl Holds) {
+    pub(crate) fn forget(&mut self, id: PartitionId, holds: &mut impl SegmentRefCounts) {
         if let Some(mut log) = self.logs.remove(id) {
             self.ids.remove(&id);
             log.clear(holds);
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn numbers_of_any_size_are_found_and_none_asks_for_memory() {
-        let mut logs = Partitions::default();
+        let mut logs = PartitionIndexes::default();
         let ids = [3, 0, 1 << 16, 1 << 48, u64::MAX].map(PartitionId);
         for (at, id) in ids.into_iter().enumerate() {
             assert!(logs.get(id).is_none() && logs.get_mut(id).is_none());
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn memory_follows_the_live_partitions() {
-        let (mut logs, mut files) = (Partitions::default(), SegmentTable::default());
+        let (mut logs, mut files) = (PartitionIndexes::default(), SegmentTable::default());
         for id in 1000..101_000 {
             logs.of(PartitionId(id));
             logs.forget(PartitionId(id - 1000), &mut files);

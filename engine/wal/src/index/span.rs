@@ -59,7 +59,7 @@ impl LookupSpan {
 
 /// A pointer to an old segment. Entries from `first` on lie in it, up to the next ref or span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Ref {
+pub(crate) struct SegmentRef {
     pub(crate) first: Index,
     pub(crate) segment: Lsn,
     /// The boundary before `first`.
@@ -75,7 +75,7 @@ pub(crate) struct GenerationRun {
 
 /// The location of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum EntryLocation {
     /// In the span at this position of the list.
     Span(usize),
     /// Somewhere in the segment at `segment`, which also has the entries up to `last`.

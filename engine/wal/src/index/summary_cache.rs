@@ -19,14 +19,14 @@ pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
 #[derive(Clone, Debug)]
 pub(crate) enum Block {
     /// A piece of its summary, verified.
-    Piece(Arc<Grouped>),
+    Piece(Arc<GroupedSpans>),
     /// All spans, from a scan, because the summary is unavailable.
     SegmentSpans(Arc<SegmentSpans>),
 }
 
 /// A piece of a summary, in which the spans of one partition are found without decoding the others.
 #[derive(Debug)]
-pub(crate) struct Grouped {
+pub(crate) struct GroupedSpans {
     pub(crate) bytes: Bytes,
     groups: Box<[(PartitionId, usize)]>,
 }
@@ -47,7 +47,7 @@ impl Block {
 
     /// Wraps a verified piece.
     pub(crate) fn piece(bytes: Bytes) -> Block {
-        Block::Piece(Arc::new(Grouped { groups: summary_groups(&bytes).into(), bytes }))
+        Block::Piece(Arc::new(GroupedSpans { groups: summary_groups(&bytes).into(), bytes }))
     }
 
     fn bytes(&self) -> usize {

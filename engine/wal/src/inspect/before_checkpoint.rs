@@ -8,14 +8,14 @@
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::Span;
 use crate::index::partition::PartitionLog;
-use crate::index::span::Place;
+use crate::index::span::EntryLocation;
 use crate::index::summary_cache::SegmentSpans;
 use crate::options::Options;
-use crate::scan::directory::Named;
-use crate::scan::disk::Disk;
+use crate::scan::directory::NamedSegment;
+use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::segment_scan::SegmentScan;
-use crate::state::log_state::State;
+use crate::state::log_state::ReplayedState;
 use std::collections::BTreeMap;
 use tidelog_io::OpenMode;
 use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordKind};
@@ -30,14 +30,14 @@ pub(crate) struct OldDamage {
 
 /// A run of entries that have no good copy where the index points.
 #[derive(Clone, Copy, Debug)]
-struct Missing {
+struct MissingRun {
     partition: PartitionId,
     generation: Generation,
     first: Index,
     last: Index,
 }
 
-impl Missing {
+impl MissingRun {
     fn count(&self) -> u64 {
         self.last.0 - self.first.0 + 1
     }
@@ -52,7 +52,7 @@ impl Missing {
 
     fn span(&self) -> Span {
         let count = u32::try_from(self.count()).unwrap_or(u32::MAX);
-        let Missing { partition, generation, first, .. } = *self;
+        let MissingRun { partition, generation, first, .. } = *self;
         Span { partition, generation, a: first, count, offset: 0, kind: RecordKind::Data }
     }
 }
@@ -60,10 +60,10 @@ impl Missing {
 /// Gives the findings their final verdicts. `old` has those before the position from which an opening reads, and `new`
 /// those of the opening. One of `open_ends` counts only if entries of its segment are missing that no finding explains.
 pub(crate) fn judge(
-    disk: &mut Disk<'_>,
+    disk: &mut BlockingDisk<'_>,
     options: &Options,
-    names: &[Named],
-    state: &State,
+    names: &[NamedSegment],
+    state: &ReplayedState,
     old: Vec<Finding>,
     new: Vec<Finding>,
     open_ends: Vec<Finding>,
@@ -92,7 +92,7 @@ pub(crate) fn judge(
     let mut damaged = 0;
     for (base, mut invalid) in by_segment {
         let missing = missing(disk, options, names, state, base)?;
-        damaged += missing.iter().map(Missing::count).sum::<u64>();
+        damaged += missing.iter().map(MissingRun::count).sum::<u64>();
         let mut unnamed: Vec<_> = missing.clone();
         for finding in &mut invalid {
             let hit = finding.spans.iter().any(|span| missing.iter().any(|run| run.is_in(span)));
@@ -103,7 +103,7 @@ pub(crate) fn judge(
         let blind = invalid.iter().position(|f| f.spans.is_empty()).unwrap_or(0);
         if let Some(finding) = invalid.get_mut(blind).filter(|_| !unnamed.is_empty()) {
             finding.verdict = Verdict::Damaged;
-            finding.spans.extend(unnamed.iter().map(Missing::span));
+            finding.spans.extend(unnamed.iter().map(MissingRun::span));
         }
         findings.extend(invalid);
     }
@@ -114,12 +114,12 @@ pub(crate) fn judge(
 
 /// Returns the live entries of the segment at `base` that a scan does not find.
 fn missing(
-    disk: &mut Disk<'_>,
+    disk: &mut BlockingDisk<'_>,
     options: &Options,
-    names: &[Named],
-    state: &State,
+    names: &[NamedSegment],
+    state: &ReplayedState,
     base: Lsn,
-) -> Result<Vec<Missing>, OpenError> {
+) -> Result<Vec<MissingRun>, OpenError> {
     let (Some(name), Some(known)) = (names.iter().find(|n| n.base == base), state.files.peek(base)) else {
         return Ok(Vec::new());
     };
@@ -146,12 +146,12 @@ fn missing(
                     continue;
                 }
                 match missing.last_mut() {
-                    Some(Missing { partition: p, generation: g, last, .. })
+                    Some(MissingRun { partition: p, generation: g, last, .. })
                         if (*p, *g, last.next()) == (partition, generation, index) =>
                     {
                         *last = index;
                     }
-                    _ => missing.push(Missing { partition, generation, first: index, last: index }),
+                    _ => missing.push(MissingRun { partition, generation, first: index, last: index }),
                 }
             }
         }
@@ -174,11 +174,11 @@ fn live(log: &PartitionLog, base: Lsn, end: Lsn) -> Vec<(Index, Index)> {
     let mut index = log.low_water.max(Index(1));
     while index <= log.last.index {
         let (here, last) = match log.find(index) {
-            Some(Place::Span(at)) => {
+            Some(EntryLocation::Span(at)) => {
                 let Some(span) = log.span(at) else { break };
                 (base <= span.lsn && span.lsn < end && !span.is_damaged(), span.last())
             }
-            Some(Place::Segment { segment, last }) => (segment == base, last),
+            Some(EntryLocation::Segment { segment, last }) => (segment == base, last),
             None => (false, index),
         };
         if here {

@@ -2,7 +2,7 @@
 //!
 //! [`walk`] visits segments, batches and records in order, those before the newest checkpoint as well, and
 //! goes on behind damaged ranges. Its report agrees with an opening, because the same code reads the log from
-//! the checkpoint on ([`Opening::read`]). For the segments before the checkpoint the index says which damage
+//! the checkpoint on ([`WalOpener::read`]). For the segments before the checkpoint the index says which damage
 //! counts (`before_checkpoint`).
 //!
 //! On a running node the end moves. A batch that is being written looks torn or suspect; one that looks
@@ -14,14 +14,14 @@ use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};
 use crate::inspect::before_checkpoint::OldDamage;
 use crate::options::Options;
-use crate::recovery::open::{Opening, RecoveryReport, ScanResult};
-use crate::scan::directory::{finding, newest_in_use, sources_as_they_are, survey};
-use crate::scan::disk::Disk;
+use crate::recovery::open::{RecoveryReport, ScanResult, WalOpener};
+use crate::scan::directory::{finding, newest_in_use, sources_for_inspection, survey};
+use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::kept;
-use crate::scan::salvage::Lost;
-use crate::scan::scanner::{ScanEvent, Scanner, Source, footer_of, records_of};
+use crate::scan::salvage::LostEntries;
+use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource, footer_of, records_of};
 use crate::scan::verdict::verdict;
-use crate::state::log_state::State;
+use crate::state::log_state::ReplayedState;
 use crate::state::replay::Replay;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -174,9 +174,9 @@ pub fn walk(
     eyes: InspectOptions,
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Report, OpenError> {
-    let mut disk = Disk::new(io);
+    let mut disk = BlockingDisk::new(io);
     let mut walk =
-        Walk { visit, report: Report::default(), cluster: eyes.cluster_tag, open_ends: Vec::new() };
+        InspectWalk { visit, report: Report::default(), cluster: eyes.cluster_tag, open_ends: Vec::new() };
     let result = walk.run(&mut disk, dir, eyes);
     // A tool has its own ring, so there are no completions of other submitters.
     drop(disk.finish());
@@ -223,7 +223,7 @@ impl Replay for DamagedEntries {
         self.without(partition, keep.index.next(), Index(u64::MAX));
     }
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
-    fn damaged(&mut self, partition: PartitionId, lost: Lost) {
+    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
         self.without(partition, lost.first, lost.last);
         self.runs.entry(partition).or_default().push((lost.first, lost.last, lost.suspect));
     }
@@ -237,7 +237,7 @@ impl Replay for DamagedEntries {
     }
 }
 
-struct Walk<'v> {
+struct InspectWalk<'v> {
     visit: &'v mut dyn FnMut(Item<'_>),
     report: Report,
     /// The cluster's tag, taken from the first record unless the caller gave one.
@@ -246,17 +246,22 @@ struct Walk<'v> {
     open_ends: Vec<Finding>,
 }
 
-impl Walk<'_> {
-    fn run(&mut self, disk: &mut Disk<'_>, dir: &Path, eyes: InspectOptions) -> Result<(), OpenError> {
+impl InspectWalk<'_> {
+    fn run(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        dir: &Path,
+        eyes: InspectOptions,
+    ) -> Result<(), OpenError> {
         let directory = survey(disk, dir)?;
-        let (sources, headers_bad) = sources_as_they_are(disk, &directory.names)?;
+        let (sources, headers_bad) = sources_for_inspection(disk, &directory.names)?;
         self.report.spares = directory.spares.len();
         let mut seen = headers_bad;
         seen.extend(self.visit_all(disk, &sources)?);
         let options = options(dir, &sources, self.cluster.unwrap_or_default(), eyes);
         let report = RecoveryReport::default();
         let mut damaged = DamagedEntries::default();
-        let mut opening = Opening { options: &options, replay: &mut damaged, report, looks_only: true };
+        let mut opening = WalOpener { options: &options, replay: &mut damaged, report, looks_only: true };
         let mut judged = ScanResult::default();
         let read = opening.read(disk, &mut judged);
         let RecoveryReport { checkpoint, bad_checkpoints, findings, .. } = opening.report;
@@ -290,7 +295,11 @@ impl Walk<'_> {
     }
 
     /// Visits all segments, batches and records, regardless of what an opening would do. Returns the bad batches.
-    fn visit_all(&mut self, disk: &mut Disk<'_>, sources: &[Source]) -> Result<Vec<Finding>, OpenError> {
+    fn visit_all(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        sources: &[SegmentSource],
+    ) -> Result<Vec<Finding>, OpenError> {
         let newest = newest_in_use(disk, sources)?;
         self.report.epoch = newest;
         let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
@@ -382,7 +391,7 @@ impl Walk<'_> {
 
     fn good(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         scanner: &mut Scanner<'_>,
         header: &BatchHeader,
     ) -> Result<(), OpenError> {
@@ -404,7 +413,7 @@ impl Walk<'_> {
     }
 
     /// Fills in the report after a successful opening.
-    fn conclude(&mut self, state: &State, old_damage: OldDamage, damaged: &DamagedEntries) {
+    fn conclude(&mut self, state: &ReplayedState, old_damage: OldDamage, damaged: &DamagedEntries) {
         let OldDamage { mut findings, damaged: before } = old_damage;
         // Entries that *Lost* records mark as suspect were so when the records were written. By now they count as lost.
         let tail: u64 = match findings.iter().any(|finding| finding.verdict == Verdict::Suspect) {
@@ -434,7 +443,7 @@ impl Walk<'_> {
 }
 
 /// The options for an opening, as far as the files reveal them.
-fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: InspectOptions) -> Options {
+fn options(dir: &Path, sources: &[SegmentSource], cluster_tag: u32, eyes: InspectOptions) -> Options {
     let header = sources.last().map(|source| source.header);
     let (node, shard, store) =
         header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.store));
@@ -442,7 +451,7 @@ fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: InspectOption
 }
 
 /// The final state of each partition's log.
-fn ends(state: &State) -> BTreeMap<PartitionId, PartitionEnd> {
+fn ends(state: &ReplayedState) -> BTreeMap<PartitionId, PartitionEnd> {
     let end = |log: &crate::index::partition::PartitionLog| {
         let first = log.low_water.max(Index(1));
         PartitionEnd {

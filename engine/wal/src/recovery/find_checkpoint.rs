@@ -11,12 +11,12 @@
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, CheckpointEnd, SegmentHeader};
-use crate::scan::directory::{Named, read_header};
-use crate::scan::disk::Disk;
+use crate::scan::directory::{NamedSegment, read_header};
+use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::scanner::{belongs, check_records, records_of};
-use crate::state::checkpoint::Kept;
-use crate::state::checkpoint::{self, CHECKPOINT_BYTES_MAX, Content};
+use crate::state::checkpoint::StoredCheckpoint;
+use crate::state::checkpoint::{self, CHECKPOINT_BYTES_MAX, CheckpointContent};
 use std::collections::BTreeSet;
 use std::path::Path;
 use tidelog_io::OpenMode;
@@ -32,23 +32,27 @@ const GAP_MAX: u64 = 2 * BATCH_BYTES_MAX as u64 + PAGE;
 
 /// A checkpoint and its location.
 #[derive(Debug)]
-pub(crate) struct Loaded {
-    pub(crate) kept: Kept,
-    pub(crate) content: Content,
+pub(crate) struct LoadedCheckpoint {
+    pub(crate) kept: StoredCheckpoint,
+    pub(crate) content: CheckpointContent,
 }
 
 /// The result of the search for a checkpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Search {
+pub(crate) struct CheckpointSearch {
     /// The newest good checkpoint.
-    pub(crate) loaded: Option<Loaded>,
+    pub(crate) loaded: Option<LoadedCheckpoint>,
     /// Named checkpoints that are damaged, newest first, with the reason.
     pub(crate) damaged: Vec<(Lsn, String)>,
 }
 
 /// Looks for the newest good checkpoint. `names` ascend.
-pub(crate) fn search(disk: &mut Disk<'_>, names: &[Named], store: Incarnation) -> Result<Search, OpenError> {
-    let mut search = Search::default();
+pub(crate) fn search(
+    disk: &mut BlockingDisk<'_>,
+    names: &[NamedSegment],
+    store: Incarnation,
+) -> Result<CheckpointSearch, OpenError> {
+    let mut search = CheckpointSearch::default();
     let mut tried = BTreeSet::new();
     let mut named = BTreeSet::new();
     if let Some(newest) = newest_written(disk, names)? {
@@ -71,12 +75,12 @@ pub(crate) fn search(disk: &mut Disk<'_>, names: &[Named], store: Incarnation) -
     Ok(search)
 }
 
-impl Search {
+impl CheckpointSearch {
     /// Tries the named checkpoints, newest first, until one is good.
     fn attempt_all(
         &mut self,
-        disk: &mut Disk<'_>,
-        names: &[Named],
+        disk: &mut BlockingDisk<'_>,
+        names: &[NamedSegment],
         store: Incarnation,
         named: &BTreeSet<Lsn>,
         tried: &mut BTreeSet<Lsn>,
@@ -92,8 +96,8 @@ impl Search {
 
     fn attempt(
         &mut self,
-        disk: &mut Disk<'_>,
-        names: &[Named],
+        disk: &mut BlockingDisk<'_>,
+        names: &[NamedSegment],
         store: Incarnation,
         batch: Lsn,
         tried: &mut BTreeSet<Lsn>,
@@ -117,9 +121,9 @@ impl Search {
     }
 }
 
-impl Search {
+impl CheckpointSearch {
     /// Attributes an error about missing data to the newest damaged checkpoint, if there is one.
-    pub(crate) fn blame(&self, dir: &Path, error: OpenError) -> OpenError {
+    pub(crate) fn attribute_to_checkpoint(&self, dir: &Path, error: OpenError) -> OpenError {
         match (error, self.damaged.first()) {
             (OpenError::Missing { .. } | OpenError::Lost { .. }, Some((lsn, why))) => {
                 OpenError::Checkpoint { dir: dir.to_path_buf(), lsn: *lsn, why: why.clone() }
@@ -130,7 +134,10 @@ impl Search {
 }
 
 /// The newest segment that begins with a batch.
-fn newest_written<'n>(disk: &mut Disk<'_>, names: &'n [Named]) -> Result<Option<&'n Named>, OpenError> {
+fn newest_written<'n>(
+    disk: &mut BlockingDisk<'_>,
+    names: &'n [NamedSegment],
+) -> Result<Option<&'n NamedSegment>, OpenError> {
     for name in names.iter().rev() {
         let header = read_header(disk, name)?;
         let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
@@ -147,7 +154,12 @@ fn newest_written<'n>(disk: &mut Disk<'_>, names: &'n [Named]) -> Result<Option<
 
 /// Collects the checkpoints that a segment's batches name, until `gap` bytes pass without a batch. Returns whether the
 /// segment has a batch.
-fn gather(disk: &mut Disk<'_>, name: &Named, gap: u64, named: &mut BTreeSet<Lsn>) -> Result<bool, OpenError> {
+fn gather(
+    disk: &mut BlockingDisk<'_>,
+    name: &NamedSegment,
+    gap: u64,
+    named: &mut BTreeSet<Lsn>,
+) -> Result<bool, OpenError> {
     let header = read_header(disk, name)?;
     let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
     let mut window = ReadAhead::ahead(file, bytes.min(header.bytes), None);
@@ -170,12 +182,17 @@ fn gather(disk: &mut Disk<'_>, name: &Named, gap: u64, named: &mut BTreeSet<Lsn>
 }
 
 /// The file that holds `lsn`.
-fn holder(names: &[Named], lsn: Lsn) -> Option<&Named> {
+fn holder(names: &[NamedSegment], lsn: Lsn) -> Option<&NamedSegment> {
     names.get(names.partition_point(|n| n.base <= lsn).checked_sub(1)?)
 }
 
 /// Reads `len` bytes at `lsn`, or fewer if they do not exist.
-fn bytes_at(disk: &mut Disk<'_>, names: &[Named], lsn: Lsn, len: usize) -> Result<Vec<u8>, OpenError> {
+fn bytes_at(
+    disk: &mut BlockingDisk<'_>,
+    names: &[NamedSegment],
+    lsn: Lsn,
+    len: usize,
+) -> Result<Vec<u8>, OpenError> {
     let Some(name) = holder(names, lsn) else { return Ok(Vec::new()) };
     let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
     let mut window = ReadAhead::new(file, bytes);
@@ -187,17 +204,17 @@ fn bytes_at(disk: &mut Disk<'_>, names: &[Named], lsn: Lsn, len: usize) -> Resul
 }
 
 /// Whether a position lies in a reclaimed segment. A checkpoint that ends or begins there has two newer ones after it.
-fn is_gone(names: &[Named], lsn: Lsn) -> bool {
+fn is_gone(names: &[NamedSegment], lsn: Lsn) -> bool {
     names.first().is_none_or(|oldest| lsn < oldest.base)
 }
 
 /// Reads the checkpoint that ends in the batch at `batch`. Returns `None` if it begins in a reclaimed segment.
 fn load(
-    disk: &mut Disk<'_>,
-    names: &[Named],
+    disk: &mut BlockingDisk<'_>,
+    names: &[NamedSegment],
     store: Incarnation,
     batch: Lsn,
-) -> Result<Result<Option<Loaded>, String>, OpenError> {
+) -> Result<Result<Option<LoadedCheckpoint>, String>, OpenError> {
     let no = |why: &str| Ok(Err(why.to_owned()));
     let head = bytes_at(disk, names, batch, PAGE_BYTES)?;
     let header = match BatchHeader::decode(&head) {
@@ -257,13 +274,13 @@ fn load(
         }
         Err(error) => return Ok(Err(format!("its content: {error}"))),
     };
-    let kept = Kept { at: end.at, batch, bytes: end.bytes };
-    Ok(Ok(Some(Loaded { kept, content })))
+    let kept = StoredCheckpoint { at: end.at, batch, bytes: end.bytes };
+    Ok(Ok(Some(LoadedCheckpoint { kept, content })))
 }
 
 /// The index of the first file that an opening from the checkpoint at `at` reads. Earlier files are known from the
 /// checkpoint, or are left over.
-pub(crate) fn floor(names: &[Named], at: Lsn) -> usize {
+pub(crate) fn floor(names: &[NamedSegment], at: Lsn) -> usize {
     names.partition_point(|n| n.base < at).saturating_sub(1)
 }
 

@@ -1,17 +1,17 @@
 //! Beginning a new epoch: creating its first segment, and rewriting the previous epoch's unproven tail into it.
 
-use crate::batch::builder::Growing;
+use crate::batch::builder::GrowingBatch;
 use crate::error::{Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::options::Options;
-use crate::recovery::open::{Opening, ScanResult, Tail};
-use crate::scan::disk::Disk;
+use crate::recovery::open::{ScanResult, TailBatch, WalOpener};
+use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::salvage::{Piece as Part, PieceKind, damaged_copies_record, damaged_record};
-use crate::scan::scanner::{Source, records_of};
+use crate::scan::salvage::{PieceKind, SalvagedItem as Part, damaged_copies_record, damaged_record};
+use crate::scan::scanner::{SegmentSource, records_of};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
-use crate::state::log_state::State;
+use crate::state::log_state::ReplayedState;
 use crate::wal::Wal;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,15 +50,15 @@ fn last_of(batches: &[(Vec<u8>, Rewrite)], kinds: &[RecordKind]) -> BTreeMap<Par
     resets
 }
 
-impl Opening<'_, '_> {
+impl WalOpener<'_, '_> {
     /// Creates the new epoch's first segment and the running WAL on it.
     pub(crate) fn begin_epoch(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         spares: &[u64],
-        sources: &[Source],
+        sources: &[SegmentSource],
         judged: &ScanResult,
-        state: &State,
+        state: &ReplayedState,
     ) -> Result<Wal, OpenError> {
         // A checkpoint's segments are older than those that were read.
         let headers = || sources.iter().map(|s| s.header);
@@ -110,14 +110,14 @@ impl Opening<'_, '_> {
         let Some(active) = segments.roll() else {
             return Err(OpenError::Missing { dir, lsn: upcoming.base });
         };
-        let growing = Growing::new(pool, upcoming.start(), judged.link.seq + 1);
+        let growing = GrowingBatch::new(pool, upcoming.start(), judged.link.seq + 1);
         Ok(Wal::new(self.options.clone(), epoch, growing, active, segments, judged.link, clock))
     }
 
     /// Prepares segments synchronously: only the next one, or all. Returns the error if there is not enough space.
     pub(crate) fn make_all(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         segments: &mut SegmentAllocator,
         next_only: bool,
     ) -> Result<Option<IoError>, OpenError> {
@@ -141,18 +141,18 @@ impl Opening<'_, '_> {
     /// Rewrites the accepted unproven tail and the adopted hard state to the new epoch, and ends with the DONE batch.
     pub(crate) fn rewrite(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         judged: &mut ScanResult,
     ) -> Result<(), OpenError> {
         let mut batches = Vec::new();
         for held in std::mem::take(&mut judged.window) {
             let (source, header) = match held.what {
-                Tail::Invalid { bytes, parts, .. } => {
+                TailBatch::Invalid { bytes, parts, .. } => {
                     batches.push((bytes, Rewrite::Invalid(parts)));
                     continue;
                 }
-                Tail::Good(source, header) => (source, header),
+                TailBatch::Good(source, header) => (source, header),
             };
             let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
             let mut window = ReadAhead::new(file, bytes);
@@ -344,7 +344,7 @@ impl Opening<'_, '_> {
     /// Rewrites one salvaged part of an invalid batch.
     fn put_part(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         bytes: &[u8],
         part: &Part,
@@ -402,7 +402,7 @@ impl Opening<'_, '_> {
 
     fn put_control(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         header: &RecordHeader,
     ) -> Result<(), OpenError> {
@@ -414,7 +414,7 @@ impl Opening<'_, '_> {
 
     fn put_again(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         record: &RecordHeader,
         whole: &[u8],
@@ -425,7 +425,7 @@ impl Opening<'_, '_> {
     /// Rewrites the moved copies of the unproven tail, again as moves.
     fn move_again(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         records: &[(RecordHeader, &[u8])],
     ) -> Result<(), OpenError> {
@@ -438,7 +438,7 @@ impl Opening<'_, '_> {
     /// Runs `put` until it finds room: in this batch, in the next one, or in the next segment.
     fn put(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         put: impl Fn(&mut Wal) -> bool,
     ) -> Result<(), OpenError> {
@@ -456,7 +456,7 @@ impl Opening<'_, '_> {
         Ok(())
     }
 
-    fn write(&mut self, disk: &mut Disk<'_>, wal: &mut Wal, flags: u32) -> Result<(), OpenError> {
+    fn write(&mut self, disk: &mut BlockingDisk<'_>, wal: &mut Wal, flags: u32) -> Result<(), OpenError> {
         let (frozen, op) = wal.freeze(flags);
         disk.run(op)?;
         wal.note_written(&frozen);

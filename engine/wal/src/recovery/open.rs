@@ -14,20 +14,22 @@
 //!   decides about its entries by its own voters.
 //! - *unknown*: the opening ends with an error, and the files stay as they are.
 
-use crate::batch::frozen::Link;
+use crate::batch::frozen::BatchLink;
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::BatchHeader;
 use crate::options::Options;
-use crate::recovery::find_checkpoint::{self, Loaded, Search};
+use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
 use crate::recovery::quarantine;
-use crate::scan::directory::{Directory, Named, chain_of, finding, foreign, newest_in_use, sources, survey};
-use crate::scan::disk::Disk;
-use crate::scan::epochs::{Chain, From};
-use crate::scan::salvage::{self, Piece as Part};
-use crate::scan::scanner::{ScanEvent, Scanner, Source};
+use crate::scan::directory::{
+    NamedSegment, WalDirectory, chain_of, finding, foreign, newest_in_use, sources, survey,
+};
+use crate::scan::disk::BlockingDisk;
+use crate::scan::epochs::{EpochChain, ScanStart};
+use crate::scan::salvage::{self, SalvagedItem as Part};
+use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
 use crate::scan::verdict::verdict;
 use crate::segment::allocator::RESERVED_SEGMENTS;
-use crate::state::log_state::{InvalidBatch, State};
+use crate::state::log_state::{InvalidBatch, ReplayedState};
 use crate::state::replay::Replay;
 use crate::wal::Wal;
 use core::time::Duration;
@@ -83,11 +85,11 @@ const FOLD_BYTES_MAX: u64 = 1 << 20;
 /// The result of reading the WAL.
 #[derive(Default)]
 pub(crate) struct ScanResult {
-    pub(crate) state: State,
+    pub(crate) state: ReplayedState,
     /// The new end of the earlier epochs.
     pub(crate) end: Lsn,
     /// The last batch before `end`.
-    pub(crate) link: Link,
+    pub(crate) link: BatchLink,
     /// The batches after the proven end.
     pub(crate) window: Vec<UnprovenBatch>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
@@ -106,29 +108,29 @@ pub(crate) struct UnprovenBatch {
     /// only an echo gives its contents, the batch with the echo. The next opening cannot see an echo after the epoch's
     /// end.
     until: Lsn,
-    link: Link,
+    link: BatchLink,
     /// Whether the batch has any records.
     holds: bool,
-    pub(crate) what: Tail,
+    pub(crate) what: TailBatch,
 }
 
-pub(crate) enum Tail {
+pub(crate) enum TailBatch {
     /// A good batch, which is read again for the rewrite.
-    Good(Source, BatchHeader),
+    Good(SegmentSource, BatchHeader),
     /// An invalid batch: its bytes as they were found, and its known contents.
     Invalid { lsn: Lsn, bytes: Vec<u8>, parts: Vec<Part> },
 }
 
-impl Tail {
+impl TailBatch {
     fn lsn(&self) -> Lsn {
         match self {
-            Tail::Good(_, header) => header.lsn,
-            Tail::Invalid { lsn, .. } => *lsn,
+            TailBatch::Good(_, header) => header.lsn,
+            TailBatch::Invalid { lsn, .. } => *lsn,
         }
     }
 }
 
-pub(crate) struct Opening<'o, 'r> {
+pub(crate) struct WalOpener<'o, 'r> {
     pub(crate) options: &'o Options,
     pub(crate) replay: &'r mut dyn Replay,
     pub(crate) report: RecoveryReport,
@@ -137,10 +139,10 @@ pub(crate) struct Opening<'o, 'r> {
 }
 
 /// A directory as an opening has read it, before it changes anything.
-pub(crate) struct Read {
-    pub(crate) directory: Directory,
-    pub(crate) sources: Vec<Source>,
-    pub(crate) chain: Chain,
+pub(crate) struct ScannedDirectory {
+    pub(crate) directory: WalDirectory,
+    pub(crate) sources: Vec<SegmentSource>,
+    pub(crate) chain: EpochChain,
     /// The newest epoch in use, or 0 if there is none.
     pub(crate) newest: u64,
     /// The last batches of the named checkpoints that are damaged.
@@ -157,9 +159,9 @@ pub(crate) fn open(
     others: &mut Vec<Completion>,
 ) -> Result<(Wal, RecoveryReport), OpenError> {
     options.check()?;
-    let mut disk = Disk::new(io);
+    let mut disk = BlockingDisk::new(io);
     let report = RecoveryReport::default();
-    let mut opening = Opening { options: &options, replay, report, looks_only: false };
+    let mut opening = WalOpener { options: &options, replay, report, looks_only: false };
     let began = disk.clock().now;
     let result = opening.run(&mut disk);
     opening.report.duration = disk.clock().now.since(began);
@@ -183,10 +185,14 @@ pub(crate) fn open(
     Ok((wal, report))
 }
 
-impl Opening<'_, '_> {
+impl WalOpener<'_, '_> {
     /// Reads and judges the WAL, and writes nothing except quarantine copies. `judged` holds the result, which is
     /// partial after an error.
-    pub(crate) fn read(&mut self, disk: &mut Disk<'_>, judged: &mut ScanResult) -> Result<Read, OpenError> {
+    pub(crate) fn read(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        judged: &mut ScanResult,
+    ) -> Result<ScannedDirectory, OpenError> {
         let dir = self.options.dir.clone();
         let gone = || OpenError::Gone { dir: dir.clone() };
         let directory = survey(disk, &dir).map_err(|e| match e {
@@ -200,9 +206,9 @@ impl Opening<'_, '_> {
             Some(loaded) => {
                 let at = loaded.kept.at;
                 self.report.checkpoint = Some(at);
-                (From::Checkpoint(at), find_checkpoint::floor(&directory.names, at))
+                (ScanStart::Checkpoint(at), find_checkpoint::floor(&directory.names, at))
             }
-            None => (From::Beginning, 0),
+            None => (ScanStart::Beginning, 0),
         };
         self.report.bad_checkpoints = search.damaged.clone();
         let (old, read) = directory.names.split_at(floor);
@@ -211,7 +217,8 @@ impl Opening<'_, '_> {
             self.own(source)?;
         }
         let newest = newest_in_use(disk, &sources)?;
-        let chain = chain_of(&dir, &sources, newest, from).map_err(|e| search.blame(&dir, e))?;
+        let chain =
+            chain_of(&dir, &sources, newest, from).map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.fresh = newest == 0;
         // Check before anything is created, so that the next attempt finds the same state.
         if newest < self.options.epoch_min {
@@ -220,11 +227,11 @@ impl Opening<'_, '_> {
         }
         let invalid: BTreeSet<Lsn> = search.damaged.iter().map(|b| b.0).collect();
         let unknown = self.begin(judged, old, &sources, &chain, search.loaded);
-        let search = Search { loaded: None, damaged: search.damaged };
+        let search = CheckpointSearch { loaded: None, damaged: search.damaged };
         // Missing spares mean that the disk was full in the last run. Otherwise the first epoch stays in place.
         judged.fold = directory.spares.len() < RESERVED_SEGMENTS;
         let began = disk.clock().now;
-        self.judge(disk, &sources, &chain, judged).map_err(|e| search.blame(&dir, e))?;
+        self.judge(disk, &sources, &chain, judged).map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.reading = disk.clock().now.since(began);
         self.report.taken = (newest, judged.window.last().map_or(judged.link.seq, |held| held.link.seq));
         judged.state.demote(judged.end);
@@ -232,10 +239,10 @@ impl Opening<'_, '_> {
         self.absent(old, read_from, &mut judged.state)?;
         self.cut_short(disk, old, &mut judged.state)?;
         self.report.segments = judged.state.files.len();
-        Ok(Read { directory, sources, chain, newest, invalid, unknown })
+        Ok(ScannedDirectory { directory, sources, chain, newest, invalid, unknown })
     }
 
-    fn run(&mut self, disk: &mut Disk<'_>) -> Result<Wal, OpenError> {
+    fn run(&mut self, disk: &mut BlockingDisk<'_>) -> Result<Wal, OpenError> {
         let dir = self.options.dir.clone();
         if self.options.epoch_min == 0 {
             disk.run(Op::CreateDir { path: dir.clone() })?;
@@ -244,7 +251,8 @@ impl Opening<'_, '_> {
             }
         }
         let mut judged = ScanResult::default();
-        let Read { directory, sources, chain, newest, invalid, unknown } = self.read(disk, &mut judged)?;
+        let ScannedDirectory { directory, sources, chain, newest, invalid, unknown } =
+            self.read(disk, &mut judged)?;
         // From here on files change. Leftovers are removed first, because they may be what fills the disk.
         for path in &directory.unfinished {
             self.remove(disk, path)?;
@@ -304,10 +312,10 @@ impl Opening<'_, '_> {
     fn begin(
         &mut self,
         judged: &mut ScanResult,
-        old: &[Named],
-        sources: &[Source],
-        chain: &Chain,
-        loaded: Option<Loaded>,
+        old: &[NamedSegment],
+        sources: &[SegmentSource],
+        chain: &EpochChain,
+        loaded: Option<LoadedCheckpoint>,
     ) -> Vec<PathBuf> {
         let mut unknown: Vec<_> = old.to_vec();
         if let (Some(loaded), Some(like)) = (loaded, sources.first()) {
@@ -338,7 +346,7 @@ impl Opening<'_, '_> {
 
     /// Forgets old segments that no longer exist. A missing segment without live entries was reclaimed; one with live
     /// entries is lost, which is an error.
-    fn absent(&self, old: &[Named], floor: Lsn, state: &mut State) -> Result<(), OpenError> {
+    fn absent(&self, old: &[NamedSegment], floor: Lsn, state: &mut ReplayedState) -> Result<(), OpenError> {
         let there: BTreeSet<Lsn> = old.iter().map(|name| name.base).collect();
         let gone: Vec<_> = state
             .files
@@ -357,7 +365,12 @@ impl Opening<'_, '_> {
 
     /// Reports old segments whose files are too short. The missing part counts as damaged, like unreadable bytes. Its
     /// entries are found to be damaged only when they are read.
-    fn cut_short(&mut self, disk: &mut Disk<'_>, old: &[Named], state: &mut State) -> Result<(), OpenError> {
+    fn cut_short(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        old: &[NamedSegment],
+        state: &mut ReplayedState,
+    ) -> Result<(), OpenError> {
         for name in old {
             let Some(known) = state.files.peek(name.base).filter(|file| file.holds > 0) else { continue };
             let (expected, epoch) = (known.end.0 - name.base.0, known.epoch);
@@ -387,7 +400,7 @@ impl Opening<'_, '_> {
     }
 
     /// Refuses a segment of another data directory, node or shard.
-    fn own(&self, source: &Source) -> Result<(), OpenError> {
+    fn own(&self, source: &SegmentSource) -> Result<(), OpenError> {
         let pairs = [
             ("data directory", source.header.store.0, self.options.store.0),
             ("node", source.header.node.0, self.options.node.0),
@@ -399,7 +412,7 @@ impl Opening<'_, '_> {
         }
     }
 
-    pub(crate) fn remove(&mut self, disk: &mut Disk<'_>, path: &Path) -> Result<(), OpenError> {
+    pub(crate) fn remove(&mut self, disk: &mut BlockingDisk<'_>, path: &Path) -> Result<(), OpenError> {
         match disk.run(Op::Remove { path: path.to_path_buf() }) {
             Ok(_) => self.report.removed += 1,
             Err(e) if e.kind == IoErrorKind::NotFound => {}
@@ -411,9 +424,9 @@ impl Opening<'_, '_> {
     /// Replays the WAL and judges its tail.
     fn judge(
         &mut self,
-        disk: &mut Disk<'_>,
-        sources: &[Source],
-        chain: &Chain,
+        disk: &mut BlockingDisk<'_>,
+        sources: &[SegmentSource],
+        chain: &EpochChain,
         judged: &mut ScanResult,
     ) -> Result<(), OpenError> {
         // The previous batch is known unless it is invalid.
@@ -445,18 +458,18 @@ impl Opening<'_, '_> {
                         judged.bytes += u64::from(header.total_len);
                         foldable &= bytes_of_part <= fold_bytes_max && header.checkpoint < part.start;
                         if foldable {
-                            let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                            let what = Tail::Good(source.clone(), header);
+                            let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+                            let what = TailBatch::Good(source.clone(), header);
                             folded.push(UnprovenBatch { until: header.end(), link, holds: true, what });
                         }
                         proven = proven.max(header.durable);
-                        let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+                        let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                         let (until, holds) = (header.end(), header.record_count > 0);
                         batches.push_back(UnprovenBatch {
                             until,
                             link,
                             holds,
-                            what: Tail::Good(source, header),
+                            what: TailBatch::Good(source, header),
                         });
                         while batches.front().is_some_and(|b| b.until <= proven || part.end.is_some())
                             && let Some(first) = batches.pop_front()
@@ -482,12 +495,12 @@ impl Opening<'_, '_> {
                         };
                         // A batch that cannot be told from a torn write counts as damaged: its entries keep their
                         // places, but cannot be read.
-                        let goes_on = finding.verdict == Verdict::Suspect
+                        let accepts_without_spare = finding.verdict == Verdict::Suspect
                             || finding.verdict == Verdict::Damaged && !self.options.refuses_damage;
                         if let Some((end, _)) = evidence.end.filter(|_| finding.verdict != Verdict::Torn) {
                             judged.state.files.set_written(end);
                         }
-                        if let (true, Some((end, link))) = (goes_on, evidence.end) {
+                        if let (true, Some((end, link))) = (accepts_without_spare, evidence.end) {
                             foldable = false;
                             let suspect = finding.verdict == Verdict::Suspect;
                             if suspect && !self.looks_only {
@@ -505,7 +518,7 @@ impl Opening<'_, '_> {
                                 InvalidBatch { file, offset, lsn: invalid.lsn, bytes: &bytes, suspect };
                             judged.state.apply_invalid(&batch, &parts, self.replay)?;
                             let (until, what) =
-                                (evidence.known_by, Tail::Invalid { lsn: invalid.lsn, bytes, parts });
+                                (evidence.known_by, TailBatch::Invalid { lsn: invalid.lsn, bytes, parts });
                             batches.push_back(UnprovenBatch { until, link, holds: true, what });
                             self.report.findings.push(finding);
                             scanner.step_over(end, link, evidence.next);
@@ -571,7 +584,7 @@ impl Opening<'_, '_> {
 }
 
 /// The segments that are read.
-fn live<'s>(sources: &'s [Source], chain: &'s Chain) -> impl Iterator<Item = &'s Source> {
+fn live<'s>(sources: &'s [SegmentSource], chain: &'s EpochChain) -> impl Iterator<Item = &'s SegmentSource> {
     chain.parts.iter().flat_map(|p| &p.segments).filter_map(|&at| sources.get(at))
 }
 

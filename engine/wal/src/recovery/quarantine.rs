@@ -2,9 +2,9 @@
 
 use crate::error::OpenError;
 use crate::options::Options;
-use crate::scan::disk::Disk;
+use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::scanner::{Invalid, Scanner};
+use crate::scan::scanner::{RejectedBatch, Scanner};
 use crate::scan::verdict::Evidence;
 use crate::segment::name::QUARANTINE;
 use std::path::PathBuf;
@@ -17,10 +17,10 @@ const FILES_MAX: usize = 16;
 /// Durably copies a suspect batch, and what follows it, to a file in the quarantine directory. Returns `None` if there
 /// is no space; the truncation is safe without the copy.
 pub(crate) fn keep(
-    disk: &mut Disk<'_>,
+    disk: &mut BlockingDisk<'_>,
     options: &Options,
     scanner: &Scanner<'_>,
-    invalid: &Invalid,
+    invalid: &RejectedBatch,
     evidence: &Evidence,
 ) -> Result<Option<PathBuf>, OpenError> {
     match copy(disk, options, scanner, invalid, evidence) {
@@ -34,10 +34,10 @@ pub(crate) fn keep(
 }
 
 fn copy(
-    disk: &mut Disk<'_>,
+    disk: &mut BlockingDisk<'_>,
     options: &Options,
     scanner: &Scanner<'_>,
-    invalid: &Invalid,
+    invalid: &RejectedBatch,
     evidence: &Evidence,
 ) -> Result<PathBuf, IoError> {
     let dir = options.dir.join(QUARANTINE);
@@ -65,7 +65,7 @@ fn copy(
 }
 
 fn fill(
-    disk: &mut Disk<'_>,
+    disk: &mut BlockingDisk<'_>,
     scanner: &Scanner<'_>,
     evidence: &Evidence,
     target: tidelog_io::FileId,

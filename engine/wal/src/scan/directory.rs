@@ -5,12 +5,12 @@
 
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
-use crate::scan::disk::Disk;
-use crate::scan::epochs::{Chain, ChainError, From, chain};
+use crate::scan::disk::BlockingDisk;
+use crate::scan::epochs::{ChainError, EpochChain, ScanStart, chain};
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::scanner::{Invalid, ScanEvent, Scanner, Source};
+use crate::scan::scanner::{RejectedBatch, ScanEvent, Scanner, SegmentSource};
 use crate::scan::verdict::{Evidence, verdict};
-use crate::segment::name::{self, Name};
+use crate::segment::name::{self, WalFileName};
 use std::path::{Path, PathBuf};
 use tidelog_io::{IoError, IoErrorKind, OpenMode};
 use tidelog_types::Lsn;
@@ -18,29 +18,29 @@ use tidelog_types::limits::PAGE_BYTES;
 
 /// A file with a segment's name.
 #[derive(Clone, Debug)]
-pub(crate) struct Named {
+pub(crate) struct NamedSegment {
     pub(crate) base: Lsn,
     pub(crate) path: PathBuf,
 }
 
 /// The files of a WAL directory.
-pub(crate) struct Directory {
+pub(crate) struct WalDirectory {
     /// Ascending by base.
-    pub(crate) names: Vec<Named>,
+    pub(crate) names: Vec<NamedSegment>,
     pub(crate) spares: Vec<u64>,
     pub(crate) unfinished: Vec<PathBuf>,
 }
 
 /// Lists a directory. No file is opened: an old segment's name says all that opening needs of it.
-pub(crate) fn survey(disk: &mut Disk<'_>, dir: &Path) -> Result<Directory, OpenError> {
-    let mut directory = Directory { names: Vec::new(), spares: Vec::new(), unfinished: Vec::new() };
+pub(crate) fn survey(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<WalDirectory, OpenError> {
+    let mut directory = WalDirectory { names: Vec::new(), spares: Vec::new(), unfinished: Vec::new() };
     for name in disk.list(dir)? {
         let path = dir.join(&name);
         match name::parse(&name) {
-            Name::Segment(base) => directory.names.push(Named { base, path }),
-            Name::Spare(number) => directory.spares.push(number),
-            Name::Unfinished => directory.unfinished.push(path),
-            Name::Other => {}
+            WalFileName::Segment(base) => directory.names.push(NamedSegment { base, path }),
+            WalFileName::Spare(number) => directory.spares.push(number),
+            WalFileName::Unfinished => directory.unfinished.push(path),
+            WalFileName::Other => {}
         }
     }
     directory.names.sort_by_key(|n| n.base);
@@ -48,23 +48,26 @@ pub(crate) fn survey(disk: &mut Disk<'_>, dir: &Path) -> Result<Directory, OpenE
 }
 
 /// Reads the headers of segments.
-pub(crate) fn sources(disk: &mut Disk<'_>, names: &[Named]) -> Result<Vec<Source>, OpenError> {
+pub(crate) fn sources(
+    disk: &mut BlockingDisk<'_>,
+    names: &[NamedSegment],
+) -> Result<Vec<SegmentSource>, OpenError> {
     names
         .iter()
-        .map(|name| Ok(Source { path: name.path.clone(), header: read_header(disk, name)? }))
+        .map(|name| Ok(SegmentSource { path: name.path.clone(), header: read_header(disk, name)? }))
         .collect()
 }
 
 /// Reads segment headers tolerantly, for inspection. Files that are too short are included, but only the segments after
 /// the last damaged header are returned. An opening may not need the bad files, and reports them if it does.
-pub(crate) fn sources_as_they_are(
-    disk: &mut Disk<'_>,
-    names: &[Named],
-) -> Result<(Vec<Source>, Vec<Finding>), OpenError> {
+pub(crate) fn sources_for_inspection(
+    disk: &mut BlockingDisk<'_>,
+    names: &[NamedSegment],
+) -> Result<(Vec<SegmentSource>, Vec<Finding>), OpenError> {
     let (mut sources, mut invalid) = (Vec::new(), Vec::new());
     for name in names {
         match read_header_of(disk, name) {
-            Ok((header, _)) => sources.push(Source { path: name.path.clone(), header }),
+            Ok((header, _)) => sources.push(SegmentSource { path: name.path.clone(), header }),
             Err(OpenError::SegmentHeader { file, error }) => {
                 sources.clear();
                 invalid.push(Finding {
@@ -86,7 +89,10 @@ pub(crate) fn sources_as_they_are(
 }
 
 /// Reads a segment's header.
-pub(crate) fn read_header(disk: &mut Disk<'_>, name: &Named) -> Result<SegmentHeader, OpenError> {
+pub(crate) fn read_header(
+    disk: &mut BlockingDisk<'_>,
+    name: &NamedSegment,
+) -> Result<SegmentHeader, OpenError> {
     match read_header_of(disk, name)? {
         (header, bytes) if header.bytes > bytes => {
             Err(OpenError::Missing { dir: name.path.clone(), lsn: header.base.plus(bytes) })
@@ -96,7 +102,10 @@ pub(crate) fn read_header(disk: &mut Disk<'_>, name: &Named) -> Result<SegmentHe
 }
 
 /// The header and the length of the file.
-fn read_header_of(disk: &mut Disk<'_>, name: &Named) -> Result<(SegmentHeader, u64), OpenError> {
+fn read_header_of(
+    disk: &mut BlockingDisk<'_>,
+    name: &NamedSegment,
+) -> Result<(SegmentHeader, u64), OpenError> {
     let path = name.path.as_path();
     let (file, bytes) = disk.open(path, OpenMode::Read)?;
     let mut window = ReadAhead::new(file, bytes.min(2 * PAGE_BYTES as u64));
@@ -126,7 +135,10 @@ pub(crate) fn foreign(file: &Path, field: &'static str, found: u64, expected: u6
 }
 
 /// The newest epoch whose opening was completed, or 0 if there is none.
-pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u64, OpenError> {
+pub(crate) fn newest_in_use(
+    disk: &mut BlockingDisk<'_>,
+    sources: &[SegmentSource],
+) -> Result<u64, OpenError> {
     let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
     let mut epochs: Vec<u64> = headers.iter().map(|h| h.epoch).collect();
     epochs.sort_unstable();
@@ -140,7 +152,9 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
         // Only this epoch's own segments matter here, whatever lies before them.
         let alone: Vec<_> = only.iter().map(|h| SegmentHeader { prev_epoch_end: Lsn(0), ..*h }).collect();
         let own: Vec<_> = sources.iter().filter(|s| s.header.epoch == epoch).cloned().collect();
-        let Ok(Chain { parts, .. }) = chain(&alone, epoch, From::Beginning) else { return Ok(epoch) };
+        let Ok(EpochChain { parts, .. }) = chain(&alone, epoch, ScanStart::Beginning) else {
+            return Ok(epoch);
+        };
         let Some(part) = parts.first() else { continue };
         let mut scanner = Scanner::new(&own, part, None);
         let in_use = loop {
@@ -169,7 +183,12 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
 }
 
 /// Builds the chain of epochs, and converts its errors into ones that name a file.
-pub(crate) fn chain_of(dir: &Path, sources: &[Source], newest: u64, from: From) -> Result<Chain, OpenError> {
+pub(crate) fn chain_of(
+    dir: &Path,
+    sources: &[SegmentSource],
+    newest: u64,
+    from: ScanStart,
+) -> Result<EpochChain, OpenError> {
     let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
     chain(&headers, newest, from).map_err(|e| match e {
         ChainError::Missing(lsn) => OpenError::Missing { dir: dir.to_path_buf(), lsn },
@@ -182,7 +201,7 @@ pub(crate) fn chain_of(dir: &Path, sources: &[Source], newest: u64, from: From) 
 /// A finding about an invalid batch.
 pub(crate) fn finding(
     scanner: &Scanner<'_>,
-    invalid: &Invalid,
+    invalid: &RejectedBatch,
     evidence: &Evidence,
     epoch: u64,
 ) -> Option<Finding> {

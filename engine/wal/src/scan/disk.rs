@@ -4,19 +4,19 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use tidelog_io::{
-    Begun, BufferPool, Completion, FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output,
+    BufferPool, Completion, FileId, Foreground, Io, IoError, IoErrorKind, Op, OpHandle, OpenMode, Output,
 };
 use tidelog_types::Clock;
 
 /// Blocking disk operations over the I/O interface.
-pub(crate) struct Disk<'a> {
+pub(crate) struct BlockingDisk<'a> {
     foreground: Foreground<'a>,
     open: BTreeSet<FileId>,
 }
 
-impl<'a> Disk<'a> {
-    pub(crate) fn new(io: &'a mut dyn Io) -> Disk<'a> {
-        Disk { foreground: Foreground::new(io), open: BTreeSet::new() }
+impl<'a> BlockingDisk<'a> {
+    pub(crate) fn new(io: &'a mut dyn Io) -> BlockingDisk<'a> {
+        BlockingDisk { foreground: Foreground::new(io), open: BTreeSet::new() }
     }
 
     pub(crate) fn run(&mut self, op: Op) -> Result<Output, IoError> {
@@ -24,7 +24,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Starts an operation; [`Self::result_of`] waits for it.
-    pub(crate) fn begin(&mut self, op: Op) -> Begun {
+    pub(crate) fn begin(&mut self, op: Op) -> OpHandle {
         self.foreground.begin(op)
     }
 
@@ -33,12 +33,12 @@ impl<'a> Disk<'a> {
         self.foreground.hand_over();
     }
 
-    pub(crate) fn result_of(&mut self, begun: Begun) -> Result<Output, IoError> {
+    pub(crate) fn result_of(&mut self, begun: OpHandle) -> Result<Output, IoError> {
         self.foreground.result_of(begun)
     }
 
     /// Whether the operation had succeeded as of the last poll.
-    pub(crate) fn has_succeeded(&self, begun: &Begun) -> bool {
+    pub(crate) fn has_succeeded(&self, begun: &OpHandle) -> bool {
         self.foreground.has_succeeded(begun)
     }
 
@@ -50,7 +50,7 @@ impl<'a> Disk<'a> {
                 self.open.insert(file);
                 Ok((file, bytes))
             }
-            _ => Err(odd("open", path)),
+            _ => Err(unexpected_output("open", path)),
         }
     }
 
@@ -73,7 +73,7 @@ impl<'a> Disk<'a> {
     pub(crate) fn list(&mut self, path: &Path) -> Result<Vec<String>, IoError> {
         match self.run(Op::List { path: path.to_path_buf() })? {
             Output::Names(names) => Ok(names),
-            _ => Err(odd("list", path)),
+            _ => Err(unexpected_output("list", path)),
         }
     }
 
@@ -97,7 +97,7 @@ impl<'a> Disk<'a> {
     }
 }
 
-fn odd(operation: &'static str, path: &Path) -> IoError {
+fn unexpected_output(operation: &'static str, path: &Path) -> IoError {
     IoError {
         kind: IoErrorKind::Other,
         operation,

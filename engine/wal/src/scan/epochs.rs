@@ -24,7 +24,7 @@ pub(crate) struct EpochPart {
 
 /// The epochs of the WAL, and the left-over segments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Chain {
+pub(crate) struct EpochChain {
     /// Oldest first.
     pub(crate) parts: Vec<EpochPart>,
     /// The left-over segments, as positions in the list of headers.
@@ -42,7 +42,7 @@ pub(crate) enum ChainError {
 
 /// The position from which the WAL is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum From {
+pub(crate) enum ScanStart {
     /// From its very first batch. Nothing was reclaimed.
     Beginning,
     /// From a checkpoint's position, which the first of the headers holds.
@@ -50,7 +50,11 @@ pub(crate) enum From {
 }
 
 /// Builds the chain that ends with epoch `newest`, or an empty one for 0. `headers` ascend by base.
-pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Result<Chain, ChainError> {
+pub(crate) fn chain(
+    headers: &[SegmentHeader],
+    newest: u64,
+    from: ScanStart,
+) -> Result<EpochChain, ChainError> {
     let mut parts = Vec::new();
     let mut used = vec![false; headers.len()];
     let (mut epoch, mut end) = (newest, None);
@@ -61,11 +65,11 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
                 *used = true;
             }
         }
-        witnesses(headers, &part, from)?;
+        check_durable_positions(headers, &part, from)?;
         let prev = part.prev_epoch_end;
         let oldest = part.segments.first().copied().unwrap_or_default();
         epoch = 0;
-        if let (From::Checkpoint(at), 0) = (from, oldest) {
+        if let (ScanStart::Checkpoint(at), 0) = (from, oldest) {
             // The checkpoint lies in this epoch, so nothing before it is read.
             if part.end.is_some_and(|end| end < at) {
                 return Err(ChainError::Missing(at));
@@ -84,7 +88,7 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
     }
     parts.reverse();
     let left_over = used.iter().enumerate().filter(|(_, used)| !**used).map(|(at, _)| at).collect();
-    Ok(Chain { parts, left_over })
+    Ok(EpochChain { parts, left_over })
 }
 
 /// The runs of contiguous segments that are kept of the epochs up to `newest`, oldest first. Any segment between them
@@ -118,10 +122,14 @@ pub(crate) fn kept(headers: &[SegmentHeader], newest: u64) -> Vec<EpochPart> {
 
 /// Checks that the durable position in each segment header lies in an existing segment of the same epoch. A segment
 /// that was in use is never removed before later ones, unless a checkpoint replaces it.
-fn witnesses(headers: &[SegmentHeader], part: &EpochPart, from: From) -> Result<(), ChainError> {
+fn check_durable_positions(
+    headers: &[SegmentHeader],
+    part: &EpochPart,
+    from: ScanStart,
+) -> Result<(), ChainError> {
     let begins = match from {
-        From::Beginning => Lsn(0),
-        From::Checkpoint(at) => at,
+        ScanStart::Beginning => Lsn(0),
+        ScanStart::Checkpoint(at) => at,
     };
     let own = || part.segments.iter().filter_map(|&at| headers.get(at));
     for header in own().filter(|h| h.durable > Lsn(0)) {
@@ -177,8 +185,8 @@ mod tests {
     use super::*;
     use tidelog_types::{Incarnation, NodeId, ShardId};
 
-    fn chain(headers: &[SegmentHeader], newest: u64) -> Result<Chain, ChainError> {
-        super::chain(headers, newest, From::Beginning)
+    fn chain(headers: &[SegmentHeader], newest: u64) -> Result<EpochChain, ChainError> {
+        super::chain(headers, newest, ScanStart::Beginning)
     }
 
     const MIB: u64 = 1 << 20;
@@ -199,7 +207,7 @@ mod tests {
         }
     }
 
-    fn parts(chain: &Chain) -> Vec<(u64, Vec<usize>)> {
+    fn parts(chain: &EpochChain) -> Vec<(u64, Vec<usize>)> {
         chain.parts.iter().map(|p| (p.epoch, p.segments.clone())).collect()
     }
 
@@ -242,21 +250,24 @@ mod tests {
         };
         assert_eq!(runs(&headers), [(1, vec![0], Some(Lsn(end1))), (2, vec![1, 2], None)]);
         assert_eq!(runs(&headers[1..]), [(2, vec![0, 1], None)]);
-        assert_eq!(super::chain(&headers[1..], 2, From::Beginning), Err(ChainError::Missing(Lsn(end1 - 1))));
+        assert_eq!(
+            super::chain(&headers[1..], 2, ScanStart::Beginning),
+            Err(ChainError::Missing(Lsn(end1 - 1)))
+        );
         // The second segment is a tail behind its epoch's end, and the last one is of an unfinished opening.
         let holes =
             [header(0, 1, 0), header(3, 1, 0), header(4, 2, end1), header(6, 2, end1), header(7, 3, end1)];
         assert_eq!(runs(&holes), [(1, vec![0], None), (2, vec![2], None), (2, vec![3], None)]);
-        assert_eq!(super::chain(&holes, 2, From::Beginning), Err(ChainError::Missing(Lsn(5 * MIB))));
+        assert_eq!(super::chain(&holes, 2, ScanStart::Beginning), Err(ChainError::Missing(Lsn(5 * MIB))));
         let at = Lsn(2 * MIB + 8192);
-        let behind = super::chain(&headers, 2, From::Checkpoint(at)).unwrap();
+        let behind = super::chain(&headers, 2, ScanStart::Checkpoint(at)).unwrap();
         assert_eq!(
             (behind.parts.len(), behind.parts[0].start, behind.parts[0].end),
             (2, at, Some(Lsn(end1)))
         );
-        let within = super::chain(&headers[1..], 2, From::Checkpoint(Lsn(4 * MIB + 8192))).unwrap();
+        let within = super::chain(&headers[1..], 2, ScanStart::Checkpoint(Lsn(4 * MIB + 8192))).unwrap();
         assert_eq!((within.parts.len(), within.parts[0].start), (1, Lsn(4 * MIB + 8192)));
-        let cut_off = super::chain(&headers, 2, From::Checkpoint(Lsn(end1 + 4096)));
+        let cut_off = super::chain(&headers, 2, ScanStart::Checkpoint(Lsn(end1 + 4096)));
         assert_eq!(cut_off, Err(ChainError::Missing(Lsn(end1 + 4096))));
     }
 
@@ -271,13 +282,13 @@ mod tests {
         assert_eq!(chain(&all, 2).unwrap().parts[1].durable, Lsn(written));
         let without = [header(0, 1, 0), header(1, 1, 0), prepared(written)];
         assert_eq!(chain(&without, 2), Err(ChainError::Missing(Lsn(written - 1))));
-        let before = super::chain(&without, 2, From::Checkpoint(Lsn(8192)));
+        let before = super::chain(&without, 2, ScanStart::Checkpoint(Lsn(8192)));
         assert_eq!(
             before,
             Err(ChainError::Missing(Lsn(written - 1))),
             "a checkpoint stands for what lies before it"
         );
-        let behind = super::chain(&without[2..], 2, From::Checkpoint(Lsn(5 * MIB + 8192)));
+        let behind = super::chain(&without[2..], 2, ScanStart::Checkpoint(Lsn(5 * MIB + 8192)));
         assert_eq!(behind.unwrap().parts.len(), 1);
         let begun = [header(0, 1, 0), header(1, 1, 0), prepared(0)];
         assert_eq!(

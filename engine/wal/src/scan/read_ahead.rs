@@ -12,9 +12,9 @@
 //! A device error does not end the reading: the pages are read again one by one, and those that fail again are recorded
 //! as unreadable and read as zeros. Any other error ends it once the affected bytes are needed.
 
-use crate::scan::disk::Disk;
+use crate::scan::disk::BlockingDisk;
 use std::collections::{BTreeSet, VecDeque};
-use tidelog_io::{AlignedBuf, Begun, FileId, IoError, IoErrorKind, Op, Output};
+use tidelog_io::{AlignedBuf, FileId, IoError, IoErrorKind, Op, OpHandle, Output};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
 /// The maximum bytes of one read, of the reads in flight, and of the read-ahead.
@@ -29,12 +29,12 @@ const PAGE: u64 = PAGE_BYTES as u64;
 
 /// A range of the file that has been read.
 #[derive(Debug)]
-struct Piece {
+struct ReadRange {
     start: u64,
     bytes: AlignedBuf,
 }
 
-impl Piece {
+impl ReadRange {
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
@@ -48,10 +48,10 @@ impl Piece {
 
 /// A read in flight.
 #[derive(Debug)]
-struct Flight {
+struct InFlightRead {
     start: u64,
     bytes: u64,
-    begun: Begun,
+    begun: OpHandle,
 }
 
 /// Sequential reading of one file.
@@ -60,9 +60,9 @@ pub(crate) struct ReadAhead {
     file: FileId,
     file_bytes: u64,
     /// The completed reads, in order and without gaps.
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<ReadRange>,
     /// The reads in flight, which follow `pieces`.
-    flights: VecDeque<Flight>,
+    flights: VecDeque<InFlightRead>,
     /// The offsets of the first piece and of the next read.
     start: u64,
     next: u64,
@@ -110,18 +110,18 @@ impl ReadAhead {
 
     /// Starts reading at `offset`, within the read-ahead budget that `before` leaves. `before` is the previous file's
     /// reader, which has issued all its reads and is still in use.
-    pub(crate) fn prepare(&mut self, disk: &mut Disk<'_>, offset: u64, before: &ReadAhead) {
+    pub(crate) fn prepare(&mut self, disk: &mut BlockingDisk<'_>, offset: u64, before: &ReadAhead) {
         if self.next < offset {
             self.restart(disk, offset);
         }
         self.look(disk, before.needed);
         let left = before.next.saturating_sub(before.needed);
         let ahead = self.ahead.min(AHEAD_MAX.saturating_sub(left));
-        self.ask(disk, (offset, offset), ahead, before.flying());
+        self.ask(disk, (offset, offset), ahead, before.bytes_in_flight());
     }
 
     /// Discards all buffered bytes and restarts at `offset`.
-    fn restart(&mut self, disk: &mut Disk<'_>, offset: u64) {
+    fn restart(&mut self, disk: &mut BlockingDisk<'_>, offset: u64) {
         self.end(disk);
         self.pieces.clear();
         self.joined.clear();
@@ -130,40 +130,40 @@ impl ReadAhead {
     }
 
     /// Bytes in flight.
-    fn flying(&self) -> u64 {
+    fn bytes_in_flight(&self) -> u64 {
         self.next - self.read_to()
     }
 
     /// Collects completed reads, at most once per `READ_BYTES` of progress of the position `at`. A failed read stays
     /// queued until it is needed.
-    fn look(&mut self, disk: &mut Disk<'_>, at: u64) {
+    fn look(&mut self, disk: &mut BlockingDisk<'_>, at: u64) {
         if self.flights.is_empty() || self.looked_at == at / READ_BYTES {
             return;
         }
         self.looked_at = at / READ_BYTES;
         disk.hand_over();
-        self.take_in(disk);
+        self.absorb_completions(disk);
     }
 
-    fn take_in(&mut self, disk: &mut Disk<'_>) {
+    fn absorb_completions(&mut self, disk: &mut BlockingDisk<'_>) {
         while self.flights.front().is_some_and(|flight| disk.has_succeeded(&flight.begun)) {
             // This read has succeeded, so there is no error.
-            let _ = self.land(disk);
+            let _ = self.await_oldest(disk);
         }
     }
 
     /// The end of the completed reads.
     fn read_to(&self) -> u64 {
-        self.pieces.back().map_or(self.start, Piece::end)
+        self.pieces.back().map_or(self.start, ReadRange::end)
     }
 
     /// Whether reads have been issued for the whole file.
-    pub(crate) fn is_through(&self) -> bool {
+    pub(crate) fn is_fully_issued(&self) -> bool {
         self.next >= self.file_bytes
     }
 
     /// Waits for the reads that are under way. The file may be closed then.
-    pub(crate) fn end(&mut self, disk: &mut Disk<'_>) {
+    pub(crate) fn end(&mut self, disk: &mut BlockingDisk<'_>) {
         for flight in self.flights.drain(..) {
             // The result is not needed.
             let _ = disk.result_of(flight.begun);
@@ -171,7 +171,12 @@ impl ReadAhead {
     }
 
     /// The bytes from `offset` on: `len` of them, fewer only at the end of the file.
-    pub(crate) fn view(&mut self, disk: &mut Disk<'_>, offset: u64, len: usize) -> Result<&[u8], IoError> {
+    pub(crate) fn view(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        offset: u64,
+        len: usize,
+    ) -> Result<&[u8], IoError> {
         let end = offset.saturating_add(len as u64).min(self.file_bytes);
         let offset = offset.min(end);
         if offset < self.start || offset > self.next {
@@ -191,15 +196,15 @@ impl ReadAhead {
                 self.ask(disk, (offset, end), self.ahead, 0);
             }
             while !self.flights.is_empty() {
-                self.land(disk)?;
+                self.await_oldest(disk)?;
             }
             return self.at(offset, end);
         }
         self.look(disk, offset);
         self.ask(disk, (offset, end), self.ahead, 0);
         while self.read_to() < end && !self.flights.is_empty() {
-            self.land(disk)?;
-            self.take_in(disk);
+            self.await_oldest(disk)?;
+            self.absorb_completions(disk);
             self.ask(disk, (offset, end), self.ahead, 0);
         }
         self.at(offset, end)
@@ -227,9 +232,15 @@ impl ReadAhead {
         self.unreadable.range(offset / PAGE * PAGE..offset.saturating_add(len)).next().is_some()
     }
 
-    /// Issues reads for the needed range, and for up to `ahead` bytes of read-ahead. `flying` is the number of bytes
+    /// Issues reads for the needed range, and for up to `ahead` bytes of read-ahead. `bytes_in_flight` is the number of bytes
     /// that another reader has in flight.
-    fn ask(&mut self, disk: &mut Disk<'_>, (needed, end): (u64, u64), ahead: u64, flying: u64) {
+    fn ask(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        (needed, end): (u64, u64),
+        ahead: u64,
+        bytes_in_flight: u64,
+    ) {
         let from = self.next;
         let to = end.max(needed.saturating_add(ahead)).min(self.file_bytes);
         // Prefer few large reads, but keep each to a part of the read-ahead, so that some are always in flight.
@@ -237,13 +248,13 @@ impl ReadAhead {
         while self.next < to {
             let bytes = most.min(self.file_bytes - self.next);
             let far = self.next + bytes > to && self.next > needed;
-            let many = self.returns_early && self.flying() + flying + bytes > FLYING_MAX;
+            let many = self.returns_early && self.bytes_in_flight() + bytes_in_flight + bytes > FLYING_MAX;
             if self.next >= end && (far || many) {
                 break;
             }
             let buffer = disk.buffers().take(bytes as usize);
             let begun = disk.begin(Op::Read { file: self.file, offset: self.next, buffer });
-            self.flights.push_back(Flight { start: self.next, bytes, begun });
+            self.flights.push_back(InFlightRead { start: self.next, bytes, begun });
             self.next += bytes;
         }
         if self.next > from {
@@ -254,8 +265,8 @@ impl ReadAhead {
     }
 
     /// Waits for the oldest read under way.
-    fn land(&mut self, disk: &mut Disk<'_>) -> Result<(), IoError> {
-        let Some(Flight { start, bytes, begun }) = self.flights.pop_front() else { return Ok(()) };
+    fn await_oldest(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), IoError> {
+        let Some(InFlightRead { start, bytes, begun }) = self.flights.pop_front() else { return Ok(()) };
         let bytes = match disk.result_of(begun) {
             Ok(Output::Read { mut buffer, bytes }) => {
                 // The file has shrunk since it was opened. The missing bytes read as zeros.
@@ -271,11 +282,16 @@ impl ReadAhead {
             }
             Ok(_) => disk.buffers().take_zeroed(bytes as usize),
         };
-        self.pieces.push_back(Piece { start, bytes });
+        self.pieces.push_back(ReadRange { start, bytes });
         Ok(())
     }
 
-    fn page_by_page(&mut self, disk: &mut Disk<'_>, from: u64, len: u64) -> Result<AlignedBuf, IoError> {
+    fn page_by_page(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        from: u64,
+        len: u64,
+    ) -> Result<AlignedBuf, IoError> {
         let mut all = disk.buffers().take_zeroed(len as usize);
         for (page, at) in all.chunks_mut(PAGE_BYTES).zip((from..from + len).step_by(PAGE_BYTES)) {
             let buffer = disk.buffers().take(PAGE_BYTES);
@@ -330,7 +346,7 @@ mod tests {
                 world.set_disk_faults(1, DiskFaults { read_error, ..DiskFaults::NONE });
             }
             let mut random = Random::new(seed);
-            let mut disk = Disk::new(&mut io);
+            let mut disk = BlockingDisk::new(&mut io);
             let (file, bytes) = disk.open(Path::new(path), OpenMode::Read).unwrap();
             let mut window = match seed % 2 {
                 0 => ReadAhead::new(file, bytes),
@@ -370,7 +386,7 @@ mod tests {
     fn reads_that_are_left_behind_are_waited_for() {
         let path = "/data/f";
         let (_world, mut io) = file(1, path);
-        let mut disk = Disk::new(&mut io);
+        let mut disk = BlockingDisk::new(&mut io);
         let (file, bytes) = disk.open(Path::new(path), OpenMode::Read).unwrap();
         let mut window = ReadAhead::ahead(file, bytes, None);
         for at in 0..100 {

@@ -15,7 +15,7 @@ use tidelog_types::{Generation, Index, PartitionId, Position, RecordHeader, Reco
 
 /// Entries whose bytes are damaged: they are in the log, and cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lost {
+pub struct LostEntries {
     /// First index.
     pub first: Index,
     /// Last index.
@@ -31,7 +31,7 @@ pub struct Lost {
 
 /// One salvaged item of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct SalvagedItem {
     pub(crate) partition: PartitionId,
     pub(crate) what: PieceKind,
 }
@@ -59,9 +59,9 @@ impl PieceKind {
 
 /// Salvages the pieces of an invalid batch that is known to have held `spans`. Without `cluster`, entries of any
 /// cluster are accepted, for tools that do not know the tag.
-pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<Piece> {
+pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
     let found = good_entries(bytes, spans, cluster);
-    let mut pieces: Vec<Piece> = Vec::new();
+    let mut pieces: Vec<SalvagedItem> = Vec::new();
     let mut moving = 0;
     for (at, span) in spans.iter().enumerate() {
         let partition = span.partition;
@@ -90,7 +90,7 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             } else {
                 PieceKind::Control(control)
             };
-            pieces.push(Piece { partition, what });
+            pieces.push(SalvagedItem { partition, what });
             continue;
         }
         let kind = span.kind;
@@ -99,10 +99,10 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             let moved = moving > 0;
             moving -= u64::from(moved);
             if let Some(&(offset, record)) = found.get(&(at, index)) {
-                pieces.push(Piece { partition, what: PieceKind::Entry { offset, record, moved } });
+                pieces.push(SalvagedItem { partition, what: PieceKind::Entry { offset, record, moved } });
                 continue;
             }
-            if let Some(Piece {
+            if let Some(SalvagedItem {
                 partition: of,
                 what: PieceKind::Damaged { last, generation: g, moved: m, kind: RecordKind::Data, .. },
             }) = pieces.last_mut()
@@ -112,7 +112,7 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
                 *last = index;
             } else {
                 let what = PieceKind::Damaged { first: index, last: index, generation, moved, kind };
-                pieces.push(Piece { partition, what });
+                pieces.push(SalvagedItem { partition, what });
             }
         }
     }
@@ -250,7 +250,7 @@ mod tests {
     }
 
     fn lost(bytes: &[u8], spans: &[Span]) -> Vec<(u64, u64, u64)> {
-        let lost = |piece: &Piece| match piece.what {
+        let lost = |piece: &SalvagedItem| match piece.what {
             PieceKind::Damaged { first, last, .. } => Some((piece.partition.0, first.0, last.0)),
             _ => None,
         };

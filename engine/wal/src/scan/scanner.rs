@@ -4,10 +4,10 @@
 //! `docs/formats/batch.md` has the algorithm. `verdict` says what an invalid batch means. Opening and inspecting both
 //! use the scanner, which never writes.
 
-use crate::batch::frozen::Link;
+use crate::batch::frozen::BatchLink;
 use crate::error::{BadWhy, OpenError};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, FOOTER_MAGIC, Footer, FormatError, SegmentHeader};
-use crate::scan::disk::Disk;
+use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::EpochPart;
 use crate::scan::read_ahead::ReadAhead;
 use std::path::PathBuf;
@@ -22,12 +22,12 @@ const NO_SEGMENT: OpenError = OpenError::Options { what: "segment" };
 
 /// A segment's file.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub(crate) struct SegmentSource {
     pub(crate) path: PathBuf,
     pub(crate) header: SegmentHeader,
 }
 
-impl Source {
+impl SegmentSource {
     /// Offset of a position in the file.
     pub(crate) fn offset(&self, lsn: Lsn) -> u64 {
         lsn.0 - self.header.base.0
@@ -40,14 +40,14 @@ pub(crate) enum ScanEvent {
     /// A good batch. [`Scanner::bytes`] returns its bytes.
     Good(BatchHeader),
     /// Anything but a good batch.
-    Invalid(Invalid),
+    Invalid(RejectedBatch),
     /// The epoch's recorded end, or the end of its last segment.
     End,
 }
 
 /// A batch that failed its checks.
 #[derive(Clone, Debug)]
-pub(crate) struct Invalid {
+pub(crate) struct RejectedBatch {
     pub(crate) lsn: Lsn,
     pub(crate) why: BadWhy,
     /// Its header, if that is valid and belongs at this position.
@@ -56,22 +56,22 @@ pub(crate) struct Invalid {
 
 /// Walks over one epoch's batches.
 pub(crate) struct Scanner<'a> {
-    pub(crate) sources: &'a [Source],
+    pub(crate) sources: &'a [SegmentSource],
     pub(crate) part: &'a EpochPart,
     /// Position in the part's list of segments.
     pub(crate) at: usize,
     pub(crate) lsn: Lsn,
     /// The previous batch, or `None` if it is unknown after an invalid one.
-    pub(crate) link: Option<Link>,
-    window: Option<Opened>,
+    pub(crate) link: Option<BatchLink>,
+    window: Option<OpenSegment>,
     /// Another segment, mostly the next one, which is read ahead.
-    prepared: Option<Opened>,
+    prepared: Option<OpenSegment>,
     read: u64,
 }
 
 /// A segment that is open for reading.
 #[derive(Debug)]
-struct Opened {
+struct OpenSegment {
     /// Its position in the part's list.
     at: usize,
     file: FileId,
@@ -79,22 +79,26 @@ struct Opened {
 }
 
 impl<'a> Scanner<'a> {
-    pub(crate) fn new(sources: &'a [Source], part: &'a EpochPart, link: Option<Link>) -> Scanner<'a> {
+    pub(crate) fn new(
+        sources: &'a [SegmentSource],
+        part: &'a EpochPart,
+        link: Option<BatchLink>,
+    ) -> Scanner<'a> {
         Scanner { sources, part, at: 0, lsn: part.start, link, window: None, prepared: None, read: 0 }
     }
 
     /// The segment at a position of the part's list.
-    pub(crate) fn source(&self, at: usize) -> Option<&'a Source> {
+    pub(crate) fn source(&self, at: usize) -> Option<&'a SegmentSource> {
         self.sources.get(*self.part.segments.get(at)?)
     }
 
     /// The segment of the current position.
-    pub(crate) fn here(&self) -> Option<&'a Source> {
+    pub(crate) fn here(&self) -> Option<&'a SegmentSource> {
         self.source(self.at)
     }
 
     /// The part's segments after the current one, with their positions in its list.
-    pub(crate) fn behind(&self) -> impl Iterator<Item = (usize, &'a Source)> {
+    pub(crate) fn behind(&self) -> impl Iterator<Item = (usize, &'a SegmentSource)> {
         (self.at + 1..self.part.segments.len()).filter_map(|at| Some((at, self.source(at)?)))
     }
 
@@ -105,31 +109,32 @@ impl<'a> Scanner<'a> {
     }
 
     /// Closes the open segments.
-    pub(crate) fn finish(&mut self, disk: &mut Disk<'_>) -> Result<(), OpenError> {
+    pub(crate) fn finish(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), OpenError> {
         for opened in [self.window.take(), self.prepared.take()].into_iter().flatten() {
             self.close(disk, opened)?;
         }
         Ok(())
     }
 
-    fn close(&mut self, disk: &mut Disk<'_>, mut opened: Opened) -> Result<(), OpenError> {
+    fn close(&mut self, disk: &mut BlockingDisk<'_>, mut opened: OpenSegment) -> Result<(), OpenError> {
         opened.window.end(disk);
         self.read += opened.window.read;
         Ok(disk.close(opened.file)?)
     }
 
-    fn open(&self, disk: &mut Disk<'_>, at: usize) -> Result<Opened, OpenError> {
+    fn open(&self, disk: &mut BlockingDisk<'_>, at: usize) -> Result<OpenSegment, OpenError> {
         let source = self.source(at).ok_or(NO_SEGMENT)?;
         let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
         // Inherit the read-ahead only if the scan is about to enter this segment. An earlier probe is short.
-        let before = self.window.as_ref().filter(|before| before.at + 1 == at && before.window.is_through());
+        let before =
+            self.window.as_ref().filter(|before| before.at + 1 == at && before.window.is_fully_issued());
         let before = before.map(|before| &before.window);
         let window = ReadAhead::ahead(file, bytes.min(source.header.bytes), before);
-        Ok(Opened { at, file, window })
+        Ok(OpenSegment { at, file, window })
     }
 
     /// Opens a second segment beside the current one.
-    fn open_beside(&mut self, disk: &mut Disk<'_>, at: usize) -> Result<(), OpenError> {
+    fn open_beside(&mut self, disk: &mut BlockingDisk<'_>, at: usize) -> Result<(), OpenError> {
         if self.prepared.as_ref().is_some_and(|prepared| prepared.at == at) {
             return Ok(());
         }
@@ -140,7 +145,11 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    pub(crate) fn window(&mut self, disk: &mut Disk<'_>, at: usize) -> Result<&mut ReadAhead, OpenError> {
+    pub(crate) fn window(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        at: usize,
+    ) -> Result<&mut ReadAhead, OpenError> {
         let here = self.window.as_ref().is_some_and(|w| w.at == at);
         if !here && at != self.at {
             self.open_beside(disk, at)?;
@@ -154,7 +163,7 @@ impl<'a> Scanner<'a> {
             }
         }
         // Read ahead in the next segment while the rest of this one is scanned.
-        if self.window.as_ref().is_some_and(|w| w.window.is_through())
+        if self.window.as_ref().is_some_and(|w| w.window.is_fully_issued())
             && let Some(next) = self.source(at + 1)
         {
             self.open_beside(disk, at + 1)?;
@@ -166,7 +175,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// The bytes of a good batch.
-    pub(crate) fn bytes(&mut self, disk: &mut Disk<'_>, header: &BatchHeader) -> Result<&[u8], OpenError> {
+    pub(crate) fn bytes(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        header: &BatchHeader,
+    ) -> Result<&[u8], OpenError> {
         let at = self.part.segments.iter().position(|s| {
             self.sources.get(*s).is_some_and(|s| s.header.base <= header.lsn && header.lsn < s.header.end())
         });
@@ -178,7 +191,7 @@ impl<'a> Scanner<'a> {
     /// The header at `lsn` of segment `at`, if it belongs there.
     pub(crate) fn header(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         at: usize,
         lsn: Lsn,
     ) -> Result<Result<BatchHeader, BadWhy>, OpenError> {
@@ -211,7 +224,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Examines the current position, and advances past a good batch.
-    pub(crate) fn next(&mut self, disk: &mut Disk<'_>) -> Result<ScanEvent, OpenError> {
+    pub(crate) fn next(&mut self, disk: &mut BlockingDisk<'_>) -> Result<ScanEvent, OpenError> {
         loop {
             if let Some(end) = self.part.end
                 && self.lsn >= end
@@ -245,7 +258,7 @@ impl<'a> Scanner<'a> {
                 || (follower.is_err()
                     && why != BadWhy::Unreadable
                     && self.is_vacant(disk, self.at, self.lsn)?
-                    && self.went_on(disk, self.at + 1, start)?);
+                    && self.continued_at(disk, self.at + 1, start)?);
             if !there {
                 return Ok(self.invalid(why, None));
             }
@@ -255,17 +268,22 @@ impl<'a> Scanner<'a> {
     }
 
     fn invalid(&self, why: BadWhy, header: Option<BatchHeader>) -> ScanEvent {
-        ScanEvent::Invalid(Invalid { lsn: self.lsn, why, header })
+        ScanEvent::Invalid(RejectedBatch { lsn: self.lsn, why, header })
     }
 
-    pub(crate) fn is_blank(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
+    pub(crate) fn is_blank(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        at: usize,
+        lsn: Lsn,
+    ) -> Result<bool, OpenError> {
         let offset = self.source(at).map_or(0, |s| s.offset(lsn));
         Ok(self.window(disk, at)?.view(disk, offset, PAGE_BYTES)? == BLANK)
     }
 
     /// Whether no batch was begun at `lsn`, which has no valid header. That is so if the page is zero or, in a recycled
     /// file, if there is neither a footer of a batch at `lsn` nor a batch soon after it.
-    fn is_vacant(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
+    fn is_vacant(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
         let Some(source) = self.source(at) else { return Ok(true) };
         if !source.header.recycled {
             return self.is_blank(disk, at, lsn);
@@ -285,7 +303,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// The number of the batch at `lsn` of segment `at`, if the next valid header links to it.
-    fn named(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<Option<u64>, OpenError> {
+    fn named(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<Option<u64>, OpenError> {
         let Some(source) = self.source(at) else { return Ok(None) };
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64 + PAGE);
         let mut behind = lsn.plus(PAGE);
@@ -301,7 +319,7 @@ impl<'a> Scanner<'a> {
     /// Whether the WAL continued at `lsn` of segment `at`, which has no valid header. A batch must have been begun
     /// there, or the following batch must link to it. If its number shows that it is not the next batch, then the next
     /// one was among several in flight and never arrived.
-    fn went_on(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
+    fn continued_at(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
         let named = self.named(disk, at, lsn)?;
         if named.is_none() && self.is_vacant(disk, at, lsn)? {
             return Ok(false);
@@ -315,7 +333,7 @@ impl<'a> Scanner<'a> {
     /// footer and its end.
     pub(crate) fn footer_at(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         at: usize,
         lsn: Lsn,
         len: u64,
@@ -340,7 +358,7 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    fn body(&mut self, disk: &mut Disk<'_>, header: BatchHeader) -> Result<ScanEvent, OpenError> {
+    fn body(&mut self, disk: &mut BlockingDisk<'_>, header: BatchHeader) -> Result<ScanEvent, OpenError> {
         let Some(source) = self.here() else { return Ok(ScanEvent::End) };
         if header.end() > source.header.end() {
             return Ok(self.invalid(BadWhy::Length, Some(header)));
@@ -355,7 +373,7 @@ impl<'a> Scanner<'a> {
         match checked {
             Ok(()) => {
                 self.lsn = header.end();
-                self.link = Some(Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+                self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
                 Ok(ScanEvent::Good(header))
             }
             Err(BadWhy::Record { offset: within, error: RecordError::Version(_) | RecordError::Kind(_) }) => {
@@ -372,8 +390,8 @@ impl<'a> Scanner<'a> {
     /// The bytes of an invalid batch that ends at `end`, as far as its segment has them. Unreadable pages are zeros.
     pub(crate) fn invalid_bytes(
         &mut self,
-        disk: &mut Disk<'_>,
-        invalid: &Invalid,
+        disk: &mut BlockingDisk<'_>,
+        invalid: &RejectedBatch,
         end: Lsn,
     ) -> Result<&[u8], OpenError> {
         let at = self.at;
@@ -383,7 +401,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
-    pub(crate) fn step_over(&mut self, end: Lsn, link: Link, next: Option<(usize, BatchHeader)>) {
+    pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
         self.link = Some(link);
         self.lsn = end;
         if let Some((at, header)) = next

@@ -5,7 +5,7 @@
 //! then not found, which is how damage shows. The scan does not know which entries are still live.
 
 use crate::format::{BATCHES_START, BatchHeader, Boundary};
-use crate::index::partition::{Holds, PartitionLog};
+use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use crate::index::summary_cache::SegmentSpans;
 use crate::scan::salvage::{PieceKind, salvaged};
 use crate::scan::scanner::{check_records, footer_of, records_of};
@@ -14,12 +14,12 @@ use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHea
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// A `Holds` that counts nothing.
-struct Uncounted;
+/// A `SegmentRefCounts` that counts nothing.
+struct NoRefCounts;
 
-impl Holds for Uncounted {
+impl SegmentRefCounts for NoRefCounts {
     fn hold(&mut self, _: Lsn) {}
-    fn let_go(&mut self, _: Lsn) {}
+    fn release_hold(&mut self, _: Lsn) {}
 }
 
 /// The state of a segment's scan.
@@ -165,27 +165,27 @@ impl SegmentScan {
             if record.index > log.last.index {
                 (log.last, log.last_time) = (record.position(), None);
             }
-            log.relocate(record, lsn, batch, &mut Uncounted);
+            log.relocate(record, lsn, batch, &mut NoRefCounts);
             return;
         }
         if record.index <= log.last.index {
             // An unreadable range in between held a truncation.
             let before = Position::new(record.index.prev(), record.prev_generation);
-            log.truncate(before, &mut Uncounted);
+            log.truncate(before, &mut NoRefCounts);
         }
         if record.index > log.last.index.next() {
             log.last_time = None; // the previous entry was not found
         }
         let len = record.record_bytes() as u32; // a record
-        log.note(record.position(), Boundary::before(record), lsn, len, batch, &mut Uncounted);
+        log.note(record.position(), Boundary::before(record), lsn, len, batch, &mut NoRefCounts);
     }
 
     fn truncate(&mut self, record: &RecordHeader) {
-        self.found.entry(record.partition).or_default().truncate(record.position(), &mut Uncounted);
+        self.found.entry(record.partition).or_default().truncate(record.position(), &mut NoRefCounts);
     }
 
     fn clear(&mut self, partition: PartitionId) {
-        self.found.entry(partition).or_default().clear(&mut Uncounted);
+        self.found.entry(partition).or_default().clear(&mut NoRefCounts);
     }
 
     /// The spans that the scan found.

@@ -4,11 +4,11 @@
 //! where the scan continues. `docs/formats/batch.md` has the table of verdicts. `recovery` decides what becomes of the
 //! WAL.
 
-use crate::batch::frozen::Link;
+use crate::batch::frozen::BatchLink;
 use crate::error::{BadWhy, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, Span};
-use crate::scan::disk::Disk;
-use crate::scan::scanner::{Invalid, Scanner, footer_of};
+use crate::scan::disk::BlockingDisk;
+use crate::scan::scanner::{RejectedBatch, Scanner, footer_of};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Lsn, RecordKind};
 
@@ -24,7 +24,7 @@ pub(crate) struct Evidence {
     /// The next valid batch header, where the scan may continue.
     pub(crate) next: Option<(usize, BatchHeader)>,
     /// The batch's end and its link in the chain. Both are known whenever its spans are.
-    pub(crate) end: Option<(Lsn, Link)>,
+    pub(crate) end: Option<(Lsn, BatchLink)>,
     /// The end of the batch whose footer gave the spans: this batch, or the one that echoes it.
     pub(crate) known_by: Lsn,
     /// Whether an unreadable page, here or at the start of a later segment, may hide a complete batch or its footer.
@@ -59,7 +59,11 @@ pub(crate) fn verdict(evidence: &Evidence) -> Verdict {
 
 impl Scanner<'_> {
     /// Gathers the evidence about an invalid batch. The rest of the epoch is searched until the batch is proven.
-    pub(crate) fn evidence(&mut self, disk: &mut Disk<'_>, invalid: &Invalid) -> Result<Evidence, OpenError> {
+    pub(crate) fn evidence(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        invalid: &RejectedBatch,
+    ) -> Result<Evidence, OpenError> {
         let proven = self.part.end.is_some() || self.part.durable > invalid.lsn;
         let mut evidence = Evidence { proven, ..Evidence::default() };
         evidence.unreadable =
@@ -75,7 +79,8 @@ impl Scanner<'_> {
         {
             let footer = self.footer(disk, at, &next)?;
             evidence.spans = footer.filter(|f| f.echo_batch_seq + 1 == next.batch_seq).map(|f| f.echo);
-            let link = Link { lsn: invalid.lsn, crc: next.prev_crc, seq: next.batch_seq.saturating_sub(1) };
+            let link =
+                BatchLink { lsn: invalid.lsn, crc: next.prev_crc, seq: next.batch_seq.saturating_sub(1) };
             evidence.end = evidence.spans.as_ref().map(|_| (next.lsn, link));
             evidence.known_by = next.end();
         }
@@ -85,8 +90,8 @@ impl Scanner<'_> {
     /// Looks for valid headers after the invalid batch, page by page.
     fn search(
         &mut self,
-        disk: &mut Disk<'_>,
-        invalid: &Invalid,
+        disk: &mut BlockingDisk<'_>,
+        invalid: &RejectedBatch,
         evidence: &mut Evidence,
     ) -> Result<(), OpenError> {
         for at in self.at..self.part.segments.len() {
@@ -125,7 +130,7 @@ impl Scanner<'_> {
                         // Any other unreadable page stems from the file's earlier use, or lies in a batch whose first
                         // page was readable and that still has its footer.
                         Err(why @ BadWhy::Unreadable) if lsn == source.header.start() => {
-                            let there = Invalid { lsn, why, header: None };
+                            let there = RejectedBatch { lsn, why, header: None };
                             evidence.unreadable |= self.may_hide_a_batch(disk, at, &there)?;
                         }
                         Err(_) => {}
@@ -142,9 +147,9 @@ impl Scanner<'_> {
     /// has an echo. If there is no footer and none can be hidden, the write never completed.
     fn may_hide_a_batch(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         at: usize,
-        invalid: &Invalid,
+        invalid: &RejectedBatch,
     ) -> Result<bool, OpenError> {
         let Some(source) = self.source(at) else { return Ok(true) };
         let offset = source.offset(invalid.lsn);
@@ -166,12 +171,12 @@ impl Scanner<'_> {
     /// Spans from the invalid batch's own footer.
     fn own_footer(
         &mut self,
-        disk: &mut Disk<'_>,
-        invalid: &Invalid,
+        disk: &mut BlockingDisk<'_>,
+        invalid: &RejectedBatch,
         evidence: &mut Evidence,
-    ) -> Result<Option<(Footer, Lsn, Link)>, OpenError> {
+    ) -> Result<Option<(Footer, Lsn, BatchLink)>, OpenError> {
         if let Some(header) = &invalid.header {
-            let link = Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+            let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
             return Ok(self.footer(disk, self.at, header)?.map(|f| (f, header.end(), link)));
         }
         let Some(source) = self.here() else { return Ok(None) };
@@ -187,7 +192,7 @@ impl Scanner<'_> {
                 None => evidence.leavings.insert(0, (self.at, from, to)),
             }
         }
-        let link = Link { lsn: invalid.lsn, crc: footer.header_crc, seq: footer.batch_seq };
+        let link = BatchLink { lsn: invalid.lsn, crc: footer.header_crc, seq: footer.batch_seq };
         let end = invalid.lsn.plus((end - invalid.lsn.0).next_multiple_of(PAGE));
         Ok(Some((footer, end, link)))
     }
@@ -195,7 +200,7 @@ impl Scanner<'_> {
     /// The footer of a batch with a valid header, if the footer is valid and matches the header.
     fn footer(
         &mut self,
-        disk: &mut Disk<'_>,
+        disk: &mut BlockingDisk<'_>,
         at: usize,
         header: &BatchHeader,
     ) -> Result<Option<Footer>, OpenError> {

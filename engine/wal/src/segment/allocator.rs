@@ -23,7 +23,7 @@ use crate::error::WalError;
 use crate::format::SegmentHeader;
 use crate::options::Options;
 use crate::segment::name;
-use crate::segment::preparation::{Preparation, Way};
+use crate::segment::preparation::{AllocationMethod, Preparation};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -79,7 +79,7 @@ pub(crate) struct Spare {
 
 /// A reclaimed segment.
 #[derive(Debug)]
-pub(crate) struct Returned {
+pub(crate) struct ReclaimedSegment {
     pub(crate) path: PathBuf,
     pub(crate) file: Option<FileId>,
     /// Whether its length is that of new segments.
@@ -87,14 +87,14 @@ pub(crate) struct Returned {
 }
 
 #[derive(Debug)]
-enum Job {
+enum AllocatorJob {
     Create {
         number: u64,
     },
     Allocate {
         number: u64,
         file: FileId,
-        way: Way,
+        way: AllocationMethod,
     },
     Fill {
         number: u64,
@@ -195,7 +195,7 @@ pub(crate) struct SegmentAllocator {
     spare_number: u64,
     /// Bytes taken from the file system since the last call of `taken`.
     taken: u64,
-    returned: VecDeque<Returned>,
+    returned: VecDeque<ReclaimedSegment>,
     /// Rolls since a reusable segment was last reclaimed.
     rolls: usize,
     /// The recent number of rolls between two reclaims.
@@ -204,7 +204,7 @@ pub(crate) struct SegmentAllocator {
     live: usize,
     /// Whether space is short. Then no surplus is kept, and no reclaimed segment is waited for.
     tight: bool,
-    job: Option<Job>,
+    job: Option<AllocatorJob>,
     /// Whether the job's operation is under way, and since when.
     running: bool,
     began: Monotonic,
@@ -281,7 +281,7 @@ impl SegmentAllocator {
     pub(crate) fn retry_at(&self) -> Option<Monotonic> {
         match self.job {
             None => self.retry,
-            Some(Job::Fill { .. }) if !self.running => Some(self.fill_at),
+            Some(AllocatorJob::Fill { .. }) if !self.running => Some(self.fill_at),
             Some(_) => None,
         }
     }
@@ -298,7 +298,7 @@ impl SegmentAllocator {
     }
 
     /// The pause after a write of zeros, as a multiple of that write's duration. Traffic has the disk meanwhile.
-    fn rests(&self) -> u32 {
+    fn pause_factor(&self) -> u32 {
         match self.ready() {
             _ if !self.paced => 0,
             0 => 0,
@@ -314,18 +314,18 @@ impl SegmentAllocator {
 
     /// Whether the current job writes zeros.
     pub(crate) const fn is_filling(&self) -> bool {
-        matches!(self.job, Some(Job::Fill { .. }))
+        matches!(self.job, Some(AllocatorJob::Fill { .. }))
     }
 
     /// The files that are open.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
-        let job = self.job.as_ref().and_then(|job| self.remains(job).1);
+        let job = self.job.as_ref().and_then(|job| self.leftovers(job).1);
         let returned = self.returned.iter().filter_map(|r| r.file);
         self.free.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(returned).chain(job)
     }
 
     /// Accepts a reclaimed segment, which becomes a spare, or is removed if there are enough.
-    pub(crate) fn give_back(&mut self, returned: Returned) {
+    pub(crate) fn give_back(&mut self, returned: ReclaimedSegment) {
         if returned.fits && self.rolls > 0 {
             self.burst = self.rolls.max(self.burst - self.burst.div_ceil(8));
             self.rolls = 0;
@@ -334,7 +334,7 @@ impl SegmentAllocator {
     }
 
     /// Sets the number of segments in the WAL, and whether space is short.
-    pub(crate) fn weigh(&mut self, live: usize, tight: bool) {
+    pub(crate) fn set_pressure(&mut self, live: usize, tight: bool) {
         (self.live, self.tight) = (live, tight);
     }
 
@@ -368,9 +368,11 @@ impl SegmentAllocator {
         if self.job.is_none() {
             self.job = Some(self.begin(now)?);
         }
-        if let Some(Job::Fill { number, file, .. }) = self.job {
+        if let Some(AllocatorJob::Fill { number, file, .. }) = self.job {
             match self.preparation.way(self.is_urgent()) {
-                way @ Way::Allocated => self.job = Some(Job::Allocate { number, file, way }),
+                way @ AllocationMethod::Allocated => {
+                    self.job = Some(AllocatorJob::Allocate { number, file, way })
+                }
                 _ if now < self.fill_at => return None,
                 _ => {}
             }
@@ -380,7 +382,7 @@ impl SegmentAllocator {
         Some(op)
     }
 
-    fn begin(&mut self, now: Monotonic) -> Option<Job> {
+    fn begin(&mut self, now: Monotonic) -> Option<AllocatorJob> {
         if self.next.is_none()
             && let Some(spare) = self.free.pop_front()
         {
@@ -388,7 +390,7 @@ impl SegmentAllocator {
             let header = SegmentHeader { bytes, recycled, durable: self.durable, ..self.upcoming };
             self.upcoming.base = header.end();
             self.upcoming.segment_seq += 1;
-            return Some(Job::Claim { spare, header });
+            return Some(AllocatorJob::Claim { spare, header });
         }
         if let Some(returned) = self.returned.pop_front() {
             return Some(self.take_back(returned));
@@ -399,7 +401,7 @@ impl SegmentAllocator {
         if missing && self.retry.is_none() {
             let number = self.spare_number;
             self.spare_number += 1;
-            return Some(Job::Create { number });
+            return Some(AllocatorJob::Create { number });
         }
         if !missing {
             self.zeros = None;
@@ -407,26 +409,26 @@ impl SegmentAllocator {
         None
     }
 
-    fn take_back(&mut self, Returned { path, file, fits }: Returned) -> Job {
+    fn take_back(&mut self, ReclaimedSegment { path, file, fits }: ReclaimedSegment) -> AllocatorJob {
         match file {
-            Some(file) => Job::CloseReturned { path, file, fits },
+            Some(file) => AllocatorJob::CloseReturned { path, file, fits },
             None if fits && self.ready() < self.kept() => {
                 let number = self.spare_number;
                 self.spare_number += 1;
-                Job::NameReturned { number, path }
+                AllocatorJob::NameReturned { number, path }
             }
-            None => Job::DropReturned { path },
+            None => AllocatorJob::DropReturned { path },
         }
     }
 
     /// The job that gives the empty `file` its length.
-    fn prepare(&mut self, number: u64, file: FileId) -> Job {
+    fn prepare(&mut self, number: u64, file: FileId) -> AllocatorJob {
         let way = self.preparation.way(self.is_young || self.is_urgent());
-        if way != Way::Filled {
-            return Job::Allocate { number, file, way };
+        if way != AllocationMethod::Filled {
+            return AllocatorJob::Allocate { number, file, way };
         }
         self.zeros = Some(self.zeros());
-        Job::Fill { number, file, written: 0 }
+        AllocatorJob::Fill { number, file, written: 0 }
     }
 
     fn zeros(&self) -> Bytes {
@@ -435,28 +437,32 @@ impl SegmentAllocator {
             .unwrap_or_else(|| self.pool.take_zeroed(FILL_BYTES.min(self.upcoming.bytes) as usize).freeze())
     }
 
-    fn op(&self, job: &Job) -> Op {
+    fn op(&self, job: &AllocatorJob) -> Op {
         let at = |name: String| self.dir.join(name);
         match job {
-            Job::Create { number } => Op::Open { path: at(name::filling(*number)), mode: OpenMode::Create },
-            Job::Allocate { file, way, .. } => {
-                Op::Allocate { file: *file, bytes: self.upcoming.bytes, zeroed: *way == Way::Zeroed }
+            AllocatorJob::Create { number } => {
+                Op::Open { path: at(name::filling(*number)), mode: OpenMode::Create }
             }
-            Job::Fill { file, written, .. } => {
+            AllocatorJob::Allocate { file, way, .. } => Op::Allocate {
+                file: *file,
+                bytes: self.upcoming.bytes,
+                zeroed: *way == AllocationMethod::Zeroed,
+            },
+            AllocatorJob::Fill { file, written, .. } => {
                 let bytes = FILL_BYTES.min(self.upcoming.bytes - written) as usize;
                 Op::Write { file: *file, offset: *written, data: vec![self.zeros().slice(..bytes)] }
             }
-            Job::Probe { file, at, .. } => {
+            AllocatorJob::Probe { file, at, .. } => {
                 Op::Write { file: *file, offset: *at, data: vec![self.zeros().slice(..PAGE_BYTES)] }
             }
-            Job::SyncFilled { file, .. } => Op::Sync { file: *file },
-            Job::NameFilled { number, .. } => {
+            AllocatorJob::SyncFilled { file, .. } => Op::Sync { file: *file },
+            AllocatorJob::NameFilled { number, .. } => {
                 Op::Rename { from: at(name::filling(*number)), to: at(name::spare(*number)) }
             }
-            Job::Claim { spare, header } => {
+            AllocatorJob::Claim { spare, header } => {
                 Op::Rename { from: spare.path.clone(), to: at(name::heading(header.base)) }
             }
-            Job::Head { file, header } => {
+            AllocatorJob::Head { file, header } => {
                 let mut pages = self.pool.take(2 * PAGE_BYTES);
                 let mut page = [0; PAGE_BYTES];
                 header.encode(&mut page);
@@ -465,52 +471,60 @@ impl SegmentAllocator {
                 copy.copy_from_slice(&page);
                 Op::WriteDurable { file: *file, offset: 0, data: vec![pages.freeze()] }
             }
-            Job::NameHeaded { header, .. } => {
+            AllocatorJob::NameHeaded { header, .. } => {
                 Op::Rename { from: at(name::heading(header.base)), to: at(name::segment(header.base)) }
             }
-            Job::NameReturned { number, path } => {
+            AllocatorJob::NameReturned { number, path } => {
                 Op::Rename { from: path.clone(), to: at(name::spare(*number)) }
             }
-            Job::OpenReturned { number } => {
+            AllocatorJob::OpenReturned { number } => {
                 Op::Open { path: at(name::spare(*number)), mode: OpenMode::ReadWrite }
             }
             // Sync before the next segment is reclaimed, so that the remaining segments are contiguous after any crash.
-            Job::SyncSpareName { .. }
-            | Job::SyncSegmentName { .. }
-            | Job::SyncReturned { .. }
-            | Job::SyncDropped { .. } => Op::SyncDir { path: self.dir.clone() },
-            Job::CloseReturned { file, .. } | Job::CloseDiscarded { file, .. } => {
+            AllocatorJob::SyncSpareName { .. }
+            | AllocatorJob::SyncSegmentName { .. }
+            | AllocatorJob::SyncReturned { .. }
+            | AllocatorJob::SyncDropped { .. } => Op::SyncDir { path: self.dir.clone() },
+            AllocatorJob::CloseReturned { file, .. } | AllocatorJob::CloseDiscarded { file, .. } => {
                 Op::CloseFile { file: *file }
             }
-            Job::RemoveDiscarded { path } | Job::DropReturned { path } => Op::Remove { path: path.clone() },
+            AllocatorJob::RemoveDiscarded { path } | AllocatorJob::DropReturned { path } => {
+                Op::Remove { path: path.clone() }
+            }
         }
     }
 
     /// The current path of the job's file, and the file if it is open. A failure would leave these behind.
-    fn remains(&self, job: &Job) -> (PathBuf, Option<FileId>) {
+    fn leftovers(&self, job: &AllocatorJob) -> (PathBuf, Option<FileId>) {
         match job {
-            Job::Create { number } => (self.dir.join(name::filling(*number)), None),
-            Job::Allocate { number, file, .. }
-            | Job::Fill { number, file, .. }
-            | Job::Probe { number, file, .. }
-            | Job::SyncFilled { number, file }
-            | Job::NameFilled { number, file } => (self.dir.join(name::filling(*number)), Some(*file)),
-            Job::SyncSpareName { number, file } => (self.dir.join(name::spare(*number)), Some(*file)),
-            Job::Claim { spare, .. } => (spare.path.clone(), Some(spare.file)),
-            Job::Head { file, header } | Job::NameHeaded { file, header } => {
+            AllocatorJob::Create { number } => (self.dir.join(name::filling(*number)), None),
+            AllocatorJob::Allocate { number, file, .. }
+            | AllocatorJob::Fill { number, file, .. }
+            | AllocatorJob::Probe { number, file, .. }
+            | AllocatorJob::SyncFilled { number, file }
+            | AllocatorJob::NameFilled { number, file } => {
+                (self.dir.join(name::filling(*number)), Some(*file))
+            }
+            AllocatorJob::SyncSpareName { number, file } => {
+                (self.dir.join(name::spare(*number)), Some(*file))
+            }
+            AllocatorJob::Claim { spare, .. } => (spare.path.clone(), Some(spare.file)),
+            AllocatorJob::Head { file, header } | AllocatorJob::NameHeaded { file, header } => {
                 (self.dir.join(name::heading(header.base)), Some(*file))
             }
-            Job::SyncSegmentName { file, header } => (self.dir.join(name::segment(header.base)), Some(*file)),
-            Job::NameReturned { path, .. } => (path.clone(), None),
-            Job::SyncReturned { number } | Job::OpenReturned { number } => {
+            AllocatorJob::SyncSegmentName { file, header } => {
+                (self.dir.join(name::segment(header.base)), Some(*file))
+            }
+            AllocatorJob::NameReturned { path, .. } => (path.clone(), None),
+            AllocatorJob::SyncReturned { number } | AllocatorJob::OpenReturned { number } => {
                 (self.dir.join(name::spare(*number)), None)
             }
-            Job::CloseReturned { file, path, .. } | Job::CloseDiscarded { file, path } => {
+            AllocatorJob::CloseReturned { file, path, .. } | AllocatorJob::CloseDiscarded { file, path } => {
                 (path.clone(), Some(*file))
             }
-            Job::RemoveDiscarded { path } | Job::DropReturned { path } | Job::SyncDropped { path } => {
-                (path.clone(), None)
-            }
+            AllocatorJob::RemoveDiscarded { path }
+            | AllocatorJob::DropReturned { path }
+            | AllocatorJob::SyncDropped { path } => (path.clone(), None),
         }
     }
 
@@ -522,15 +536,15 @@ impl SegmentAllocator {
             Ok(output) => output,
             Err(short) if short.kind == IoErrorKind::ShortWrite => match job {
                 // The cause may be the disk, a quota or the file size limit. A further write reports which.
-                Job::Fill { number, file, written } => {
+                AllocatorJob::Fill { number, file, written } => {
                     let end = written + FILL_BYTES.min(self.upcoming.bytes - written);
-                    self.job = Some(Job::Probe { number, file, at: end - PAGE_BYTES as u64, short });
+                    self.job = Some(AllocatorJob::Probe { number, file, at: end - PAGE_BYTES as u64, short });
                     return JobOutcome::On;
                 }
                 job => return self.failed(&job, short, now),
             },
             Err(error) => match job {
-                Job::Allocate { number, file, way } if error.kind == IoErrorKind::Unsupported => {
+                AllocatorJob::Allocate { number, file, way } if error.kind == IoErrorKind::Unsupported => {
                     tracing::debug!(dir = %self.dir.display(), ?way, "segments cannot be prepared in this way");
                     self.preparation.note_refused(way);
                     self.job = Some(self.prepare(number, file));
@@ -540,41 +554,41 @@ impl SegmentAllocator {
             },
         };
         self.job = match job {
-            Job::Create { number } => match output {
+            AllocatorJob::Create { number } => match output {
                 Output::Opened { file, .. } => Some(self.prepare(number, file)),
                 _ => None,
             },
-            Job::Allocate { number, file, .. } => Some(Job::SyncFilled { number, file }),
-            Job::Fill { number, file, written } => {
-                self.fill_at = now.after((now.since(self.began) * self.rests()).min(REST_MAX));
+            AllocatorJob::Allocate { number, file, .. } => Some(AllocatorJob::SyncFilled { number, file }),
+            AllocatorJob::Fill { number, file, written } => {
+                self.fill_at = now.after((now.since(self.began) * self.pause_factor()).min(REST_MAX));
                 let written = written + FILL_BYTES.min(self.upcoming.bytes - written);
                 if written < self.upcoming.bytes {
-                    Some(Job::Fill { number, file, written })
+                    Some(AllocatorJob::Fill { number, file, written })
                 } else {
-                    Some(Job::SyncFilled { number, file })
+                    Some(AllocatorJob::SyncFilled { number, file })
                 }
             }
-            Job::Probe { number, file, at, short } => {
-                let job = Job::Probe { number, file, at, short: short.clone() };
+            AllocatorJob::Probe { number, file, at, short } => {
+                let job = AllocatorJob::Probe { number, file, at, short: short.clone() };
                 return self.failed(&job, short, now);
             }
-            Job::SyncFilled { number, file } => Some(Job::NameFilled { number, file }),
-            Job::NameFilled { number, file } => Some(Job::SyncSpareName { number, file }),
-            Job::SyncSpareName { number, file } => {
+            AllocatorJob::SyncFilled { number, file } => Some(AllocatorJob::NameFilled { number, file }),
+            AllocatorJob::NameFilled { number, file } => Some(AllocatorJob::SyncSpareName { number, file }),
+            AllocatorJob::SyncSpareName { number, file } => {
                 self.backoff = BACKOFF_MIN;
                 self.taken += self.upcoming.bytes;
                 let path = self.dir.join(name::spare(number));
                 self.free.push_back(Spare { file, path, bytes: self.upcoming.bytes, recycled: false });
                 None
             }
-            Job::CloseReturned { path, fits, .. } => {
-                Some(self.take_back(Returned { path, file: None, fits }))
+            AllocatorJob::CloseReturned { path, fits, .. } => {
+                Some(self.take_back(ReclaimedSegment { path, file: None, fits }))
             }
-            Job::NameReturned { number, .. } => Some(Job::SyncReturned { number }),
-            Job::DropReturned { path } => Some(Job::SyncDropped { path }),
-            Job::SyncDropped { .. } => None,
-            Job::SyncReturned { number } => Some(Job::OpenReturned { number }),
-            Job::OpenReturned { number } => {
+            AllocatorJob::NameReturned { number, .. } => Some(AllocatorJob::SyncReturned { number }),
+            AllocatorJob::DropReturned { path } => Some(AllocatorJob::SyncDropped { path }),
+            AllocatorJob::SyncDropped { .. } => None,
+            AllocatorJob::SyncReturned { number } => Some(AllocatorJob::OpenReturned { number }),
+            AllocatorJob::OpenReturned { number } => {
                 if let Output::Opened { file, .. } = output {
                     self.backoff = BACKOFF_MIN;
                     self.retry = None;
@@ -583,50 +597,59 @@ impl SegmentAllocator {
                 }
                 None
             }
-            Job::Claim { spare, header } => Some(Job::Head { file: spare.file, header }),
-            Job::Head { file, header } => Some(Job::NameHeaded { file, header }),
-            Job::NameHeaded { file, header } => Some(Job::SyncSegmentName { file, header }),
-            Job::SyncSegmentName { file, header } => {
+            AllocatorJob::Claim { spare, header } => Some(AllocatorJob::Head { file: spare.file, header }),
+            AllocatorJob::Head { file, header } => Some(AllocatorJob::NameHeaded { file, header }),
+            AllocatorJob::NameHeaded { file, header } => Some(AllocatorJob::SyncSegmentName { file, header }),
+            AllocatorJob::SyncSegmentName { file, header } => {
                 self.next = Some(Segment { file, path: self.dir.join(name::segment(header.base)), header });
                 None
             }
-            Job::CloseDiscarded { path, .. } => Some(Job::RemoveDiscarded { path }),
-            Job::RemoveDiscarded { .. } => None,
+            AllocatorJob::CloseDiscarded { path, .. } => Some(AllocatorJob::RemoveDiscarded { path }),
+            AllocatorJob::RemoveDiscarded { .. } => None,
         };
         JobOutcome::On
     }
 
-    fn failed(&mut self, job: &Job, error: IoError, now: Monotonic) -> JobOutcome {
-        let (path, file) = self.remains(job);
-        let discarding = matches!(job, Job::CloseDiscarded { .. } | Job::RemoveDiscarded { .. });
+    fn failed(&mut self, job: &AllocatorJob, error: IoError, now: Monotonic) -> JobOutcome {
+        let (path, file) = self.leftovers(job);
+        let discarding =
+            matches!(job, AllocatorJob::CloseDiscarded { .. } | AllocatorJob::RemoveDiscarded { .. });
         if discarding {
             // Nothing depends on it: opening removes what is left.
             return JobOutcome::On;
         }
         // A short write to a new spare that the probe does not explain most likely means a full disk.
-        let short = error.kind == IoErrorKind::ShortWrite && matches!(job, Job::Probe { .. });
-        if (short || error.kind == IoErrorKind::NoSpace) && !matches!(job, Job::SyncSegmentName { .. }) {
+        let short = error.kind == IoErrorKind::ShortWrite && matches!(job, AllocatorJob::Probe { .. });
+        if (short || error.kind == IoErrorKind::NoSpace)
+            && !matches!(job, AllocatorJob::SyncSegmentName { .. })
+        {
             self.retry = Some(now.after(self.backoff));
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
             self.zeros = None;
-            if let Job::Claim { header, .. } | Job::Head { header, .. } | Job::NameHeaded { header, .. } = job
+            if let AllocatorJob::Claim { header, .. }
+            | AllocatorJob::Head { header, .. }
+            | AllocatorJob::NameHeaded { header, .. } = job
             {
                 // Reuse the position, because an epoch's segments are contiguous.
                 self.upcoming = SegmentHeader { bytes: self.upcoming.bytes, recycled: false, ..*header };
             }
-            self.job = file.map(|file| Job::CloseDiscarded { file, path });
+            self.job = file.map(|file| AllocatorJob::CloseDiscarded { file, path });
             return JobOutcome::NoSpace(error);
         }
         let what = match job {
-            Job::Fill { .. } | Job::Probe { .. } | Job::SyncFilled { .. } => "filling a spare segment",
-            Job::Allocate { .. } => "allocating a spare segment",
-            Job::Head { .. } => "writing a segment header",
-            Job::SyncSpareName { .. } | Job::SyncSegmentName { .. } => "syncing the directory",
-            Job::CloseReturned { .. } | Job::NameReturned { .. } | Job::OpenReturned { .. } => {
-                "recycling a segment"
+            AllocatorJob::Fill { .. } | AllocatorJob::Probe { .. } | AllocatorJob::SyncFilled { .. } => {
+                "filling a spare segment"
             }
-            Job::DropReturned { .. } => "removing a segment",
-            Job::SyncReturned { .. } | Job::SyncDropped { .. } => "syncing the directory",
+            AllocatorJob::Allocate { .. } => "allocating a spare segment",
+            AllocatorJob::Head { .. } => "writing a segment header",
+            AllocatorJob::SyncSpareName { .. } | AllocatorJob::SyncSegmentName { .. } => {
+                "syncing the directory"
+            }
+            AllocatorJob::CloseReturned { .. }
+            | AllocatorJob::NameReturned { .. }
+            | AllocatorJob::OpenReturned { .. } => "recycling a segment",
+            AllocatorJob::DropReturned { .. } => "removing a segment",
+            AllocatorJob::SyncReturned { .. } | AllocatorJob::SyncDropped { .. } => "syncing the directory",
             _ => "making a segment",
         };
         JobOutcome::Failed(WalError { file: path, offset: 0, what, error })
@@ -644,13 +667,13 @@ mod tests {
     /// An allocator on a file system that supports some ways, and the operations that gave files their length.
     struct Bench {
         allocator: SegmentAllocator,
-        supported: &'static [Way],
-        ways: Vec<Way>,
+        supported: &'static [AllocationMethod],
+        ways: Vec<AllocationMethod>,
     }
 
     impl Bench {
         /// The allocator after an opening, with the segment that is written.
-        fn opened(allocate_from: u64, supported: &'static [Way]) -> (Bench, Segment) {
+        fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Bench, Segment) {
             let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
             let options = Options { allocate_from, ..Options::new("wal", node, shard, store) };
             let header = SegmentHeader {
@@ -679,8 +702,10 @@ mod tests {
         fn run(&mut self) {
             while let Some(op) = self.allocator.operation(Monotonic(0)) {
                 let way = match op {
-                    Op::Allocate { zeroed, .. } => Some(if zeroed { Way::Zeroed } else { Way::Allocated }),
-                    Op::Write { .. } => Some(Way::Filled),
+                    Op::Allocate { zeroed, .. } => {
+                        Some(if zeroed { AllocationMethod::Zeroed } else { AllocationMethod::Allocated })
+                    }
+                    Op::Write { .. } => Some(AllocationMethod::Filled),
                     _ => None,
                 };
                 self.ways.extend(way);
@@ -712,28 +737,32 @@ mod tests {
     #[test]
     fn a_way_that_is_refused_is_tried_once() {
         let (bench, _) = Bench::opened(0, &[]);
-        assert_eq!(bench.ways, [&[Way::Zeroed, Way::Allocated][..], &[Way::Filled; 16]].concat());
+        assert_eq!(
+            bench.ways,
+            [&[AllocationMethod::Zeroed, AllocationMethod::Allocated][..], &[AllocationMethod::Filled; 16]]
+                .concat()
+        );
         assert_eq!(bench.allocator.ready(), 3);
     }
 
     #[test]
     fn no_zeros_are_written_if_the_device_makes_them() {
-        let (bench, _) = Bench::opened(u64::MAX, &[Way::Zeroed]);
-        assert_eq!((bench.ways, bench.allocator.ready()), (vec![Way::Zeroed; 4], 3));
+        let (bench, _) = Bench::opened(u64::MAX, &[AllocationMethod::Zeroed]);
+        assert_eq!((bench.ways, bench.allocator.ready()), (vec![AllocationMethod::Zeroed; 4], 3));
     }
 
     #[test]
     fn large_batches_get_no_zeros_and_small_ones_never_wait_for_them() {
-        let (mut bench, active) = Bench::opened(FILL_BYTES, &[Way::Allocated]);
+        let (mut bench, active) = Bench::opened(FILL_BYTES, &[AllocationMethod::Allocated]);
         let active = bench.write(&active, 4);
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Allocated][..], 3));
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Allocated][..], 3));
         let active = bench.write(&active, 5);
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Filled][..], 2));
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Filled][..], 2));
         let active = bench.write(&active, 5);
         assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[][..], 1), "there is still time");
         bench.allocator.note_durable(active.base().plus(SEGMENT_BYTES / 2));
         bench.run();
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[Way::Allocated][..], 2));
+        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Allocated][..], 2));
         assert!(bench.allocator.next.is_some());
     }
 

@@ -7,7 +7,7 @@ pub(crate) const QUARANTINE: &str = "quarantine";
 
 /// The kind of file that a name denotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Name {
+pub(crate) enum WalFileName {
     /// A segment, by its base.
     Segment(Lsn),
     /// A finished spare, by its number.
@@ -37,25 +37,25 @@ pub(crate) fn heading(base: Lsn) -> String {
 }
 
 /// Parses a file name.
-pub(crate) fn parse(name: &str) -> Name {
+pub(crate) fn parse(name: &str) -> WalFileName {
     let is_base = |stem: &str| stem.len() == 16 && stem.bytes().all(|b| b.is_ascii_hexdigit());
     let number = |stem: &str| stem.strip_prefix("free-").and_then(|n| n.parse::<u64>().ok());
     if let Some(stem) = name.strip_suffix(".wal") {
         if let Some(n) = number(stem) {
-            return Name::Spare(n);
+            return WalFileName::Spare(n);
         }
         if is_base(stem)
             && let Ok(base) = u64::from_str_radix(stem, 16)
             && segment(Lsn(base)) == name
         {
-            return Name::Segment(Lsn(base));
+            return WalFileName::Segment(Lsn(base));
         }
     } else if let Some(stem) = name.strip_suffix(".tmp")
         && (number(stem).is_some() || is_base(stem))
     {
-        return Name::Unfinished;
+        return WalFileName::Unfinished;
     }
-    Name::Other
+    WalFileName::Other
 }
 
 #[cfg(test)]
@@ -64,12 +64,12 @@ mod tests {
 
     #[test]
     fn names_come_back_and_others_are_left_alone() {
-        assert_eq!(parse(&segment(Lsn(0xabc000))), Name::Segment(Lsn(0xabc000)));
-        assert_eq!(parse(&spare(12)), Name::Spare(12));
-        assert_eq!(parse(&filling(12)), Name::Unfinished);
-        assert_eq!(parse(&heading(Lsn(4096))), Name::Unfinished);
+        assert_eq!(parse(&segment(Lsn(0xabc000))), WalFileName::Segment(Lsn(0xabc000)));
+        assert_eq!(parse(&spare(12)), WalFileName::Spare(12));
+        assert_eq!(parse(&filling(12)), WalFileName::Unfinished);
+        assert_eq!(parse(&heading(Lsn(4096))), WalFileName::Unfinished);
         for other in ["LOCK", "quarantine", "ABCDEF0123456789.wal", "1.wal", "free-.wal", "x.tmp", ""] {
-            assert_eq!(parse(other), Name::Other, "{other}");
+            assert_eq!(parse(other), WalFileName::Other, "{other}");
         }
     }
 }

@@ -7,7 +7,7 @@
 
 /// A way to give an empty file its length. The file system may refuse each way but the last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
+pub(super) enum AllocationMethod {
     /// The device zeroes the blocks without writing them. This has neither cost.
     Zeroed,
     /// The blocks are only reserved.
@@ -45,21 +45,21 @@ impl Preparation {
     }
 
     /// Notes that the file system or the device does not support `way`. It is not tried again.
-    pub(super) fn note_refused(&mut self, way: Way) {
+    pub(super) fn note_refused(&mut self, way: AllocationMethod) {
         match way {
-            Way::Zeroed => self.can_zero = false,
+            AllocationMethod::Zeroed => self.can_zero = false,
             _ => self.can_allocate = false,
         }
     }
 
     /// The best way. `urgent` says that batches would soon have to wait for the spare.
-    pub(super) const fn way(&self, urgent: bool) -> Way {
+    pub(super) const fn way(&self, urgent: bool) -> AllocationMethod {
         if self.can_zero {
-            Way::Zeroed
+            AllocationMethod::Zeroed
         } else if self.can_allocate && (urgent || self.batch_bytes >= self.allocate_from) {
-            Way::Allocated
+            AllocationMethod::Allocated
         } else {
-            Way::Filled
+            AllocationMethod::Filled
         }
     }
 }
@@ -68,7 +68,7 @@ impl Preparation {
 mod tests {
     use super::*;
 
-    fn after_a_segment_of(preparation: &mut Preparation, batches: u64) -> Way {
+    fn after_a_segment_of(preparation: &mut Preparation, batches: u64) -> AllocationMethod {
         (0..batches).for_each(|_| preparation.note_batch());
         preparation.note_roll(1000);
         preparation.way(false)
@@ -77,12 +77,18 @@ mod tests {
     #[test]
     fn the_way_follows_the_batches_of_the_last_segment() {
         let mut preparation = Preparation::new(100);
-        assert_eq!(after_a_segment_of(&mut preparation, 0), Way::Zeroed);
-        preparation.note_refused(Way::Zeroed);
-        assert_eq!((preparation.way(false), preparation.way(true)), (Way::Filled, Way::Allocated));
+        assert_eq!(after_a_segment_of(&mut preparation, 0), AllocationMethod::Zeroed);
+        preparation.note_refused(AllocationMethod::Zeroed);
+        assert_eq!(
+            (preparation.way(false), preparation.way(true)),
+            (AllocationMethod::Filled, AllocationMethod::Allocated)
+        );
         let ways = [10, 11, 1].map(|batches| after_a_segment_of(&mut preparation, batches));
-        assert_eq!(ways, [Way::Allocated, Way::Filled, Way::Allocated]);
-        preparation.note_refused(Way::Allocated);
-        assert_eq!(preparation.way(true), Way::Filled);
+        assert_eq!(
+            ways,
+            [AllocationMethod::Allocated, AllocationMethod::Filled, AllocationMethod::Allocated]
+        );
+        preparation.note_refused(AllocationMethod::Allocated);
+        assert_eq!(preparation.way(true), AllocationMethod::Filled);
     }
 }

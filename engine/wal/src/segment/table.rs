@@ -4,8 +4,8 @@
 //! the table does not know which they are.
 
 use crate::format::{PieceStart, SegmentHeader};
-use crate::index::partition::Holds;
-use crate::segment::usage::Usage;
+use crate::index::partition::SegmentRefCounts;
+use crate::segment::usage::SegmentUsage;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use tidelog_io::FileId;
@@ -17,7 +17,7 @@ pub(crate) const FILES_OPEN_MAX: usize = 16;
 
 /// A record of a segment's summary: its first span and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct SummaryPiece {
     pub(crate) first: PieceStart,
     pub(crate) lsn: Lsn,
     /// Length of its payload.
@@ -43,12 +43,12 @@ pub(crate) struct SegmentFile {
     pub(crate) unfit: bool,
     /// The pieces of its durable summary, in order, or `None` while its spans are in memory. It changes only
     /// through [`SegmentTable::set_summary`].
-    pub(crate) summary: Option<Vec<Piece>>,
+    pub(crate) summary: Option<Vec<SummaryPiece>>,
     /// The number of pieces of other segments' summaries that lie in it.
     pub(crate) hosted: u32,
     /// The batch since which nothing needs it. That batch must be durable before the segment is reclaimed.
     pub(crate) unused_since: Option<u64>,
-    pub(crate) usage: Usage,
+    pub(crate) usage: SegmentUsage,
     used: u64,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct SegmentTable {
     clock: u64,
     open: usize,
     /// The number of holds released so far.
-    let_go: u64,
+    release_hold: u64,
     /// See [`Self::removals`].
     removals: u64,
     /// Bytes of all segments.
@@ -86,7 +86,7 @@ impl SegmentTable {
             summary: None,
             hosted: 0,
             unused_since: None,
-            usage: Usage::default(),
+            usage: SegmentUsage::default(),
             used: self.clock,
         };
         self.bytes += header.bytes;
@@ -159,7 +159,7 @@ impl SegmentTable {
     }
 
     /// Replaces the summary of the segment at `base`, and counts its pieces in the segments where they lie.
-    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Option<Vec<Piece>>) {
+    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Option<Vec<SummaryPiece>>) {
         let Some(file) = self.by_base.get_mut(&base) else { return };
         let old = std::mem::replace(&mut file.summary, summary.clone());
         for (pieces, change) in [(old, -1), (summary, 1)] {
@@ -174,7 +174,7 @@ impl SegmentTable {
 
     /// The segments with live entries that have a piece of their summary in `base .. end`.
     pub(crate) fn summarised_in(&self, base: Lsn, end: Lsn) -> impl Iterator<Item = Lsn> {
-        let inside = move |piece: &Piece| base <= piece.lsn && piece.lsn < end;
+        let inside = move |piece: &SummaryPiece| base <= piece.lsn && piece.lsn < end;
         let found =
             self.iter().filter(move |(_, file)| file.holds > 0 && file.summary.iter().flatten().any(inside));
         found.map(|(owner, _)| owner)
@@ -188,7 +188,7 @@ impl SegmentTable {
         }
     }
 
-    pub(crate) fn usage(&mut self, base: Lsn) -> Option<&mut Usage> {
+    pub(crate) fn usage(&mut self, base: Lsn) -> Option<&mut SegmentUsage> {
         self.by_base.get_mut(&base).map(|file| &mut file.usage)
     }
 
@@ -220,8 +220,8 @@ impl SegmentTable {
     }
 
     /// The number of holds released so far. Anything derived from a segment's holds is stale once this has risen.
-    pub(crate) fn times_let_go(&self) -> u64 {
-        self.let_go
+    pub(crate) fn released_holds(&self) -> u64 {
+        self.release_hold
     }
 
     /// Notes that entries may have been truncated, trimmed or moved.
@@ -256,7 +256,7 @@ impl SegmentTable {
     }
 }
 
-impl Holds for SegmentTable {
+impl SegmentRefCounts for SegmentTable {
     fn hold(&mut self, lsn: Lsn) {
         if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
             file.holds += 1;
@@ -266,11 +266,11 @@ impl Holds for SegmentTable {
         }
     }
 
-    fn let_go(&mut self, lsn: Lsn) {
+    fn release_hold(&mut self, lsn: Lsn) {
         if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
             assert!(file.holds > 0, "a segment is let go as often as it was held");
             file.holds -= 1;
-            self.let_go += 1;
+            self.release_hold += 1;
             if file.holds == 0 {
                 self.dead.insert(*base);
             }

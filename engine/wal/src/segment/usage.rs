@@ -25,7 +25,7 @@ impl Density {
 
 /// The measurement and the history of one segment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Usage {
+pub(crate) struct SegmentUsage {
     /// Bytes of its live entries at the last measurement. This is an upper bound, because they only decrease.
     pub(crate) live_most: Option<u64>,
     /// The table's count of removals when that measurement began.

@@ -5,11 +5,11 @@
 //! There is no I/O here. The replicas' part is opaque; [`crate::format::CheckpointEnd`] says where the bytes lie, and
 //! `recovery::find_checkpoint` finds them.
 
-use crate::batch::frozen::Link;
+use crate::batch::frozen::BatchLink;
 use crate::format::{Boundary, Fields, FormatError, PieceStart, varint};
 use crate::index::partition::PartitionLog;
-use crate::index::span::{GenerationRun, LookupSpan, Ref};
-use crate::segment::table::{Piece, SegmentTable};
+use crate::index::span::{GenerationRun, LookupSpan, SegmentRef};
+use crate::segment::table::{SegmentTable, SummaryPiece};
 use tidelog_types::limits::RECORD_ALIGN;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, ReplicatedMs};
 
@@ -20,7 +20,7 @@ const UNIT: u64 = RECORD_ALIGN as u64;
 
 /// A checkpoint that was read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct StoredCheckpoint {
     /// The checkpoint covers everything before this position.
     pub(crate) at: Lsn,
     /// The batch that ends it.
@@ -38,16 +38,16 @@ pub(crate) struct KnownSegment {
     pub(crate) written: Lsn,
     pub(crate) seq: u64,
     pub(crate) epoch: u64,
-    pub(crate) summary: Option<Vec<Piece>>,
+    pub(crate) summary: Option<Vec<SummaryPiece>>,
 }
 
 /// A checkpoint's content.
 #[derive(Debug, Default)]
-pub(crate) struct Content {
+pub(crate) struct CheckpointContent {
     /// The last batch before the position.
-    pub(crate) link: Link,
+    pub(crate) link: BatchLink,
     /// The newest checkpoint that was kept when this one was begun.
-    pub(crate) older: Option<Kept>,
+    pub(crate) older: Option<StoredCheckpoint>,
     /// The shard's catalog mark.
     pub(crate) catalog_mark: Position,
     /// Ascending by base.
@@ -59,8 +59,8 @@ pub(crate) struct Content {
 /// Encodes the part of a checkpoint that precedes the partitions.
 pub(crate) fn begin(
     out: &mut Vec<u8>,
-    link: Link,
-    older: Option<Kept>,
+    link: BatchLink,
+    older: Option<StoredCheckpoint>,
     catalog_mark: Position,
     files: &SegmentTable,
     at: Lsn,
@@ -152,18 +152,18 @@ pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, 
 ///
 /// # Errors
 /// If the bytes are not a valid checkpoint.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Content, FormatError> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<CheckpointContent, FormatError> {
     let mut fields = Fields::new(bytes);
     let version = fields.varint()?;
     if version != CONTENT_VERSION {
         return Err(FormatError::Version(u32::try_from(version).unwrap_or(u32::MAX)));
     }
-    let mut content = Content {
-        link: Link { lsn: Lsn(fields.varint()?), crc: fields.small()?, seq: fields.varint()? },
-        ..Content::default()
+    let mut content = CheckpointContent {
+        link: BatchLink { lsn: Lsn(fields.varint()?), crc: fields.small()?, seq: fields.varint()? },
+        ..CheckpointContent::default()
     };
     let (at, batch, bytes) = (Lsn(fields.varint()?), Lsn(fields.varint()?), fields.varint()?);
-    content.older = (batch != Lsn(0)).then_some(Kept { at, batch, bytes });
+    content.older = (batch != Lsn(0)).then_some(StoredCheckpoint { at, batch, bytes });
     content.catalog_mark = position(&mut fields)?;
     let mut boundary = Boundary::default();
     let mut reached = 0u64;
@@ -187,7 +187,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Content, FormatError> {
                     .map(|_| {
                         let (partition, index) = (PartitionId(fields.varint()?), Index(fields.varint()?));
                         let first = PieceStart { partition, index, before: fields.boundary(&mut boundary)? };
-                        Ok(Piece { first, lsn: Lsn(fields.varint()?), len: fields.small()? })
+                        Ok(SummaryPiece { first, lsn: Lsn(fields.varint()?), len: fields.small()? })
                     })
                     .collect::<Result<Vec<_>, FormatError>>()?,
             ),
@@ -241,7 +241,7 @@ fn decode_log(fields: &mut Fields<'_>) -> Result<PartitionLog, FormatError> {
     for _ in 0..refs {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("ref"))?;
         let segment = Lsn(fields.varint()?);
-        let r = Ref { first: Index(index), segment, before: fields.boundary(&mut boundary)? };
+        let r = SegmentRef { first: Index(index), segment, before: fields.boundary(&mut boundary)? };
         if log.refs.last().is_some_and(|before| before.first >= r.first) {
             return Err(FormatError::Field("ref"));
         }
@@ -314,12 +314,12 @@ mod tests {
         }
         let boundary = |offset, time| Boundary { offset: Offset(offset), time: ReplicatedMs(time) };
         let first = PieceStart { partition: PartitionId(3), index: Index(1), before: boundary(0, 1000) };
-        let piece = Piece { first, lsn: Lsn(0x3f_f080), len: 89 };
+        let piece = SummaryPiece { first, lsn: Lsn(0x3f_f080), len: 89 };
         files.set_summary(Lsn(0), Some(vec![piece]));
         files.set_written(Lsn(0x40_0000));
         files.set_written(Lsn(0x40_4000));
-        let link = Link { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
-        let older = Kept { at: Lsn(0x2000), batch: Lsn(0x4000), bytes: 300 };
+        let link = BatchLink { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
+        let older = StoredCheckpoint { at: Lsn(0x2000), batch: Lsn(0x4000), bytes: 300 };
         let busy = PartitionLog {
             last: Position::new(Index(9), Generation(2)),
             last_time: Some(ReplicatedMs(1030)),
@@ -347,7 +347,7 @@ mod tests {
                 before,
             })
             .into(),
-            refs: vec![Ref { first: Index(3), segment: Lsn(0), before: boundary(0, 1000) }],
+            refs: vec![SegmentRef { first: Index(3), segment: Lsn(0), before: boundary(0, 1000) }],
             ..PartitionLog::default()
         };
         let promised = PartitionLog { generation: Generation(1), ..PartitionLog::default() };

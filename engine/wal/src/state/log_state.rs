@@ -7,14 +7,14 @@ use crate::error::OpenError;
 use crate::format::{
     BatchHeader, Boundary, CheckpointEnd, FormatError, PieceStart, SummaryHead, visit_summary,
 };
-use crate::index::partition::Holds;
-use crate::index::partitions::Partitions;
-use crate::index::span::Place;
-use crate::scan::salvage::{Lost, Piece as Part, PieceKind, damaged_range};
-use crate::scan::scanner::{Source, records_of};
-use crate::segment::table::{Piece, SegmentTable};
-use crate::state::checkpoint::Content;
-use crate::state::checkpoint::Kept;
+use crate::index::partition::SegmentRefCounts;
+use crate::index::partitions::PartitionIndexes;
+use crate::index::span::EntryLocation;
+use crate::scan::salvage::{LostEntries, PieceKind, SalvagedItem as Part, damaged_range};
+use crate::scan::scanner::{SegmentSource, records_of};
+use crate::segment::table::{SegmentTable, SummaryPiece};
+use crate::state::checkpoint::CheckpointContent;
+use crate::state::checkpoint::StoredCheckpoint;
 use crate::state::replay::Replay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -33,7 +33,7 @@ pub(crate) struct InvalidBatch<'b> {
 }
 
 /// The payload of a base or an origin, or `None` if it is damaged.
-fn some(payload: &[u8]) -> Option<&[u8]> {
+fn intact_payload(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
 
@@ -43,26 +43,31 @@ fn is_local(kind: RecordKind) -> bool {
 
 /// The replayed state.
 #[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(crate) partitions: Partitions,
+pub(crate) struct ReplayedState {
+    pub(crate) partitions: PartitionIndexes,
     pub(crate) files: SegmentTable,
     /// The last catalog mark of the shard.
     pub(crate) catalog_mark: Position,
     /// The two checkpoints that batch headers named last.
     pub(crate) named: (Lsn, Lsn),
     /// The checkpoints seen so far, by the batch that holds their end record.
-    ends: BTreeMap<Lsn, Kept>,
+    ends: BTreeMap<Lsn, StoredCheckpoint>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments that the checkpoint lists but that have no file. They were reclaimed or lost.
     pub(crate) gone: BTreeSet<Lsn>,
     /// The pieces of summaries seen so far, by the segment that they summarise.
-    pieces: BTreeMap<Lsn, BTreeMap<u32, (Piece, SummaryHead)>>,
+    pieces: BTreeMap<Lsn, BTreeMap<u32, (SummaryPiece, SummaryHead)>>,
 }
 
-impl State {
+impl ReplayedState {
     /// Loads a checkpoint, whose segments must be in `files` already.
-    pub(crate) fn load(&mut self, kept: Kept, content: Content, replay: &mut dyn Replay) {
+    pub(crate) fn load(
+        &mut self,
+        kept: StoredCheckpoint,
+        content: CheckpointContent,
+        replay: &mut dyn Replay,
+    ) {
         self.named = (kept.batch, content.older.map_or(Lsn(0), |k| k.batch));
         self.catalog_mark = content.catalog_mark;
         self.ends.insert(kept.batch, kept);
@@ -81,7 +86,10 @@ impl State {
     }
 
     /// The two checkpoints to keep, except those for which `damaged` is true.
-    pub(crate) fn kept(&self, damaged: impl Fn(Lsn) -> bool) -> (Option<Kept>, Option<Kept>) {
+    pub(crate) fn kept(
+        &self,
+        damaged: impl Fn(Lsn) -> bool,
+    ) -> (Option<StoredCheckpoint>, Option<StoredCheckpoint>) {
         let good = |batch: Lsn| self.ends.get(&batch).copied().filter(|k| !damaged(k.batch));
         match (good(self.named.0), good(self.named.1)) {
             (Some(newest), older) => (Some(newest), older),
@@ -112,7 +120,7 @@ impl State {
     /// Replays a good batch; returns how many records it has, padding included.
     pub(crate) fn apply(
         &mut self,
-        source: &Source,
+        source: &SegmentSource,
         batch: &BatchHeader,
         bytes: &[u8],
         replay: &mut dyn Replay,
@@ -278,7 +286,7 @@ impl State {
                     RecordKind::LostConfiguration => RecordKind::Configuration,
                     _ => RecordKind::Data,
                 };
-                replay.damaged(partition, Lost { first, last, generation, suspect: true, kind });
+                replay.damaged(partition, LostEntries { first, last, generation, suspect: true, kind });
             }
             RecordKind::LostCopies => {
                 let (partition, generation) = (record.partition, record.generation);
@@ -296,7 +304,7 @@ impl State {
                 }
                 replay.damaged(
                     partition,
-                    Lost { first, last, generation, suspect: false, kind: RecordKind::Data },
+                    LostEntries { first, last, generation, suspect: false, kind: RecordKind::Data },
                 );
             }
             RecordKind::Joined => {
@@ -312,17 +320,17 @@ impl State {
                 if record.index <= log.high_water {
                     return Err(Some("a base replaces entries at or below the high-water mark"));
                 }
-                log.begin_behind(record.position(), &mut self.files);
-                replay.base(record.partition, record.position(), false, some(payload));
+                log.restart_after(record.position(), &mut self.files);
+                replay.base(record.partition, record.position(), false, intact_payload(payload));
             }
             RecordKind::KnownBase => {
                 if record.index > log.last.index || record.index.next() < log.low_water {
                     return Err(Some("a base names no entry of the log: entries are lost"));
                 }
-                log.begin_behind_own(record.index, &mut self.files);
-                replay.base(record.partition, record.position(), true, some(payload));
+                log.start_after_own_entry(record.index, &mut self.files);
+                replay.base(record.partition, record.position(), true, intact_payload(payload));
             }
-            RecordKind::Created => replay.created(record.partition, some(payload)),
+            RecordKind::Created => replay.created(record.partition, intact_payload(payload)),
             _ => return Err(None),
         }
         Ok(())
@@ -394,14 +402,14 @@ impl State {
                             return Err(wrong(0, index, "a lost copy of an entry that is not in the log"));
                         }
                         let older = match log.find(index) {
-                            Some(Place::Span(at)) => log.span(at).map(|span| span.lsn),
-                            Some(Place::Segment { segment, .. }) => Some(segment),
+                            Some(EntryLocation::Span(at)) => log.span(at).map(|span| span.lsn),
+                            Some(EntryLocation::Segment { segment, .. }) => Some(segment),
                             None => None,
                         };
                         let older = older.and_then(|lsn| self.files.holding(lsn)).map(|(base, _)| base);
                         if older.is_none_or(|base| self.gone.contains(&base)) {
                             log.mark_damaged(Position::new(index, generation), at, &mut self.files);
-                            let lost = Lost { first: index, last: index, generation, suspect, kind };
+                            let lost = LostEntries { first: index, last: index, generation, suspect, kind };
                             replay.damaged(partition, lost);
                         }
                     }
@@ -417,7 +425,7 @@ impl State {
                         return Err(wrong(0, first, what));
                     }
                     log.note_damaged(first, Position::new(last, generation), at, &mut self.files);
-                    let lost = Lost { first, last, generation, suspect, kind: *kind };
+                    let lost = LostEntries { first, last, generation, suspect, kind: *kind };
                     replay.damaged(partition, lost);
                 }
                 // Checkpoints and summaries are written again later. Losing one only costs more reading.
@@ -456,7 +464,7 @@ impl State {
             RecordKind::CheckpointChunk => Ok(true),
             RecordKind::CheckpointEnd => {
                 let end = CheckpointEnd::decode(payload)?;
-                self.ends.insert(batch, Kept { at: end.at, batch, bytes: end.bytes });
+                self.ends.insert(batch, StoredCheckpoint { at: end.at, batch, bytes: end.bytes });
                 Ok(true)
             }
             RecordKind::Summary => {
@@ -466,7 +474,7 @@ impl State {
                 })?;
                 let lsn = batch.plus(offset as u64);
                 let first = first.unwrap_or_default();
-                let piece = Piece { first, lsn, len: record.payload_len };
+                let piece = SummaryPiece { first, lsn, len: record.payload_len };
                 let pieces = self.pieces.entry(head.base).or_default();
                 if head.piece == 0 {
                     // A new summary of this segment replaces the earlier one.
@@ -500,7 +508,7 @@ mod tests {
         for kind in [RecordKind::Summary, RecordKind::CheckpointEnd] {
             let record = RecordHeader::new(kind, PartitionId(0));
             let replayed = |payload: &[u8]| {
-                let error = State::default().local(Lsn(0), 0, &record, payload).unwrap_err();
+                let error = ReplayedState::default().local(Lsn(0), 0, &record, payload).unwrap_err();
                 undecoded((Path::new("segment"), 0), &record, &error)
             };
             assert!(matches!(replayed(&[0x7f; 128]), OpenError::Newer { .. }), "{kind:?}");

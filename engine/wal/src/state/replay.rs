@@ -1,6 +1,6 @@
 //! The replay: events from which a caller rebuilds its state while a WAL is opened.
 
-use crate::scan::salvage::Lost;
+use crate::scan::salvage::LostEntries;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
 
 /// A receiver of the WAL's contents, in LSN order, during an opening.
@@ -13,7 +13,7 @@ pub trait Replay {
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// The bytes of entries are damaged. Either they follow the partition's last one, or they are in the log
     /// already and only their newest copies are damaged.
-    fn damaged(&mut self, partition: PartitionId, lost: Lost);
+    fn damaged(&mut self, partition: PartitionId, lost: LostEntries);
     /// A good copy of an entry that is already in the log. It repairs the entry if that was damaged.
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A lower bound of the high-water mark.

@@ -2,8 +2,8 @@
 //!
 //! The assertions here keep a caller's bug from becoming wrong data on disk, so they stay on in release builds.
 
-use crate::batch::builder::Growing;
-use crate::batch::layout::{Class, Shape, whole_pages};
+use crate::batch::builder::GrowingBatch;
+use crate::batch::layout::{RecordClass, RecordShape, whole_pages};
 use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, BusyWhy};
 use crate::format::Boundary;
@@ -33,7 +33,7 @@ impl Wal {
     /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
     /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
     pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
-        self.append_entry_as(ticket, &header, payload, Shape::of(&header), |growing| {
+        self.append_entry_as(ticket, &header, payload, RecordShape::of(&header), |growing| {
             growing.put(&header, payload)
         })
     }
@@ -55,7 +55,7 @@ impl Wal {
         if payload.len() < LARGE_PAYLOAD_BYTES || whole_pages(payload).start > 0 {
             return self.append_entry(ticket, header, payload);
         }
-        let shape = Shape { borrowed: whole_pages(payload).len(), ..Shape::of(&header) };
+        let shape = RecordShape { borrowed: whole_pages(payload).len(), ..RecordShape::of(&header) };
         self.append_entry_as(ticket, &header, payload, shape, |growing| {
             growing.put_borrowing(&header, payload, shape)
         })
@@ -67,8 +67,8 @@ impl Wal {
         ticket: Ticket,
         header: &RecordHeader,
         payload: &[u8],
-        shape: Shape,
-        put: impl FnOnce(&mut Growing) -> usize,
+        shape: RecordShape,
+        put: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> Result<(), Busy> {
         refuse_oversized(payload)?;
         let core = &mut self.core;
@@ -122,7 +122,7 @@ impl Wal {
         records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        self.append_records_as(ticket, partition, records, metas, Class::Bulk)
+        self.append_records_as(ticket, partition, records, metas, RecordClass::Bulk)
     }
 
     /// Like `append_records`, for entries that lead to a log start. On a full disk they may use the space reserved for
@@ -149,16 +149,16 @@ impl Wal {
         partition: PartitionId,
         records: &Bytes,
         metas: &[EntryMeta],
-        class: Class,
+        class: RecordClass,
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(!metas.is_empty(), "an append has entries");
         let bare = metas
             .iter()
-            .zip(Raw(records))
-            .all(|(meta, raw)| class_of(meta.kind, raw.shape.payload) == Class::Control);
+            .zip(RawRecords(records))
+            .all(|(meta, raw)| class_of(meta.kind, raw.shape.payload) == RecordClass::Control);
         // Entries without payload may use the batch's reserve, within the same bound as all control records.
-        let class = if bare { Class::Control } else { class };
+        let class = if bare { RecordClass::Control } else { class };
         core.admit(class)?;
         let mut runs = 1;
         for pair in metas.windows(2) {
@@ -168,13 +168,13 @@ impl Wal {
         let borrows = (records.len() >= BORROWED_RUN_BYTES_MIN || metas.iter().any(is_large))
             && records.as_ptr().addr().is_multiple_of(RECORD_ALIGN);
         let pages = if borrows { whole_pages(records) } else { 0..0 };
-        let shape = Shape { head: 0, payload: records.len(), borrowed: pages.len() };
+        let shape = RecordShape { head: 0, payload: records.len(), borrowed: pages.len() };
         let plan = core.place(std::iter::once(shape), runs, class)?;
         let log = core.partitions.of(partition);
         core.growing.begin(plan);
         let lsn = core.growing.lsn;
         let start = core.growing.put_run(records, shape);
-        let mut raw = Raw(records);
+        let mut raw = RawRecords(records);
         for meta in metas {
             let at = records.len() - raw.0.len();
             let record = raw.next().expect("there are as many records as metas");
@@ -285,8 +285,8 @@ impl Wal {
         partition: PartitionId,
         first: Index,
     ) -> Result<(), Busy> {
-        self.core.admit(Class::Control)?;
-        super::hints::put_hint(&mut self.core, partition, Class::Control)?;
+        self.core.admit(RecordClass::Control)?;
+        super::hints::put_hint(&mut self.core, partition, RecordClass::Control)?;
         let header = RecordHeader {
             index: first,
             cluster: self.core.options.cluster_tag,
@@ -451,9 +451,9 @@ impl Wal {
 
     fn append_unticketed(&mut self, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
         let core = &mut self.core;
-        core.admit(Class::Control)?;
+        core.admit(RecordClass::Control)?;
         let header = RecordHeader { cluster: core.options.cluster_tag, ..header };
-        let plan = core.place(std::iter::once(Shape::of(&header)), 1, Class::Control)?;
+        let plan = core.place(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Control)?;
         core.growing.begin(plan);
         core.growing.put_local(&header, payload);
         Ok(())
@@ -497,10 +497,10 @@ impl Wal {
         self.append_local(ticket, &header, base, mark, |log, files| {
             if keeps {
                 assert_eq!(log.generation_at(start.index), Some(start.generation), "the log has the entry");
-                log.begin_behind_own(start.index, files);
+                log.start_after_own_entry(start.index, files);
             } else {
                 assert!(start.index > log.high_water, "nothing at or below the high-water mark is replaced");
-                log.begin_behind(start, files);
+                log.restart_after(start, files);
             }
             if snapshot {
                 assert!(start >= log.snapshot, "a snapshot mark never goes back");
@@ -532,9 +532,9 @@ impl Wal {
         change: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
         let core = &mut self.core;
-        core.admit(Class::Control)?;
-        let shapes = std::iter::once(header).chain(also).map(Shape::of);
-        let plan = core.place(shapes, 1 + usize::from(also.is_some()), Class::Control)?;
+        core.admit(RecordClass::Control)?;
+        let shapes = std::iter::once(header).chain(also).map(RecordShape::of);
+        let plan = core.place(shapes, 1 + usize::from(also.is_some()), RecordClass::Control)?;
         let log = core.partitions.of(header.partition);
         change(log, &mut core.files);
         if !matches!(header.kind, RecordKind::HardState | RecordKind::SnapshotMark) {
@@ -567,7 +567,7 @@ impl Wal {
         metas: &[EntryMeta],
     ) -> Result<usize, Busy> {
         let core = &mut self.core;
-        core.admit(Class::Bulk)?;
+        core.admit(RecordClass::Bulk)?;
         let mut live = Vec::new();
         let mut given = metas.iter();
         for (header, whole) in records_in(records) {
@@ -588,8 +588,9 @@ impl Wal {
             return Ok(0);
         }
         let marker = core.moved_marker(live.len());
-        let shapes = std::iter::once(Shape::of(&marker)).chain(live.iter().map(|(h, _)| Shape::of(h)));
-        let plan = core.place(shapes, 1 + live.len(), Class::Bulk)?;
+        let shapes =
+            std::iter::once(RecordShape::of(&marker)).chain(live.iter().map(|(h, _)| RecordShape::of(h)));
+        let plan = core.place(shapes, 1 + live.len(), RecordClass::Bulk)?;
         core.growing.begin(plan);
         core.growing.put_control(&marker);
         for (header, whole) in &live {
@@ -676,9 +677,13 @@ impl Wal {
 const CONFIGURATION_BYTES_MAX: usize = 4096;
 
 /// Entries that a node with a full disk needs in order to lead or to free space count as control records.
-fn class_of(kind: RecordKind, payload_bytes: usize) -> Class {
+fn class_of(kind: RecordKind, payload_bytes: usize) -> RecordClass {
     let payload_max = if matches!(kind, RecordKind::Configuration) { CONFIGURATION_BYTES_MAX } else { 0 };
-    if kind.has_reserved_space() && payload_bytes <= payload_max { Class::Control } else { Class::Bulk }
+    if kind.has_reserved_space() && payload_bytes <= payload_max {
+        RecordClass::Control
+    } else {
+        RecordClass::Bulk
+    }
 }
 
 /// Refuses a payload that would fit a batch, but whose record would be invalid.
@@ -703,29 +708,29 @@ fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) 
 
 /// Walks over records that were verified already.
 #[derive(Clone)]
-struct Raw<'a>(&'a [u8]);
+struct RawRecords<'a>(&'a [u8]);
 
 struct RawRecord<'a> {
     bytes: &'a [u8],
-    shape: Shape,
+    shape: RecordShape,
     partition: u64,
     index: u64,
     generation: u64,
 }
 
-impl<'a> Raw<'a> {
+impl<'a> RawRecords<'a> {
     fn u64(&self, at: usize) -> Option<u64> {
         Some(u64::from_le_bytes(*self.0.get(at..)?.first_chunk()?))
     }
 }
 
-impl<'a> Iterator for Raw<'a> {
+impl<'a> Iterator for RawRecords<'a> {
     type Item = RawRecord<'a>;
     fn next(&mut self) -> Option<RawRecord<'a>> {
         let payload = u32::from_le_bytes(*self.0.get(8..)?.first_chunk()?) as usize;
         let extended = *self.0.get(14)? != 0; // every flag needs the extension
         let head = HEADER_BYTES * if extended { 2 } else { 1 };
-        let shape = Shape { head, payload, borrowed: 0 };
+        let shape = RecordShape { head, payload, borrowed: 0 };
         let (partition, index, generation) = (self.u64(16)?, self.u64(24)?, self.u64(32)?);
         let (bytes, rest) = self.0.split_at_checked(shape.bytes())?;
         self.0 = rest;

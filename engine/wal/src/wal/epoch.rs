@@ -5,16 +5,16 @@
 //! the opening's last batch is durable.
 
 use super::Wal;
-use crate::batch::builder::Plan;
-use crate::batch::frozen::Frozen;
-use crate::batch::layout::{Class, Shape};
+use crate::batch::builder::RecordPlacement;
+use crate::batch::frozen::FrozenBatch;
+use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::format::Boundary;
-use crate::index::span::{LookupSpan, Place};
+use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::salvage::damaged_range;
 use crate::segment::allocator::SegmentAllocator;
-use crate::state::checkpoint::Kept;
-use crate::state::log_state::State;
+use crate::state::checkpoint::StoredCheckpoint;
+use crate::state::log_state::ReplayedState;
 use std::path::PathBuf;
 use tidelog_io::FileId;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, RecordHeader, RecordKind};
@@ -24,8 +24,8 @@ impl Wal {
     /// bytes replayed. Returns the segments after `end`, which are removed once their records have been rewritten.
     pub(crate) fn adopt(
         &mut self,
-        state: State,
-        (newest, older): (Option<Kept>, Option<Kept>),
+        state: ReplayedState,
+        (newest, older): (Option<StoredCheckpoint>, Option<StoredCheckpoint>),
         end: Lsn,
         read: u64,
     ) -> Vec<Lsn> {
@@ -82,13 +82,13 @@ impl Wal {
             .collect()
     }
 
-    fn place_again(&self, shapes: &[Shape]) -> Option<Plan> {
-        self.core.growing.plan(shapes.iter().copied(), shapes.len(), Class::Control)
+    fn place_again(&self, shapes: &[RecordShape]) -> Option<RecordPlacement> {
+        self.core.growing.plan(shapes.iter().copied(), shapes.len(), RecordClass::Control)
     }
 
     /// Rewrites a record unchanged. Returns `false` if the batch has no room for it.
     pub(crate) fn put_again(&mut self, record: &RecordHeader, whole: &[u8]) -> bool {
-        let shape = Shape::of(record);
+        let shape = RecordShape::of(record);
         let Some(plan) = self.place_again(&[shape]) else { return false };
         let core = &mut self.core;
         core.growing.begin(plan);
@@ -119,8 +119,8 @@ impl Wal {
             RecordKind::Truncate => log.truncate(record.position(), &mut core.files),
             RecordKind::LowWater => log.trim(record.index, &mut core.files),
             RecordKind::Joined | RecordKind::Left => log.clear(&mut core.files),
-            RecordKind::Base => log.begin_behind(record.position(), &mut core.files),
-            RecordKind::KnownBase => log.begin_behind_own(record.index, &mut core.files),
+            RecordKind::Base => log.restart_after(record.position(), &mut core.files),
+            RecordKind::KnownBase => log.start_after_own_entry(record.index, &mut core.files),
             RecordKind::Lost | RecordKind::LostConfiguration => {
                 let (first, last) = damaged_range(record).unwrap_or((record.index, record.index));
                 log.note_damaged(first, Position::new(last, record.generation), lsn, &mut core.files);
@@ -148,7 +148,9 @@ impl Wal {
             return true;
         }
         let marker = self.core.moved_marker(1);
-        let Some(plan) = self.place_again(&[Shape::of(&marker), Shape::of(record)]) else { return false };
+        let Some(plan) = self.place_again(&[RecordShape::of(&marker), RecordShape::of(record)]) else {
+            return false;
+        };
         self.core.growing.begin(plan);
         self.core.growing.put_control(&marker);
         self.core.put_moved(record, whole);
@@ -158,7 +160,7 @@ impl Wal {
     /// Whether the newest copy of an entry is damaged, and no older one is left.
     pub(crate) fn is_damaged(&self, partition: PartitionId, index: Index) -> bool {
         self.core.partitions.get(partition).is_some_and(|log| match log.find(index) {
-            Some(Place::Span(at)) => log.span(at).is_some_and(LookupSpan::is_damaged),
+            Some(EntryLocation::Span(at)) => log.span(at).is_some_and(LookupSpan::is_damaged),
             _ => false,
         })
     }
@@ -180,7 +182,7 @@ impl Wal {
     }
 
     /// Records that a batch of the opening is durable.
-    pub(crate) fn note_written(&mut self, frozen: &Frozen) {
+    pub(crate) fn note_written(&mut self, frozen: &FrozenBatch) {
         self.core.durable = frozen.end();
         self.core.durable_seq = frozen.link.seq;
     }

@@ -2,7 +2,7 @@
 
 use super::wal_core::WalCore;
 use crate::Busy;
-use crate::batch::layout::{Class, Shape};
+use crate::batch::layout::{RecordClass, RecordShape};
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Index, Monotonic, PartitionId, RecordHeader, RecordKind};
@@ -48,7 +48,7 @@ impl Hints {
         self.next_at = core.clock.now.after(HINTS_EVERY);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };
-            if put_hint(core, partition, Class::Bulk).is_err() {
+            if put_hint(core, partition, RecordClass::Bulk).is_err() {
                 break;
             }
             self.partitions.pop_front();
@@ -60,7 +60,7 @@ impl Hints {
 }
 
 /// Puts a partition's hint into the growing batch, unless it is written already or the partition is forgotten.
-pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: Class) -> Result<(), Busy> {
+pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: RecordClass) -> Result<(), Busy> {
     let Some(log) = core.partitions.get(partition) else { return Ok(()) };
     // A mark must not exceed the entries that precede the hint in the WAL.
     let mark = log.high_water.min(log.last.index);
@@ -72,7 +72,7 @@ pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: Class)
         cluster: core.options.cluster_tag,
         ..RecordHeader::new(RecordKind::HighWater, partition)
     };
-    let plan = core.place(std::iter::once(Shape::of(&header)), 1, class)?;
+    let plan = core.place(std::iter::once(RecordShape::of(&header)), 1, class)?;
     core.growing.begin(plan);
     core.growing.put_control(&header);
     if let Some(log) = core.partitions.get_mut(partition) {

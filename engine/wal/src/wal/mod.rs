@@ -21,13 +21,13 @@ pub(crate) mod wal_core;
 pub(crate) mod writes;
 
 pub use scrub::ScrubStats;
-pub use slow::{Slow, SlowCause};
+pub use slow::{SlowBatchStats, SlowCause};
 
-use crate::batch::builder::Growing;
-use crate::batch::frozen::{Frozen, Link};
-use crate::batch::layout::Class;
+use crate::batch::builder::GrowingBatch;
+use crate::batch::frozen::{BatchLink, FrozenBatch};
+use crate::batch::layout::RecordClass;
 use crate::error::WalError;
-use crate::event::{Closed, Stats, WalEvent};
+use crate::event::{CloseOutcome, Stats, WalEvent};
 use crate::format::FLAG_MARKER;
 use crate::options::Options;
 use crate::segment::allocator::{JobOutcome, Segment, SegmentAllocator};
@@ -37,8 +37,8 @@ use background::reclaim;
 use background::summary::Summaries;
 use core::time::Duration;
 use hints::Hints;
-use operations::Pending;
-use read::reader::Reader;
+use operations::PendingOp;
+use read::reader::WalReader;
 use scrub::Scrubber;
 use tidelog_io::{Completion, FileId, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
@@ -52,14 +52,14 @@ const READS_WAIT_MAX: Duration = Duration::from_secs(1);
 const SPURIOUS_MAX: u32 = 10_000;
 
 /// A callback that appends the shard's saved state of a partition.
-type Save<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
+type SaveCallback<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 
 /// One shard's write-ahead log.
 #[derive(Debug)]
 pub struct Wal {
     core: WalCore,
     hints: Hints,
-    reader: Reader,
+    reader: WalReader,
     checkpoints: Checkpoints,
     summaries: Summaries,
     compaction: Compaction,
@@ -75,15 +75,15 @@ impl Wal {
     pub(crate) fn new(
         options: Options,
         epoch: u64,
-        growing: Growing,
+        growing: GrowingBatch,
         active: Segment,
         segments: SegmentAllocator,
-        link: Link,
+        link: BatchLink,
         clock: Clock,
     ) -> Wal {
         Wal {
             hints: Hints::new(clock.now),
-            reader: Reader::new(options.cache_bytes_max),
+            reader: WalReader::new(options.cache_bytes_max),
             checkpoints: Checkpoints::default(),
             summaries: Summaries::default(),
             compaction: Compaction::default(),
@@ -107,7 +107,7 @@ impl Wal {
         self.flush_or_save(io, Some(save));
     }
 
-    fn flush_or_save(&mut self, io: &mut dyn Io, save: Option<&mut Save<'_>>) {
+    fn flush_or_save(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         self.core.clock = io.clock();
         if self.core.failed {
             return;
@@ -136,11 +136,11 @@ impl Wal {
         if !self.core.is_idle() {
             self.core.slow.note_turn(io.moment().since(self.core.clock.now));
         }
-        self.weigh_space();
+        self.update_fullness();
         self.summaries.release_spans(&mut self.core);
         self.checkpoints.verify(&mut self.core, io);
         self.read_for_compaction(io);
-        self.give_back_segments();
+        self.reclaim_segments();
         self.core.close_cold(io);
         self.make_segments(io);
         self.read_for_scrubber(io);
@@ -230,7 +230,7 @@ impl Wal {
     }
 
     /// The slow batches since this opening, by their likely cause.
-    pub fn slow_batches(&self) -> impl Iterator<Item = (SlowCause, Slow)> {
+    pub fn slow_batches(&self) -> impl Iterator<Item = (SlowCause, SlowBatchStats)> {
         self.core.slow.counts()
     }
 
@@ -246,26 +246,26 @@ impl Wal {
         if let Some(pending) = self.core.operations.end(completion.tag.value) {
             self.core.note_work(&pending);
             match pending {
-                Pending::Batch(seq) => self.written(seq, result.map(|_| ()), events),
-                Pending::Making => self.made(io, result),
-                Pending::Read(job) => {
+                PendingOp::Batch(seq) => self.written(seq, result.map(|_| ()), events),
+                PendingOp::Making => self.made(io, result),
+                PendingOp::Read(job) => {
                     self.read_done(io, *job, result);
                     self.resume_reads(io);
                 }
-                Pending::OpenForRead(job) => {
+                PendingOp::OpenForRead(job) => {
                     self.opened_for_read(io, *job, result);
                     self.resume_reads(io);
                 }
-                Pending::Verify => {
+                PendingOp::Verify => {
                     if self.checkpoints.verified(&mut self.core, io, result) {
                         // A batch has to name the checkpoint, also if there is no traffic.
                         (self.proven, self.marker_at) = (false, self.marker_time());
                     }
                 }
-                Pending::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
-                Pending::WriteHeader => self.scrubber.header_written(&mut self.core, io, result),
-                Pending::Check(file) => self.checked(file, result),
-                Pending::Closing => {}
+                PendingOp::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
+                PendingOp::WriteHeader => self.scrubber.header_written(&mut self.core, io, result),
+                PendingOp::Check(file) => self.checked(file, result),
+                PendingOp::Closing => {}
             }
         }
         events.append(&mut self.core.events);
@@ -279,7 +279,7 @@ impl Wal {
         let core = &mut self.core;
         if !core.failed && core.checked_at.take_if(|at| core.clock.now >= at.after(EVERY)).is_some() {
             let file = core.active.file;
-            core.submit(io, Pending::Check(file), Op::Locate { file });
+            core.submit(io, PendingOp::Check(file), Op::Locate { file });
         }
     }
 
@@ -311,8 +311,8 @@ impl Wal {
             if self.core.is_idle() && unwritten && now >= self.marker_at {
                 self.write_marker(io);
             }
-            self.weigh_space();
-            self.give_back_segments();
+            self.update_fullness();
+            self.reclaim_segments();
             self.make_segments(io);
         }
         events.append(&mut self.core.events);
@@ -341,7 +341,7 @@ impl Wal {
             moves,
             core.segments.retry_at(),
             scrub,
-            core.space.doubt_ends(now),
+            core.space.refusal_deadline(now),
         ])
     }
 
@@ -359,14 +359,14 @@ impl Wal {
     }
 
     /// Writes what is left and a sync marker, and waits for everything in flight. A failed WAL only waits.
-    pub fn close(&mut self, io: &mut dyn Io) -> Closed {
+    pub fn close(&mut self, io: &mut dyn Io) -> CloseOutcome {
         self.close_until(io, None)
     }
 
-    /// Like [`Self::close`], but waits only until `until`. [`Closed::unfinished`] counts the operations that the disk
+    /// Like [`Self::close`], but waits only until `until`. [`CloseOutcome::unfinished`] counts the operations that the disk
     /// has not finished by then.
-    pub fn close_until(&mut self, io: &mut dyn Io, until: Option<Monotonic>) -> Closed {
-        let mut closed = Closed { events: Vec::new(), others: Vec::new(), unfinished: 0 };
+    pub fn close_until(&mut self, io: &mut dyn Io, until: Option<Monotonic>) -> CloseOutcome {
+        let mut closed = CloseOutcome { events: Vec::new(), others: Vec::new(), unfinished: 0 };
         loop {
             self.core.clock = io.clock();
             if !self.core.failed {
@@ -408,7 +408,7 @@ impl Wal {
         let files: Vec<_> =
             self.core.files.close_all().into_iter().chain(self.core.segments.files()).collect();
         for file in files {
-            self.core.submit(io, Pending::Closing, Op::CloseFile { file });
+            self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }
         // A file that is still read is closed when that ends.
         let until = io.clock().now.after(READS_WAIT_MAX);
@@ -418,18 +418,18 @@ impl Wal {
     }
 
     /// Waits for a completion. Returns `false` if none came before `until`.
-    fn wait_until(&mut self, io: &mut dyn Io, closed: &mut Closed, until: Monotonic) -> bool {
+    fn wait_until(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, until: Monotonic) -> bool {
         let mut got = Vec::new();
         while io.poll(Wait::Until(until), &mut got) == 0 {
             if io.clock().now >= until {
                 return false;
             }
         }
-        self.take_in(io, closed, got);
+        self.absorb_completions(io, closed, got);
         true
     }
 
-    fn wait(&mut self, io: &mut dyn Io, closed: &mut Closed, until: Option<Monotonic>) -> bool {
+    fn wait(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, until: Option<Monotonic>) -> bool {
         if let Some(until) = until {
             return self.wait_until(io, closed, until);
         }
@@ -441,11 +441,11 @@ impl Wal {
                 return false;
             }
         }
-        self.take_in(io, closed, got);
+        self.absorb_completions(io, closed, got);
         true
     }
 
-    fn take_in(&mut self, io: &mut dyn Io, closed: &mut Closed, got: Vec<Completion>) {
+    fn absorb_completions(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, got: Vec<Completion>) {
         for completion in got {
             if self.core.operations.has(completion.tag.value)
                 && completion.tag.class == tidelog_io::IoClass::Wal
@@ -458,7 +458,7 @@ impl Wal {
     }
 
     /// Finishes the growing batch; returns it with its write.
-    pub(crate) fn freeze(&mut self, flags: u32) -> (Frozen, Op) {
+    pub(crate) fn freeze(&mut self, flags: u32) -> (FrozenBatch, Op) {
         let named = self.checkpoints.named();
         let (mut frozen, op) = self.core.freeze(named, flags);
         self.checkpoints.note_named(named, frozen.link, &self.core.active);
@@ -474,7 +474,7 @@ impl Wal {
         }
         self.proven = flags & FLAG_MARKER != 0;
         self.check_segment(io);
-        self.core.submit(io, Pending::Batch(seq), op);
+        self.core.submit(io, PendingOp::Batch(seq), op);
         self.resume_reads(io);
     }
 
@@ -485,7 +485,7 @@ impl Wal {
         // A marker may use the segments reserved for later openings only if it names a checkpoint that frees a segment.
         let core = &mut self.core;
         let makes_room = core.is_full() && reclaim::waits_for_names(core, &self.checkpoints);
-        let class = if core.is_tight() && !makes_room { Class::Bulk } else { Class::Control };
+        let class = if core.is_tight() && !makes_room { RecordClass::Bulk } else { RecordClass::Control };
         let rolls = core.may_roll(class);
         if core.growing.is_empty() && !core.growing.takes_marker() && !(rolls && core.roll()) {
             self.marker_at = core.clock.now.after(MARKER_RETRY);
@@ -502,7 +502,7 @@ impl Wal {
 
     fn make_segments(&mut self, io: &mut dyn Io) {
         if let Some(op) = self.core.segments.operation(self.core.clock.now) {
-            self.core.submit(io, Pending::Making, op);
+            self.core.submit(io, PendingOp::Making, op);
         }
     }
 
@@ -510,7 +510,7 @@ impl Wal {
         let core = &mut self.core;
         if core.failed {
             if let Ok(Output::Opened { file, .. }) = result {
-                core.submit(io, Pending::Closing, Op::CloseFile { file });
+                core.submit(io, PendingOp::Closing, Op::CloseFile { file });
             }
             return;
         }
@@ -523,8 +523,8 @@ impl Wal {
             }
             JobOutcome::Failed(error) => return self.fail(error),
         }
-        core.space.took(core.segments.taken());
-        self.weigh_space();
+        core.space.deduct(core.segments.taken());
+        self.update_fullness();
         self.make_segments(io);
     }
 
@@ -560,7 +560,7 @@ impl Wal {
             core.growing.recycle(batch.tickets);
         }
         core.segments.note_durable(core.durable);
-        if !core.has_place(Class::Bulk) && !core.is_tight() {
+        if !core.has_background_room(RecordClass::Bulk) && !core.is_tight() {
             core.slow.note_no_segment();
         }
         if self.summaries.settle(core) {

@@ -1,13 +1,13 @@
 //! The WAL's operations in flight.
 
-use super::read::job::{Purpose, ReadJob};
+use super::read::job::{ReadJob, ReadPurpose};
 use super::slow::SlowCause;
 use std::collections::BTreeMap;
 use tidelog_io::{FileId, IoTag};
 
 /// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
-pub(super) enum Pending {
+pub(super) enum PendingOp {
     /// The write of the batch with this number.
     Batch(u64),
     /// A step of preparing segments.
@@ -26,34 +26,37 @@ pub(super) enum Pending {
     Closing,
 }
 
-impl Pending {
+impl PendingOp {
     /// The cause of a batch that is slow beside this operation. `filling` says whether a spare gets zeros.
     pub(super) const fn cause(&self, filling: bool) -> Option<SlowCause> {
         Some(match self {
-            Pending::Batch(_) | Pending::Check(_) | Pending::Closing => return None,
-            Pending::Making if filling => SlowCause::ZeroFill,
-            Pending::Making => SlowCause::Roll,
-            Pending::Verify => SlowCause::Checkpoint,
-            Pending::OpenHeader | Pending::WriteHeader => SlowCause::Scrub,
-            Pending::Read(job) | Pending::OpenForRead(job) => match job.purpose {
-                Purpose::Caller => SlowCause::Read,
-                Purpose::Move | Purpose::Measure => SlowCause::Compaction,
-                Purpose::Scrub => SlowCause::Scrub,
-                Purpose::Summary => SlowCause::Checkpoint,
+            PendingOp::Batch(_) | PendingOp::Check(_) | PendingOp::Closing => return None,
+            PendingOp::Making if filling => SlowCause::ZeroFill,
+            PendingOp::Making => SlowCause::Roll,
+            PendingOp::Verify => SlowCause::Checkpoint,
+            PendingOp::OpenHeader | PendingOp::WriteHeader => SlowCause::Scrub,
+            PendingOp::Read(job) | PendingOp::OpenForRead(job) => match job.purpose {
+                ReadPurpose::Caller => SlowCause::Read,
+                ReadPurpose::Move | ReadPurpose::Measure => SlowCause::Compaction,
+                ReadPurpose::Scrub => SlowCause::Scrub,
+                ReadPurpose::Summary => SlowCause::Checkpoint,
             },
         })
     }
 
     /// Whether it changes nothing on the disk.
     const fn is_read(&self) -> bool {
-        matches!(self, Pending::Read(_) | Pending::OpenForRead(_) | Pending::Verify | Pending::Check(_))
+        matches!(
+            self,
+            PendingOp::Read(_) | PendingOp::OpenForRead(_) | PendingOp::Verify | PendingOp::Check(_)
+        )
     }
 }
 
 /// The operations in flight, by token.
 #[derive(Debug)]
 pub(super) struct Operations {
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingOp>,
     next: u64,
 }
 
@@ -64,7 +67,7 @@ impl Operations {
     }
 
     /// Registers an operation that is about to be submitted, and returns its token.
-    pub(super) fn begin(&mut self, pending: Pending) -> IoTag {
+    pub(super) fn begin(&mut self, pending: PendingOp) -> IoTag {
         let value = self.next;
         self.next += 1;
         self.pending.insert(value, pending);
@@ -72,7 +75,7 @@ impl Operations {
     }
 
     /// Removes and returns the operation of a completed token, or `None` if it is not one of this WAL's.
-    pub(super) fn end(&mut self, tag: u64) -> Option<Pending> {
+    pub(super) fn end(&mut self, tag: u64) -> Option<PendingOp> {
         self.pending.remove(&tag)
     }
 
@@ -86,7 +89,7 @@ impl Operations {
 
     /// Whether all operations in flight are reads.
     pub(super) fn are_reads(&self) -> bool {
-        self.pending.values().all(Pending::is_read)
+        self.pending.values().all(PendingOp::is_read)
     }
 
     /// The number of operations in flight that may change the disk.

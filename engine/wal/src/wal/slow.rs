@@ -73,7 +73,7 @@ impl SlowCause {
 
 /// The slow batches of one cause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Slow {
+pub struct SlowBatchStats {
     /// Their number.
     pub batches: u64,
     /// The time that they took beyond the usual time of a batch.
@@ -94,7 +94,7 @@ pub(super) struct SlowBatches {
     longest_turn: Duration,
     /// Whether that batch left no room for the next one.
     lacks_segment: bool,
-    counts: [Slow; SlowCause::ALL.len()],
+    counts: [SlowBatchStats; SlowCause::ALL.len()],
 }
 
 impl SlowBatches {
@@ -140,7 +140,7 @@ impl SlowBatches {
     }
 
     /// The causes that had slow batches.
-    pub(super) fn counts(&self) -> impl Iterator<Item = (SlowCause, Slow)> {
+    pub(super) fn counts(&self) -> impl Iterator<Item = (SlowCause, SlowBatchStats)> {
         let count = |cause| (cause, self.counts[cause as usize]);
         SlowCause::ALL.into_iter().map(count).filter(|(_, slow)| slow.batches > 0)
     }

@@ -53,7 +53,7 @@ impl SpaceLevel {
     }
 
     /// Deducts the bytes of new spares from the free space, until the next report.
-    pub(super) fn took(&mut self, bytes: u64) {
+    pub(super) fn deduct(&mut self, bytes: u64) {
         if let Some(space) = &mut self.reported {
             space.free_bytes = space.free_bytes.saturating_sub(bytes);
         }
@@ -65,7 +65,7 @@ impl SpaceLevel {
     }
 
     /// The end of the refusal of entries that a batch without space has caused, if it is in force.
-    pub(super) fn doubt_ends(&self, now: Monotonic) -> Option<Monotonic> {
+    pub(super) fn refusal_deadline(&self, now: Monotonic) -> Option<Monotonic> {
         (self.full && self.doubted_until > now).then_some(self.doubted_until)
     }
 }
@@ -90,21 +90,21 @@ impl WalCore {
 
     /// Decides whether the disk is full, by comparing the prepared segments with those that control records need.
     /// `checkpoint_bytes` is the length of a checkpoint.
-    pub(super) fn weigh_space(&mut self, checkpoint_bytes: u64) {
-        self.segments.weigh(self.files.len(), self.is_tight());
+    pub(super) fn update_fullness(&mut self, checkpoint_bytes: u64) {
+        self.segments.set_pressure(self.files.len(), self.is_tight());
         let ready = self.segments.ready();
         if ready > RESERVED_SEGMENTS {
             self.space.no_space = false;
         }
         let doubted = self.clock.now < self.space.doubted_until;
-        let full = doubted || self.space.no_space && !self.goes_on(checkpoint_bytes);
+        let full = doubted || self.space.no_space && !self.accepts_without_spare(checkpoint_bytes);
         if full != self.space.full {
             self.set_full(full);
         }
     }
 
     /// Whether entries are taken although no further segment can be created.
-    fn goes_on(&self, checkpoint_bytes: u64) -> bool {
+    fn accepts_without_spare(&self, checkpoint_bytes: u64) -> bool {
         // The rest of the active segment must hold a batch of any size, and then the work that frees space: two
         // checkpoints, and moves.
         let left = self.active.header.end().0 - self.growing.lsn.0;
@@ -134,9 +134,9 @@ impl Wal {
 
     /// Refuses entries before `until`, because a batch found no space before this opening. Otherwise the WAL would fail
     /// and reopen again at once.
-    pub fn doubt_space(&mut self, until: Monotonic) {
+    pub fn refuse_entries_until(&mut self, until: Monotonic) {
         self.core.space.doubted_until = until;
-        self.weigh_space();
+        self.update_fullness();
     }
 
     /// The file system's last reported free bytes, less what new segments took since. Returns `None` before the first
@@ -165,13 +165,13 @@ impl Wal {
         self.core.is_tight()
     }
 
-    pub(super) fn weigh_space(&mut self) {
-        self.core.weigh_space(self.checkpoints.bytes());
+    pub(super) fn update_fullness(&mut self) {
+        self.core.update_fullness(self.checkpoints.bytes());
     }
 
     /// Notes that a spare could not be made.
     pub(crate) fn note_no_space(&mut self) {
         self.core.space.note_exhausted();
-        self.weigh_space();
+        self.update_fullness();
     }
 }

@@ -5,18 +5,18 @@
 //! Reads, checkpoints, summaries, compaction and scrubbing keep their own state and are handed the core;
 //! the core does not know them.
 
-use super::operations::{Operations, Pending};
+use super::operations::{Operations, PendingOp};
 use super::slow::SlowBatches;
 use super::space::SpaceLevel;
-use super::writes::Writes;
-use crate::batch::builder::{Growing, Plan};
-use crate::batch::frozen::{Frozen, Identity, Link};
-use crate::batch::layout::{Class, Shape};
+use super::writes::BatchWrites;
+use crate::batch::builder::{GrowingBatch, RecordPlacement};
+use crate::batch::frozen::{BatchIdentity, BatchLink, FrozenBatch};
+use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, BusyWhy};
 use crate::event::{Stats, WalEvent};
 use crate::format::FLAG_MARKER;
-use crate::index::partitions::Partitions;
+use crate::index::partitions::PartitionIndexes;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator};
 use crate::segment::table::{SegmentFile, SegmentTable};
@@ -33,7 +33,7 @@ pub(crate) struct WalCore {
     pub(super) epoch: u64,
     pub(super) clock: Clock,
     /// The index of each partition.
-    pub(super) partitions: Partitions,
+    pub(super) partitions: PartitionIndexes,
     /// The last catalog mark of the shard.
     pub(super) catalog_mark: Position,
     /// All segments of the WAL.
@@ -42,19 +42,19 @@ pub(crate) struct WalCore {
     pub(super) active: Segment,
     /// The segments that are prepared.
     pub(super) segments: SegmentAllocator,
-    pub(super) growing: Growing,
+    pub(super) growing: GrowingBatch,
     /// The last finished batch.
-    pub(super) link: Link,
+    pub(super) link: BatchLink,
     /// Everything before this position is durable.
     pub(super) durable: Lsn,
     /// Number of the last batch before that position.
     pub(super) durable_seq: u64,
     /// The number of the last durable batch whose tickets were reported.
     pub(super) reported_seq: u64,
-    pub(super) writes: Writes,
+    pub(super) writes: BatchWrites,
     pub(super) operations: Operations,
     pub(super) space: SpaceLevel,
-    pub(super) turns: Turns,
+    pub(super) turns: BatchArbiter,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
     /// The time of the last check that the active segment exists, or `None` while one is in flight.
@@ -66,14 +66,14 @@ pub(crate) struct WalCore {
 
 /// The arbitration between background work and traffic for the next batch.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct BatchArbiter {
     /// Whether the growing batch begins with background work.
     background: bool,
     /// Whether a record found no room beside background work. The next batch is then left to the traffic.
     crowded: bool,
 }
 
-impl Turns {
+impl BatchArbiter {
     /// Whether background work may begin the batch that is empty now.
     pub(super) fn may_begin(&mut self) -> bool {
         !std::mem::take(&mut self.crowded)
@@ -90,10 +90,10 @@ impl WalCore {
     pub(super) fn new(
         options: Options,
         epoch: u64,
-        growing: Growing,
+        growing: GrowingBatch,
         active: Segment,
         segments: SegmentAllocator,
-        link: Link,
+        link: BatchLink,
         clock: Clock,
     ) -> WalCore {
         let first = active.clone();
@@ -101,7 +101,7 @@ impl WalCore {
             options,
             epoch,
             clock,
-            partitions: Partitions::default(),
+            partitions: PartitionIndexes::default(),
             catalog_mark: Position::ZERO,
             files: SegmentTable::default(),
             active,
@@ -111,10 +111,10 @@ impl WalCore {
             reported_seq: 0,
             growing,
             link,
-            writes: Writes::default(),
+            writes: BatchWrites::default(),
             operations: Operations::new(epoch),
             space: SpaceLevel::default(),
-            turns: Turns::default(),
+            turns: BatchArbiter::default(),
             failed: false,
             checked_at: Some(clock.now),
             events: Vec::new(),
@@ -130,23 +130,23 @@ impl WalCore {
         self.growing.is_empty() && self.writes.is_empty()
     }
 
-    pub(super) fn submit(&mut self, io: &mut dyn Io, pending: Pending, op: Op) {
+    pub(super) fn submit(&mut self, io: &mut dyn Io, pending: PendingOp, op: Op) {
         self.note_work(&pending);
         let tag = self.operations.begin(pending);
         io.submit(tag, op);
     }
 
     /// Notes an operation that begins or ends, because it may delay a batch.
-    pub(super) fn note_work(&mut self, pending: &Pending) {
+    pub(super) fn note_work(&mut self, pending: &PendingOp) {
         if let Some(cause) = pending.cause(self.segments.is_filling()) {
             self.slow.note(cause);
         }
     }
 
-    pub(super) fn admit(&self, class: Class) -> Result<(), Busy> {
+    pub(super) fn admit(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
             _ if self.failed => Err(Busy { why: BusyWhy::Failed, room: 0 }),
-            Class::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
+            RecordClass::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
             _ => Ok(()),
         }
     }
@@ -154,37 +154,37 @@ impl WalCore {
     /// Whether a batch of this class may begin the next segment. Bulk data leaves one prepared
     /// segment for control records and for the next opening, which begins with a segment of its own
     /// on a disk that may be full.
-    pub(super) fn may_roll(&self, class: Class) -> bool {
+    pub(super) fn may_roll(&self, class: RecordClass) -> bool {
         let least = match class {
             // A full or nearly full disk may yield no further spare, so the first segments of the next two openings are
             // reserved as well.
-            Class::Bulk if self.is_tight() => 1 + RESERVED_SEGMENTS,
-            Class::Bulk => 2,
+            RecordClass::Bulk if self.is_tight() => 1 + RESERVED_SEGMENTS,
+            RecordClass::Bulk => 2,
             // A move may turn out to free no space, so one segment is left for votes and the next opening.
-            Class::Room => RESERVED_SEGMENTS,
-            Class::Control => 1,
+            RecordClass::Room => RESERVED_SEGMENTS,
+            RecordClass::Control => 1,
         };
         self.segments.next.is_some() && self.segments.ready() >= least
     }
 
     /// Whether there is room for a batch of background work, in this segment or in the next one.
-    pub(super) fn has_place(&self, roll: Class) -> bool {
+    pub(super) fn has_background_room(&self, roll: RecordClass) -> bool {
         self.growing.limit() >= self.options.batch_bytes_max || self.may_roll(roll)
     }
 
     /// The class of batches that free space. On a full disk they may use some of the segments that are reserved for
     /// control records.
-    pub(super) fn class_of_moves(&self) -> Class {
-        if self.is_full() { Class::Room } else { Class::Bulk }
+    pub(super) fn class_of_moves(&self) -> RecordClass {
+        if self.is_full() { RecordClass::Room } else { RecordClass::Bulk }
     }
 
     /// The payload size of one entry that is guaranteed to fit the growing batch.
     pub(super) fn room(&self) -> usize {
-        if self.is_full() { 0 } else { self.room_of(Class::Bulk) }
+        if self.is_full() { 0 } else { self.room_of(RecordClass::Bulk) }
     }
 
     /// The guaranteed room for a class of records, even while entries are refused for a full disk.
-    pub(super) fn room_of(&self, class: Class) -> usize {
+    pub(super) fn room_of(&self, class: RecordClass) -> usize {
         if self.failed {
             return 0;
         }
@@ -196,16 +196,16 @@ impl WalCore {
 
     /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub(super) fn message_bytes_max(&self) -> usize {
-        Growing::room_of_empty(self.options.batch_bytes_max)
+        GrowingBatch::room_of_empty(self.options.batch_bytes_max)
     }
 
     /// Plans a placement in the growing batch. An empty batch rolls to the next segment if this one is full.
     pub(super) fn place(
         &mut self,
-        shapes: impl Iterator<Item = Shape> + Clone,
+        shapes: impl Iterator<Item = RecordShape> + Clone,
         spans: usize,
-        class: Class,
-    ) -> Result<Plan, Busy> {
+        class: RecordClass,
+    ) -> Result<RecordPlacement, Busy> {
         self.place_rolling(shapes, spans, class, class)
     }
 
@@ -213,11 +213,11 @@ impl WalCore {
     /// `roll`, for the next segment.
     pub(super) fn place_rolling(
         &mut self,
-        shapes: impl Iterator<Item = Shape> + Clone,
+        shapes: impl Iterator<Item = RecordShape> + Clone,
         spans: usize,
-        class: Class,
-        roll: Class,
-    ) -> Result<Plan, Busy> {
+        class: RecordClass,
+        roll: RecordClass,
+    ) -> Result<RecordPlacement, Busy> {
         if let Some(plan) = self.growing.plan(shapes.clone(), spans, class) {
             return Ok(plan);
         }
@@ -258,8 +258,8 @@ impl WalCore {
     }
 
     /// Finishes the growing batch, whose header names `checkpoints`; returns it with its write.
-    pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> (Frozen, Op) {
-        let identity = Identity {
+    pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> (FrozenBatch, Op) {
+        let identity = BatchIdentity {
             store: self.options.store,
             segment_seq: self.active.header.segment_seq,
             epoch: self.epoch,
@@ -299,17 +299,20 @@ impl WalCore {
     /// Closes the least recently used segments if too many are open.
     pub(super) fn close_cold(&mut self, io: &mut dyn Io) {
         while let Some(file) = self.files.surplus(self.active.base()) {
-            self.submit(io, Pending::Closing, Op::CloseFile { file });
+            self.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }
     }
 
     // Rewritten records.
 
     /// Puts copies of entries after their own marker. Returns `false` if there is no room for them.
-    pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)], roll: Class) -> bool {
+    pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)], roll: RecordClass) -> bool {
         let marker = self.moved_marker(records.len());
-        let shapes = std::iter::once(Shape::of(&marker)).chain(records.iter().map(|(h, _)| Shape::of(h)));
-        let Ok(plan) = self.place_rolling(shapes, 1 + records.len(), Class::Bulk, roll) else { return false };
+        let shapes =
+            std::iter::once(RecordShape::of(&marker)).chain(records.iter().map(|(h, _)| RecordShape::of(h)));
+        let Ok(plan) = self.place_rolling(shapes, 1 + records.len(), RecordClass::Bulk, roll) else {
+            return false;
+        };
         self.growing.begin(plan);
         self.growing.put_control(&marker);
         for (header, whole) in records {
@@ -329,8 +332,8 @@ impl WalCore {
 
     /// Puts one copy, whose marker has been put already.
     pub(super) fn put_moved(&mut self, header: &RecordHeader, whole: &[u8]) {
-        let offset = self.growing.put_encoded(whole, Shape::of(header));
-        self.growing.not_the_clients(header.payload_len as usize);
+        let offset = self.growing.put_encoded(whole, RecordShape::of(header));
+        self.growing.exclude_from_payload(header.payload_len as usize);
         let lsn = self.growing.lsn;
         let log = self.partitions.of(header.partition);
         log.relocate(header, lsn.plus(offset as u64), lsn, &mut self.files);

@@ -1,13 +1,13 @@
 //! The batch writes in flight. They may complete in any order, but count as durable in the order of their numbers.
 
-use crate::batch::frozen::Frozen;
+use crate::batch::frozen::FrozenBatch;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
 
 /// A submitted batch.
 #[derive(Debug)]
-pub(super) struct Write {
+pub(super) struct BatchWrite {
     pub(super) seq: u64,
     /// The batch's start and end.
     pub(super) lsn: Lsn,
@@ -21,15 +21,15 @@ pub(super) struct Write {
 
 /// All submitted batches that are not durable yet.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
-    in_flight: VecDeque<Write>,
+pub(super) struct BatchWrites {
+    in_flight: VecDeque<BatchWrite>,
     /// The time of the turn in which the growing batch got its first record.
     growing_since: Option<Monotonic>,
     /// Duration of the write that completed last.
     last: Duration,
 }
 
-impl Writes {
+impl BatchWrites {
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }
@@ -53,9 +53,9 @@ impl Writes {
     }
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
-    pub(super) fn submitted(&mut self, frozen: Frozen, now: Monotonic) -> bool {
+    pub(super) fn submitted(&mut self, frozen: FrozenBatch, now: Monotonic) -> bool {
         let awaited = !frozen.tickets.is_empty();
-        self.in_flight.push_back(Write {
+        self.in_flight.push_back(BatchWrite {
             seq: frozen.link.seq,
             lsn: frozen.link.lsn,
             end: frozen.end(),
@@ -81,7 +81,7 @@ impl Writes {
     }
 
     /// Removes and returns the oldest batch if its write has succeeded. It and all before it are then durable.
-    pub(super) fn next_durable(&mut self) -> Option<Write> {
+    pub(super) fn next_durable(&mut self) -> Option<BatchWrite> {
         if self.in_flight.front()?.done { self.in_flight.pop_front() } else { None }
     }
 

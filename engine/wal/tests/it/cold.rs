@@ -4,7 +4,7 @@ use crate::common::{DIR, NODE, Naming, Rig, batches, seeds, segments, tiny};
 use std::path::Path;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
-use tidelog_sim::{Moment, Random, SimIo, World};
+use tidelog_sim::{CrashPoint, Random, SimIo, World};
 use tidelog_types::{Generation, Monotonic, PartitionId, RecordHeader, RecordKind, Ticket};
 use tidelog_wal::{Options, Wal, inspect};
 
@@ -33,7 +33,8 @@ impl Bare {
             checkpoint_every: 8 << 20,
             ..tiny()
         };
-        let (mut wal, ..) = Wal::open(&mut io, options, &mut crate::common::Told::default()).unwrap();
+        let (mut wal, ..) =
+            Wal::open(&mut io, options, &mut crate::common::ReplayRecorder::default()).unwrap();
         for id in [IDLE, BUSY] {
             wal.append_hard_state(Ticket(1), PartitionId(id), Generation(1), None).unwrap();
         }
@@ -206,7 +207,7 @@ fn random_lives_of_an_idle_log_beside_a_busy_one() {
         let share = 1 + seed as usize % 3;
         (0..72 / share).for_each(|_| _ = step(&mut rig, share, 4));
         for _ in 0..8 {
-            rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + random.below(900), Moment::Inside);
+            rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + random.below(900), CrashPoint::Inside);
             while step(&mut rig, 0, 10) {}
             moved += rig.wal().stats().moved_records;
             rig.open().unwrap();

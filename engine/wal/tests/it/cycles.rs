@@ -4,10 +4,10 @@ use crate::common;
 use crate::common::{NODE, Naming, Rig, seeds, tiny, whole};
 use std::time::Duration;
 use tidelog_io::IoErrorKind;
-use tidelog_sim::{DiskFault, DiskFaults, Moment, Random, Rate};
+use tidelog_sim::{CrashPoint, DiskFault, DiskFaults, Random, Rate};
 use tidelog_wal::{OpenError, Options};
 
-const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
+const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 
 #[test]
 fn a_log_is_written_closed_and_read_back() {
@@ -137,7 +137,7 @@ fn exhaust(options: &Options, script: fn(&mut Rig), seeds: u64, again: bool) {
     let mut crashes = 0;
     for boundary in 0..boundaries {
         for moment in MOMENTS {
-            let seeds = if moment == Moment::Inside { seeds } else { 1 };
+            let seeds = if moment == CrashPoint::Inside { seeds } else { 1 };
             for seed in 1..=seeds {
                 let mut rig = Rig::new(seed, options.clone());
                 rig.world.crash_at(NODE, boundary, moment);
@@ -428,7 +428,7 @@ fn every_crash_point_of_removing_several_blank_segments() {
     let crashed = |boundary: u64| {
         let mut rig = Rig::new(boundary, whole());
         rig.foretold = boundary == 0; // an inspection takes time, and few crashes leave two blanks
-        rig.world.crash_at(NODE, boundary, Moment::Before);
+        rig.world.crash_at(NODE, boundary, CrashPoint::Before);
         if rig.open().is_ok() {
             rolling_script(&mut rig);
         }

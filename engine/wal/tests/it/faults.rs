@@ -5,7 +5,7 @@ use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{DiskFault, Random};
-use tidelog_wal::{BusyWhy, OpenError, Options, Slow, SlowCause, Wal};
+use tidelog_wal::{BusyWhy, OpenError, Options, SlowBatchStats, SlowCause, Wal};
 
 fn script(rig: &mut Rig) {
     for i in 0..18u8 {
@@ -340,7 +340,7 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
         rig.open().unwrap();
         assert!(rig.check_all());
         let until = rig.io.as_ref().unwrap().clock().now.after(Duration::from_secs(2));
-        rig.wal().doubt_space(until);
+        rig.wal().refuse_entries_until(until);
         rig.tick();
         assert!(rig.full);
         assert_eq!(rig.entry(0, b"later").unwrap_err().why, BusyWhy::Space);
@@ -550,7 +550,7 @@ fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
         rig.drain();
     }
     let slow: Vec<_> = rig.wal().slow_batches().collect();
-    let [(SlowCause::Device, Slow { batches: 1, lost })] = slow[..] else { panic!("{slow:?}") };
+    let [(SlowCause::Device, SlowBatchStats { batches: 1, lost })] = slow[..] else { panic!("{slow:?}") };
     assert!(lost > Duration::from_millis(45), "{lost:?}");
 }
 

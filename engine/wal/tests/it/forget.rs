@@ -1,8 +1,8 @@
 //! Partitions come and go. A forgotten one leaves nothing, and the catalog mark survives with the records around it.
 
-use crate::common::{NODE, Naming, Rig, Told, batches, seeds, tiny, whole};
+use crate::common::{NODE, Naming, ReplayRecorder, Rig, batches, seeds, tiny, whole};
 use std::time::Duration;
-use tidelog_sim::{Moment, Random};
+use tidelog_sim::{CrashPoint, Random};
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::{Options, Wal};
 
@@ -71,7 +71,7 @@ fn damage_loses_neither_a_mark_nor_a_deletion_nor_the_fact_of_a_creation() {
         }
         for _ in 0..3 {
             rig.io = None;
-            let (mut io, mut told) = (rig.world.node(NODE), Told::default());
+            let (mut io, mut told) = (rig.world.node(NODE), ReplayRecorder::default());
             let (mut wal, ..) = Wal::open(&mut io, whole(), &mut told).unwrap();
             assert_eq!(wal.partitions().collect::<Vec<_>>(), [PartitionId(9)]);
             assert_eq!(wal.catalog_mark().index, Index(7));
@@ -88,7 +88,7 @@ fn random_lives_with_forgotten_partitions() {
         let mut random = Random::new(seed);
         let mut rig = Rig::new(seed, Options { in_flight_max: 1 + seed as usize % 3, ..tiny() });
         for life in 0..8 {
-            rig.world.crash_at(NODE, random.below(150), Moment::Inside);
+            rig.world.crash_at(NODE, random.below(150), CrashPoint::Inside);
             if rig.open().is_err() {
                 rig.open().unwrap();
             }

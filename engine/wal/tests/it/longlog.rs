@@ -5,11 +5,11 @@ use crate::common::{DIR, NODE, Naming, Rig, batches, judge, seeds, tiny, whole};
 use std::path::Path;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
-use tidelog_sim::{Moment, Random, Rate};
+use tidelog_sim::{CrashPoint, Random, Rate};
 use tidelog_types::RecordKind;
 use tidelog_wal::{OpenError, Options, inspect};
 
-const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
+const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 
 fn segments(rig: &Rig) -> usize {
     let ours = |f: &str| f.starts_with(DIR) && f.ends_with(".wal") && !f.contains("free-");

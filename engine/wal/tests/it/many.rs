@@ -3,11 +3,11 @@
 
 use crate::common::{NODE, Rig, tiny};
 use std::time::Duration;
-use tidelog_io::conformance::{Counting, allocated};
+use tidelog_io::conformance::{CountingAllocator, allocated};
 use tidelog_wal::Options;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const PARTITIONS: u64 = 10_000;
 /// The one busy partition.

@@ -4,7 +4,7 @@ use crate::common::{DIR, NODE, Rig, kept, tiny, whole};
 use std::path::Path;
 use std::time::Duration;
 use tidelog_io::Wait;
-use tidelog_sim::{Moment, WriteShape};
+use tidelog_sim::{CrashPoint, WriteShape};
 use tidelog_types::{EntryMeta, Index, PartitionId, RecordKind, record};
 use tidelog_wal::{Options, inspect};
 
@@ -183,11 +183,11 @@ fn every_crash_point_of_putting_copies() {
     };
     let (mut crashes, mut single, mut double) = (0, 0, 0);
     for boundary in from..to {
-        let mut moments = vec![Moment::Before, Moment::Inside, Moment::After];
+        let mut moments = vec![CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
         let shape = shapes.iter().find(|shape: &&WriteShape| shape.number == boundary);
         if let Some(shape) = shape.filter(|shape| shape.sectors <= 64 && shape.changed.count_ones() <= 8) {
             let all = (0..=shape.changed).filter(|mask| mask & !shape.changed == 0);
-            moments.extend(all.map(Moment::Sectors));
+            moments.extend(all.map(CrashPoint::Sectors));
         }
         for moment in moments {
             let (mut rig, copies) = prepared();

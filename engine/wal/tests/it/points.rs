@@ -9,9 +9,9 @@
 
 use crate::common::scripts::{busy, busy_options};
 use crate::common::{NODE, Rig, SLICES, judge, slice};
-use tidelog_sim::{Moment, WriteShape};
+use tidelog_sim::{CrashPoint, WriteShape};
 
-const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
+const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 /// Writes that change at most this many sectors are torn in every way.
 const SECTORS_MAX: u32 = 8;
 /// The number of random tears for larger writes and for other operations.
@@ -21,7 +21,7 @@ const DRAWN: u64 = 6;
 struct Point {
     seed: u64,
     boundary: u64,
-    moment: Moment,
+    moment: CrashPoint,
 }
 
 /// All subsets of `of`.
@@ -37,13 +37,13 @@ fn subsets(of: u64) -> impl Iterator<Item = u64> {
 /// The points of an operation: not done, done, and torn in every way that `shape` allows.
 fn points_at(boundary: u64, shape: Option<&WriteShape>, out: &mut Vec<Point>) {
     let mut point = |seed, moment| out.push(Point { seed, boundary, moment });
-    point(1, Moment::Before);
-    point(1, Moment::After);
+    point(1, CrashPoint::Before);
+    point(1, CrashPoint::After);
     match shape {
         Some(shape) if shape.sectors <= 64 && shape.changed.count_ones() <= SECTORS_MAX => {
-            subsets(shape.changed).for_each(|mask| point(1, Moment::Sectors(mask)));
+            subsets(shape.changed).for_each(|mask| point(1, CrashPoint::Sectors(mask)));
         }
-        _ => (1..=DRAWN).for_each(|seed| point(seed, Moment::Inside)),
+        _ => (1..=DRAWN).for_each(|seed| point(seed, CrashPoint::Inside)),
     }
 }
 
@@ -96,7 +96,7 @@ fn a_slice_of_the_crash_points_of_a_long_log() {
 }
 
 /// Crashes an opening at `boundary`. Returns whether it got that far.
-fn crash_opening(rig: &mut Rig, boundary: u64, moment: Moment) -> bool {
+fn crash_opening(rig: &mut Rig, boundary: u64, moment: CrashPoint) -> bool {
     rig.io = None;
     rig.wal = None;
     rig.io = Some(rig.world.node(NODE));
@@ -142,8 +142,11 @@ fn a_slice_of_the_openings_of_a_long_log() {
             }
         }
         for (way, second) in ways.iter().enumerate() {
-            let all =
-                if nth % pairs == 0 && !matches!(second.moment, Moment::Sectors(_)) { operations } else { 1 };
+            let all = if nth % pairs == 0 && !matches!(second.moment, CrashPoint::Sectors(_)) {
+                operations
+            } else {
+                1
+            };
             for other in (way as u64 % thin as u64..all).step_by(if all == 1 { 1 } else { thin }) {
                 let third = MOMENTS[(way + other as usize) % 3];
                 let at = if all == 1 { second.boundary } else { other };

@@ -6,7 +6,13 @@ use tidelog_io::{Io, Wait};
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::{Options, ReadError, ReadId, Sweep, Wal};
 
-fn cached(wal: &Wal, partition: u64, first: u64, last: u64, bytes_max: usize) -> Option<tidelog_wal::Run> {
+fn cached(
+    wal: &Wal,
+    partition: u64,
+    first: u64,
+    last: u64,
+    bytes_max: usize,
+) -> Option<tidelog_wal::RecordRun> {
     wal.cached(PartitionId(partition), Index(first), Index(last), bytes_max)
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
-use tidelog_sim::{DiskFault, Moment};
+use tidelog_sim::{CrashPoint, DiskFault};
 use tidelog_types::RecordKind;
 use tidelog_wal::inspect::{self, Item};
 use tidelog_wal::{Options, ScrubStats};
@@ -257,7 +257,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
     let file = layout(&options)[2].file.clone();
     let mut crashed = 0;
     for (step, moment) in
-        (0..6).flat_map(|step| [Moment::Before, Moment::Inside, Moment::After].map(|m| (step, m)))
+        (0..6).flat_map(|step| [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After].map(|m| (step, m)))
     {
         let mut rig = long_wal(&options);
         rig.world.flip(NODE, &file, 4096 + 33);

@@ -6,7 +6,7 @@ use crate::common::scripts::{busy_options, stream};
 use crate::common::{DIR, NODE, Rig};
 use std::path::Path;
 use std::time::Duration;
-use tidelog_sim::Moment;
+use tidelog_sim::CrashPoint;
 use tidelog_types::{Index, PartitionId, RecordKind, record};
 use tidelog_wal::inspect::{self, InspectOptions};
 use tidelog_wal::{Options, ReadError};
@@ -103,7 +103,7 @@ fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
         for at in (from + (seed + common::slice() as u64) % stride as u64..to).step_by(stride) {
             for which in [2usize, 1] {
                 let mut rig = prepared(seed);
-                rig.world.crash_at(NODE, at, Moment::After);
+                rig.world.crash_at(NODE, at, CrashPoint::After);
                 busy(&mut rig, seed);
                 if rig.alive() {
                     continue;

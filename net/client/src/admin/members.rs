@@ -25,19 +25,19 @@ const REQUEST: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 /// The state of a change that has not ended.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Waiting {
+pub struct ChangeProgress {
     /// The obstacle, in words.
     pub why: String,
     /// The number of replicas and leaderships that have yet to move, if it is known.
     pub left: Option<u64>,
     /// The progress of a drain, if it is known.
-    pub drained: Option<Drained>,
+    pub drained: Option<DrainProgress>,
 }
 
 /// The progress of a drain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Drained {
+pub struct DrainProgress {
     /// The number of partitions that the node leads.
     pub leads: u64,
     /// The number of its replicas that other nodes can take. `None` if its replicas stay.
@@ -108,23 +108,23 @@ impl Admin {
 
     /// Returns when a node leads nothing and holds nothing that another node can take. With `keeps_replicas` it only stops
     /// leading, until it is restarted. The last node that is not drained is refused.
-    pub fn drain(&self, node: NodeId, keeps_replicas: bool) -> Pending<Drained> {
+    pub fn drain(&self, node: NodeId, keeps_replicas: bool) -> Pending<DrainProgress> {
         Pending::from_future(self.change().drain(node, true, !keeps_replicas))
     }
 
     /// Lets a drained node lead and hold partitions again.
-    pub fn undrain(&self, node: NodeId) -> Pending<Drained> {
+    pub fn undrain(&self, node: NodeId) -> Pending<DrainProgress> {
         Pending::from_future(self.change().drain(node, false, true))
     }
 
-    fn change(&self) -> Change {
-        Change { admin: self.clone(), until: self.client.shared.clock.now().after(self.time_max) }
+    fn change(&self) -> AdminCall {
+        AdminCall { admin: self.clone(), until: self.client.shared.clock.now().after(self.time_max) }
     }
 }
 
 /// The reason why a step is not done.
 enum NotDone {
-    Later(Waiting),
+    Later(ChangeProgress),
     Never(Error),
 }
 
@@ -142,11 +142,11 @@ impl From<Error> for NotDone {
 }
 
 fn later(why: String) -> NotDone {
-    NotDone::Later(Waiting { why, left: None, drained: None })
+    NotDone::Later(ChangeProgress { why, left: None, drained: None })
 }
 
 fn moving(left: u64, why: String) -> NotDone {
-    NotDone::Later(Waiting { why, left: Some(left), drained: None })
+    NotDone::Later(ChangeProgress { why, left: Some(left), drained: None })
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -162,12 +162,12 @@ struct CoreMembers {
 }
 
 /// The requests of one call, which share its time.
-struct Change {
+struct AdminCall {
     admin: Admin,
     until: Monotonic,
 }
 
-impl Change {
+impl AdminCall {
     /// Returns a client whose requests end with the call. They get a second in any case, so every call asks once.
     fn client(&self) -> Client {
         let client = &self.admin.client;
@@ -329,8 +329,8 @@ impl Change {
     }
 
     /// Drains or undrains a node. A node that restarts meanwhile is drained again.
-    async fn drain(self, node: NodeId, drained: bool, moves: bool) -> Result<Drained, Error> {
-        let others = self.until(|| self.heirs(node, moves)).await?;
+    async fn drain(self, node: NodeId, drained: bool, moves: bool) -> Result<DrainProgress, Error> {
+        let others = self.until(|| self.count_successors(node, moves)).await?;
         if drained && others == 0 {
             return Err(refused(format!(
                 "node {node} is not drained: no other node could take over its partitions"
@@ -347,7 +347,7 @@ impl Change {
                 Err(_) if moves => 0,
                 Err(error) => return Err(later(error.to_string())),
             };
-            let mut progress = Drained { leads, holds: None, keeps: None };
+            let mut progress = DrainProgress { leads, holds: None, keeps: None };
             if moves && drained {
                 // A replica stays if its partition has more replicas than there are other nodes.
                 let keeps =
@@ -365,7 +365,7 @@ impl Change {
                 }
                 _ => return Ok(progress),
             };
-            Err(NotDone::Later(Waiting {
+            Err(NotDone::Later(ChangeProgress {
                 why,
                 left: Some(leads + progress.holds.unwrap_or(0)),
                 drained: Some(progress),
@@ -375,7 +375,7 @@ impl Change {
     }
 
     /// Counts the nodes that could take the leaderships of a node, or with `moves` its replicas.
-    async fn heirs(&self, node: NodeId, moves: bool) -> Result<usize, NotDone> {
+    async fn count_successors(&self, node: NodeId, moves: bool) -> Result<usize, NotDone> {
         if moves {
             let others = self.others(node).await?;
             return Ok(others

@@ -311,17 +311,17 @@ impl PartitionPlan {
     }
 
     /// Whether a recovery makes one replica continue alone.
-    pub fn goes_on_alone(&self) -> bool {
+    pub fn continues_alone(&self) -> bool {
         matches!(self.outcome, Prospect::Recoverable | Prospect::Undecidable)
     }
 
     /// Whether a recovery may change this partition only if every node answers or is lost.
     fn needs_all_nodes(&self) -> bool {
-        self.goes_on_alone() || !self.stranded.is_empty()
+        self.continues_alone() || !self.stranded.is_empty()
     }
 
     /// Whether nothing is left to do.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let troubled = [&self.left_behind, &self.unpromoted, &self.stranded, &self.contradicted];
         self.outcome == Prospect::Works
             && self.also_led_by.is_none()
@@ -389,7 +389,7 @@ impl RecoveryPlan {
         for p in partitions.iter_mut().filter(|p| p.needs_all_nodes()) {
             p.silent = survey.unheard(&(&p.absent() | &others));
             facts.extend([p.partition, p.silent.len() as u64].iter().chain(&p.silent));
-            if p.goes_on_alone() {
+            if p.continues_alone() {
                 facts.extend([p.node.unwrap_or(0), p.kept_to, p.kept_to_generation, p.committed_to]);
             }
         }
@@ -448,7 +448,7 @@ impl RecoveryPlan {
                 return Err(RecoveryError::new(why, advice));
             }
         }
-        if let Some(p) = self.partitions.iter().find(|p| plan.is_none() && p.goes_on_alone()) {
+        if let Some(p) = self.partitions.iter().find(|p| plan.is_none() && p.continues_alone()) {
             let (partition, kept_to) = (PartitionId(p.partition), p.kept_to);
             let why = format!("partition {partition} can go on only without its entries behind {kept_to}");
             return Err(RecoveryError::new(why, "read `tidelog recover plan`, and name its id with --plan"));

@@ -42,7 +42,7 @@ fn promise_above(generation: Generation) -> Generation {
 /// The replica chosen to continue the partition. The choice is final: if its node stops answering, no second replica
 /// may continue as well.
 #[derive(Clone, Debug)]
-struct Chosen {
+struct ChosenReplica {
     node: u64,
     end: Position,
     /// The nodes with a replica, and the last entry that each could keep when the plan was made.
@@ -53,7 +53,7 @@ struct Chosen {
     told: bool,
 }
 
-impl Chosen {
+impl ChosenReplica {
     /// The next step of a partition that has no leader.
     fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<RecoveryStep, RecoveryError> {
         let mut replicas = replicas_of(id, nodes);
@@ -115,9 +115,9 @@ impl Chosen {
 
 /// The work that is left in one partition.
 #[derive(Clone, Debug)]
-enum Task {
+enum RecoveryTask {
     /// One replica continues alone, and the others then become members.
-    GoOn(Chosen),
+    GoOn(ChosenReplica),
     /// The partition has recovered. These nodes are not members yet.
     Finish(Nodes),
     /// These replicas wait for a recovery that has not taken place. Each must persist a generation above that recovery,
@@ -128,7 +128,7 @@ enum Task {
 /// A recovery under way. [The module](super) has an example.
 #[derive(Clone, Debug)]
 pub struct Recovery {
-    tasks: BTreeMap<u64, Task>,
+    tasks: BTreeMap<u64, RecoveryTask>,
     nodes: Nodes,
 }
 
@@ -138,15 +138,15 @@ impl Recovery {
             let replicas = replicas_of(p.partition, nodes).into_iter();
             if !p.stranded.is_empty() {
                 let stranded = replicas.filter(|(node, _)| p.stranded.contains(node));
-                return Some(Task::Release(
+                return Some(RecoveryTask::Release(
                     stranded.map(|(node, of)| (node, promise_above(of.generation))).collect(),
                 ));
             }
-            if !p.goes_on_alone() {
+            if !p.continues_alone() {
                 let back = &(&p.left_behind | &p.unpromoted) - lost;
-                return (!back.is_empty()).then_some(Task::Finish(back));
+                return (!back.is_empty()).then_some(RecoveryTask::Finish(back));
             }
-            Some(Task::GoOn(Chosen {
+            Some(RecoveryTask::GoOn(ChosenReplica {
                 node: p.node?,
                 end: Position::new(Index(p.kept_to), Generation(p.kept_to_generation)),
                 planned: replicas.map(|(node, of)| (node, keeps(of))).collect(),
@@ -192,19 +192,19 @@ impl Recovery {
     }
 }
 
-impl Task {
+impl RecoveryTask {
     fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
         let now = PartitionPlan::new(id, nodes, None);
         match self {
-            Task::GoOn(chosen) if now.outcome != Prospect::Works => chosen.next(id, nodes).map(Some),
+            RecoveryTask::GoOn(chosen) if now.outcome != Prospect::Works => chosen.next(id, nodes).map(Some),
             // The missing nodes have come back, or the damage was repaired.
-            Task::GoOn(chosen) if !chosen.told => Ok(None),
-            Task::GoOn(chosen) => {
-                *self = Task::Finish(chosen.planned.keys().copied().collect());
+            RecoveryTask::GoOn(chosen) if !chosen.told => Ok(None),
+            RecoveryTask::GoOn(chosen) => {
+                *self = RecoveryTask::Finish(chosen.planned.keys().copied().collect());
                 self.next(id, nodes)
             }
-            Task::Finish(back) => Ok(finish(&now, nodes, back)),
-            Task::Release(promises) => {
+            RecoveryTask::Finish(back) => Ok(finish(&now, nodes, back)),
+            RecoveryTask::Release(promises) => {
                 for (node, replica) in replicas_of(id, nodes) {
                     if !replica.awaits_recovery && replica.promised == replica.generation {
                         promises.remove(&node);

@@ -180,10 +180,10 @@ fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
 #[test]
 fn a_replica_that_contradicts_its_leader_is_named() {
     let mut nodes = [node(1, Leader, (2, 90), 90, 0), node(2, Follower, (2, 90), 90, 0)];
-    assert!(found_among(&nodes).is_well());
+    assert!(found_among(&nodes).is_healthy());
     nodes[1].partitions[0].contradicted = true;
     let found = found_among(&nodes);
-    assert_eq!((found.is_well(), found.contradicted), (false, Nodes::from([2])));
+    assert_eq!((found.is_healthy(), found.contradicted), (false, Nodes::from([2])));
 }
 
 /// Regression: the plan said that the partition works, and named the leader of the lost majority.

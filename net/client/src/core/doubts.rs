@@ -6,13 +6,13 @@
 //! until one of these happens: the node answers, the request's time is up, the connection is given up, or
 //! another node answers as the leader.
 
-use super::{ClientCore, PendingRequest, Place};
-use crate::link::State;
+use super::{ClientCore, PendingRequest, RequestLocation};
+use crate::link::LinkState;
+use crate::route::AddressId;
 use crate::route::RouteKey;
-use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_connection::Key;
+use tidelog_connection::SlabKey;
 use tidelog_io::Io;
 use tidelog_protocol::{Level, Read, Request, Start, WaitPolicy};
 use tidelog_types::Monotonic;
@@ -25,7 +25,7 @@ const ANSWER_MIN: Duration = Duration::from_millis(50);
 const EARLIER_MAX: usize = 8;
 
 impl ClientCore {
-    pub(super) fn is_doubted(&self, address: SiteId) -> bool {
+    pub(super) fn is_suspected(&self, address: AddressId) -> bool {
         self.sites.get(&address).is_some_and(|site| site.doubted)
     }
 
@@ -37,7 +37,7 @@ impl ClientCore {
     }
 
     /// The time for which a request with this deadline waits for the hello of a node.
-    pub(super) fn greeting_patience(&self, deadline: Monotonic, now: Monotonic) -> Duration {
+    pub(super) fn hello_timeout(&self, deadline: Monotonic, now: Monotonic) -> Duration {
         self.share(deadline, now).clamp(GREETING.0, GREETING.1)
     }
 
@@ -48,12 +48,12 @@ impl ClientCore {
     }
 
     /// Starts timing the node's silence, after a request was queued for a connection or sent over it.
-    pub(super) fn watch(&mut self, link: Key, deadline: Monotonic, now: Monotonic) {
+    pub(super) fn watch(&mut self, link: SlabKey, deadline: Monotonic, now: Monotonic) {
         let (share, silence_max) = (self.share(deadline, now), self.silence_max());
-        let greeting = self.greeting_patience(deadline, now);
+        let greeting = self.hello_timeout(deadline, now);
         let Some(link) = self.links.get_mut(link) else { return };
         let patience = match link.state {
-            State::Up => share.max(ANSWER_MIN).min(silence_max),
+            LinkState::Up => share.max(ANSWER_MIN).min(silence_max),
             _ => greeting,
         };
         if link.watched.is_none_or(|(_, least)| patience < least) {
@@ -65,7 +65,7 @@ impl ClientCore {
     }
 
     /// Finds connections that have been silent for too long.
-    pub(super) fn look_for_doubts(&mut self, now: Monotonic) {
+    pub(super) fn detect_silent_nodes(&mut self, now: Monotonic) {
         if self.doubt_at.is_none_or(|at| at > now) {
             return;
         }
@@ -74,16 +74,16 @@ impl ClientCore {
         for key in self.links.keys() {
             let Some(link) = self.links.get_mut(key) else { continue };
             let asked = match link.state {
-                State::Up => link.in_flight > 0,
-                State::Closed => false,
-                State::Idle | State::Dialling | State::Greeting => !link.queue.is_empty(),
+                LinkState::Up => link.in_flight > 0,
+                LinkState::Closed => false,
+                LinkState::Idle | LinkState::Dialling | LinkState::Greeting => !link.queue.is_empty(),
             };
             let Some((since, patience)) = link.watched.filter(|_| asked) else {
                 link.watched = None;
                 continue;
             };
             let heard = link.pipe.as_ref().map_or(since, |p| p.last_received.max(since));
-            let since = if link.state == State::Up { heard } else { since };
+            let since = if link.state == LinkState::Up { heard } else { since };
             let due = since.after(patience);
             if due <= now {
                 link.watched = None;
@@ -94,11 +94,11 @@ impl ClientCore {
         }
         for (address, state, silent) in doubted {
             let after = silent.as_millis();
-            self.doubt(
+            self.suspect(
                 address,
                 &match state {
-                    State::Up => format!("received requests and has not answered for {after} ms"),
-                    State::Greeting => {
+                    LinkState::Up => format!("received requests and has not answered for {after} ms"),
+                    LinkState::Greeting => {
                         format!("accepted the connection, and did not greet within {after} ms")
                     }
                     _ => format!("did not accept the connection within {after} ms"),
@@ -108,71 +108,71 @@ impl ClientCore {
     }
 
     /// Puts the node at `address` in doubt.
-    pub(super) fn doubt(&mut self, address: SiteId, why: &str) {
+    pub(super) fn suspect(&mut self, address: AddressId, why: &str) {
         let site = self.sites.entry(address).or_default();
         if !site.denies {
             why.clone_into(&mut site.said);
         }
         if !std::mem::replace(&mut site.doubted, true) {
-            self.leave_doubted();
+            self.reroute_from_suspected();
         }
     }
 
     /// Ends the doubt about `address`, after bytes arrived from it.
-    pub(super) fn heard(&mut self, address: SiteId) {
+    pub(super) fn heard(&mut self, address: AddressId) {
         let Some(site) = self.sites.get_mut(&address) else { return };
         if std::mem::take(&mut site.doubted) {
-            self.leave_doubted();
+            self.reroute_from_suspected();
         }
     }
 
     /// Reroutes the requests at nodes in doubt that may be sent to another node.
-    fn leave_doubted(&mut self) {
-        if self.addresses.iter().all(|a| self.is_doubted(*a)) {
+    fn reroute_from_suspected(&mut self) {
+        if self.addresses.iter().all(|a| self.is_suspected(*a)) {
             return; // no other node is better
         }
         let mut moved = Vec::new();
         for key in self.requests.keys() {
             let Some(asked) = self.requests.get(key) else { continue };
             let (link, sent) = match asked.place {
-                Place::Queued(link) => (link, false),
-                Place::Sent(link) => (link, true),
-                Place::Waiting => continue,
+                RequestLocation::Queued(link) => (link, false),
+                RequestLocation::Sent(link) => (link, true),
+                RequestLocation::Waiting => continue,
             };
-            let Some(link) = self.links.get(link).filter(|l| self.is_doubted(l.address)) else { continue };
+            let Some(link) = self.links.get(link).filter(|l| self.is_suspected(l.address)) else { continue };
             if matches!(asked.route, RouteKey::Leader(_)) && !(sent && asked.is_plain_append()) {
                 moved.push((key, link.address, asked.place));
             }
         }
         for (key, address, place) in moved {
             let Some(asked) = self.requests.get_mut(key) else { continue };
-            if let Place::Sent(link) = place {
+            if let RequestLocation::Sent(link) = place {
                 asked.ambiguous |= asked.is_write();
                 if asked.earlier.len() < EARLIER_MAX {
                     asked.earlier.push(link);
                 }
             }
             let route = self.routes.entry(asked.route).or_default();
-            route.not_there(address, &self.addresses);
+            route.note_miss(address, &self.addresses);
             self.wait(key);
         }
-        self.ask_who_leads();
+        self.probe_leaders();
     }
 
     /// Returns the plain appends that nodes in doubt may have accepted, with the addresses of these nodes.
-    fn stuck(&self) -> impl Iterator<Item = (Key, &PendingRequest, SiteId)> {
+    fn stuck(&self) -> impl Iterator<Item = (SlabKey, &PendingRequest, AddressId)> {
         self.requests.iter().filter_map(|(key, asked)| {
-            let Place::Sent(link) = asked.place else { return None };
+            let RequestLocation::Sent(link) = asked.place else { return None };
             let address = self.links.get(link)?.address;
-            (asked.is_plain_append() && self.is_doubted(address)).then_some((key, asked, address))
+            (asked.is_plain_append() && self.is_suspected(address)).then_some((key, asked, address))
         })
     }
 
     /// Probes for the leader of each partition whose plain appends wait at a node in doubt, because there may be no
     /// other request that would find it. The probe is a linearizable read at the end of the log: only a leader
     /// answers it, and the answer has no records.
-    fn ask_who_leads(&mut self) {
-        let mut wanted: BTreeMap<RouteKey, (Monotonic, SiteId)> = BTreeMap::new();
+    fn probe_leaders(&mut self) {
+        let mut wanted: BTreeMap<RouteKey, (Monotonic, AddressId)> = BTreeMap::new();
         for (_, asked, silent) in self.stuck() {
             let (deadline, _) = wanted.entry(asked.route).or_insert((asked.deadline, silent));
             *deadline = asked.deadline.max(*deadline);
@@ -180,7 +180,7 @@ impl ClientCore {
         for (route, (deadline, silent)) in wanted {
             let RouteKey::Leader(partition) = route else { continue };
             // Otherwise the silent node would remain the known leader, and no node that names another would be asked.
-            self.routes.entry(route).or_default().not_there(silent, &self.addresses);
+            self.routes.entry(route).or_default().note_miss(silent, &self.addresses);
             let (from, level, wait_policy) = (Start::End, Level::Linearizable, WaitPolicy::default());
             self.ask(
                 route,
@@ -204,7 +204,7 @@ impl ClientCore {
             lane,
             order: self.orders,
             deadline,
-            place: Place::Waiting,
+            place: RequestLocation::Waiting,
             timeout: self.options.timeout,
             sent_at: Monotonic(0),
             earlier: Vec::new(),
@@ -221,11 +221,11 @@ impl ClientCore {
 
     /// Handles an answer that proves `leader` to be the leader, to a request sent at `sent_at`. Plain appends sent
     /// earlier to a silent node end as unknown: that node was deposed, or will not answer in time.
-    pub(super) fn leader_answered(&mut self, route: RouteKey, leader: SiteId, sent_at: Monotonic) {
+    pub(super) fn leader_answered(&mut self, route: RouteKey, leader: AddressId, sent_at: Monotonic) {
         if !self.sites.values().any(|site| site.doubted) {
             return;
         }
-        let left: Vec<(Key, SiteId)> = self
+        let left: Vec<(SlabKey, AddressId)> = self
             .stuck()
             .filter(|(_, asked, at)| asked.route == route && *at != leader && asked.sent_at < sent_at)
             .map(|(key, _, at)| (key, at))
@@ -240,7 +240,7 @@ impl ClientCore {
     }
 
     /// Abandons a connect that is still in progress in the kernel.
-    pub(super) fn abandon_dial(&mut self, link: Key, address: SiteId) {
+    pub(super) fn abandon_dial(&mut self, link: SlabKey, address: AddressId) {
         let attempt = self.dials.iter().find(|(_, key)| **key == link).map(|(attempt, _)| *attempt);
         if let Some(attempt) = attempt {
             self.dials.remove(&attempt);
@@ -261,9 +261,9 @@ impl ClientCore {
     }
 
     /// Describes the last answer or failure of each node except `but`, for error messages.
-    pub(super) fn tried(&self, but: Option<SiteId>, now: Monotonic) -> String {
+    pub(super) fn tried(&self, but: Option<AddressId>, now: Monotonic) -> String {
         const NAMED_MAX: usize = 5;
-        let known: BTreeSet<SiteId> = self.addresses.iter().chain(self.sites.keys()).copied().collect();
+        let known: BTreeSet<AddressId> = self.addresses.iter().chain(self.sites.keys()).copied().collect();
         let others: Vec<_> = known.into_iter().filter(|address| Some(*address) != but).collect();
         let named = others.iter().take(NAMED_MAX);
         let mut words: Vec<String> =
@@ -275,10 +275,10 @@ impl ClientCore {
     }
 
     /// Describes the last answer or failure of a node, for error messages.
-    pub(super) fn last_of(&self, address: SiteId, now: Monotonic) -> String {
+    pub(super) fn last_of(&self, address: AddressId, now: Monotonic) -> String {
         let mut links = self.by_place.range((address, 0)..=(address, u32::MAX));
         let coming = links.find_map(|(_, key)| {
-            self.links.get(*key).filter(|l| !matches!(l.state, State::Up | State::Closed))
+            self.links.get(*key).filter(|l| !matches!(l.state, LinkState::Up | LinkState::Closed))
         });
         // An attempt that has only just begun says less than the outcome of the one before.
         let has_outcome = self.sites.get(&address).is_some_and(|site| !site.said.is_empty());
@@ -286,7 +286,9 @@ impl ClientCore {
         if let Some(link) = coming.filter(|link| !has_outcome || now.since(link.since) >= GREETING.1) {
             let after = now.since(link.since).as_millis();
             return match link.state {
-                State::Greeting => format!("accepted the connection, and did not greet within {after} ms"),
+                LinkState::Greeting => {
+                    format!("accepted the connection, and did not greet within {after} ms")
+                }
                 _ => format!("did not accept the connection within {after} ms"),
             };
         }
@@ -297,21 +299,21 @@ impl ClientCore {
     }
 
     /// Notes the last answer or failure of a node.
-    pub(super) fn note(&mut self, address: SiteId, what: impl Into<String>) {
+    pub(super) fn note(&mut self, address: AddressId, what: impl Into<String>) {
         self.sites.entry(address).or_default().said = what.into();
     }
 
     /// Puts a node in doubt if a request timed out and the node has been silent since the request was sent.
-    pub(super) fn doubt_for(&mut self, key: Key, io: &dyn Io) {
+    pub(super) fn suspect_after_timeout(&mut self, key: SlabKey, io: &dyn Io) {
         let Some(asked) = self.requests.get(key) else { return };
-        let Place::Sent(link) = asked.place else { return };
+        let RequestLocation::Sent(link) = asked.place else { return };
         let silent = self
             .links
             .get(link)
             .filter(|l| l.pipe.as_ref().is_some_and(|p| p.last_received <= asked.sent_at));
         if let Some(address) = silent.map(|l| l.address) {
             let after = io.clock().now.since(asked.sent_at).as_millis();
-            self.doubt(address, &format!("received requests and has not answered for {after} ms"));
+            self.suspect(address, &format!("received requests and has not answered for {after} ms"));
         }
     }
 }

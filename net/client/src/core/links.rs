@@ -1,12 +1,12 @@
 //! Connections: their completions, their frames, their time-outs.
 
 use super::{CHECK, ClientCore, SWEEP};
-use crate::link::State;
-use crate::route::{RouteKey, SiteId};
+use crate::link::LinkState;
+use crate::route::{AddressId, RouteKey};
 use bytes::Bytes;
 use core::time::Duration;
 use std::num::NonZeroU64;
-use tidelog_connection::{Inbound, Key, NetOp, Pipe, close_stray, of_tag};
+use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, of_tag};
 use tidelog_io::{Completion, Io, IoError, Output};
 use tidelog_protocol::frame::{self, Answer, FrameHeader, FrameKind, Refusal, ServerHello, WireError};
 use tidelog_types::limits::PAGE_BYTES;
@@ -38,7 +38,7 @@ impl ClientCore {
     fn connected(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
         let key = self.dials.remove(&attempt);
         self.abandoned_ended(attempt, result.is_ok());
-        let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == State::Dialling);
+        let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == LinkState::Dialling);
         match (result, link, key) {
             (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
                 let inbound = Inbound::new(io.buffers(), BUFFER.0, BUFFER.1);
@@ -49,7 +49,7 @@ impl ClientCore {
                 pipe.send(io, [Bytes::from(hello)].into());
                 pipe.receive(io);
                 link.pipe = Some(pipe);
-                link.state = State::Greeting;
+                link.state = LinkState::Greeting;
                 link.since = io.clock().now;
             }
             (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
@@ -59,7 +59,7 @@ impl ClientCore {
         self.dial(io);
     }
 
-    fn sent(&mut self, io: &mut dyn Io, key: Key, completion: Completion) {
+    fn sent(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
         match pipe.sent(io, completion) {
             Ok(_) => self.mark(key),
@@ -67,12 +67,12 @@ impl ClientCore {
         }
     }
 
-    fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion) {
+    fn received(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
         match pipe.received(io, completion) {
             Ok(0) => self.lost(io, key, "the node closed the connection"),
             Ok(_) => {
-                if let Some((address, State::Up)) = self.links.get(key).map(|l| (l.address, l.state)) {
+                if let Some((address, LinkState::Up)) = self.links.get(key).map(|l| (l.address, l.state)) {
                     self.heard(address);
                 }
                 if let Err(error) = self.read(io, key) {
@@ -84,7 +84,7 @@ impl ClientCore {
     }
 
     /// Handles the complete frames of a connection, then receives more. Answers before an invalid frame are kept.
-    fn read(&mut self, io: &mut dyn Io, key: Key) -> Result<(), String> {
+    fn read(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), String> {
         let mut answers = std::mem::take(&mut self.answers);
         let outcome = self.frames(key, &mut answers);
         if outcome.is_ok()
@@ -100,7 +100,7 @@ impl ClientCore {
         outcome
     }
 
-    fn frames(&mut self, key: Key, answers: &mut Vec<Answer>) -> Result<(), String> {
+    fn frames(&mut self, key: SlabKey, answers: &mut Vec<Answer>) -> Result<(), String> {
         let text = |error: WireError| error.to_string();
         while let Some(link) = self.links.get_mut(key) {
             let state = link.state;
@@ -113,11 +113,11 @@ impl ClientCore {
                     link.is_denied = refusal.code == Some(frame::RefusalCode::Denied);
                     return Err(refusal.reason);
                 }
-                (State::Greeting, FrameKind::ServerHello) => {
+                (LinkState::Greeting, FrameKind::ServerHello) => {
                     let hello = ServerHello::decode(&header, inbound.meta()).map_err(text)?;
-                    self.greeted(key, &hello)?;
+                    self.on_hello(key, &hello)?;
                 }
-                (State::Up, kind) => answers_of(kind, inbound, &header, answers).map_err(text)?,
+                (LinkState::Up, kind) => answers_of(kind, inbound, &header, answers).map_err(text)?,
                 (_, kind) => return Err(text(WireError::Unexpected(kind))),
             }
             if let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) {
@@ -128,13 +128,13 @@ impl ClientCore {
     }
 
     /// Notes that the cluster has named `node` for an address. The given addresses may lead to any node.
-    pub(super) fn expect(&mut self, address: SiteId, node: NodeId) {
+    pub(super) fn expect(&mut self, address: AddressId, node: NodeId) {
         if self.options.tls.is_some() && !self.given().contains(&address) {
             self.sites.entry(address).or_default().named = Some(node);
         }
     }
 
-    fn greeted(&mut self, key: Key, hello: &ServerHello) -> Result<(), String> {
+    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), String> {
         if let Some(link) = self.links.get(key)
             && let Some(proven) = link.pipe.as_ref().and_then(Pipe::proven)
             && let named = self.sites.get(&link.address).and_then(|site| site.named)
@@ -146,7 +146,7 @@ impl ClientCore {
         // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
         let address = self.links.get(key).map(|link| link.address);
         if let Some(address) = address.filter(|at| self.cluster.is_none() || self.given().contains(at)) {
-            self.seeds.meet(&self.met[address], hello);
+            self.seeds.on_seed_hello(&self.met[address], hello);
         }
         if let (Some(ours), Some(theirs)) = (self.cluster, hello.cluster)
             && ours != theirs
@@ -157,7 +157,7 @@ impl ClientCore {
         self.partitions =
             self.partitions.or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
-        link.state = State::Up;
+        link.state = LinkState::Up;
         link.is_bootstrapped = hello.cluster.is_some();
         // A node does not read from a connection at its limit, so long polls leave room for their cancellations.
         let spare = u32::from(link.lane >= self.options.connections_per_node.max(1));
@@ -167,7 +167,7 @@ impl ClientCore {
         self.sites.entry(address).or_default().denies = false;
         // The reconnect back-off keeps growing for a node without a cluster.
         if hello.cluster.is_some() {
-            self.sites.entry(address).or_default().worked();
+            self.sites.entry(address).or_default().note_success();
         }
         self.note(address, format!("answers as node {}", hello.node));
         self.heard(address);
@@ -177,7 +177,7 @@ impl ClientCore {
         }
         for (node, at) in &hello.nodes {
             let Ok(at) = at.parse() else { continue };
-            let at = self.met.meant(at, address);
+            let at = self.met.resolve_wildcard(at, address);
             self.learn_node(*node, at);
         }
         self.mark(key);
@@ -193,14 +193,14 @@ impl ClientCore {
 
     /// Handles a request that was held back because the node had no cluster at its hello. The node may have joined
     /// another cluster since, which only the hello of a new connection can show.
-    pub(super) fn greet_again(&mut self, io: &mut dyn Io, link: Key, request: Key) {
+    pub(super) fn repeat_hello(&mut self, io: &mut dyn Io, link: SlabKey, request: SlabKey) {
         const WHY: &str = "the cluster is not bootstrapped yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
         let (Some(found), Some(asked)) = (self.links.get(link), self.requests.get(request)) else { return };
         if found.in_flight == 0 {
             return self.lost(io, link, WHY);
         }
         let (address, route) = (found.address, self.routes.entry(asked.route).or_default());
-        route.not_there(address, &self.addresses);
+        route.note_miss(address, &self.addresses);
         route.hold(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
         self.note(address, WHY);
         self.wait(request);
@@ -208,7 +208,7 @@ impl ClientCore {
 
     /// Refuses requests to nodes that the cluster does not have.
     fn refuse_unknown(&mut self) {
-        let named = |key: &Key| match self.requests.get(*key)?.route {
+        let named = |key: &SlabKey| match self.requests.get(*key)?.route {
             RouteKey::Node(node) => self.unknown(node),
             _ => None,
         };
@@ -230,11 +230,11 @@ impl ClientCore {
     pub fn tick(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
         if self.sweep_at.is_some_and(|at| at <= now) {
-            let late: Vec<Key> =
+            let late: Vec<SlabKey> =
                 self.requests.iter().filter(|(_, a)| a.deadline <= now).map(|(k, _)| k).collect();
             for key in late {
-                self.doubt_for(key, io);
-                self.time_is_up(key, now);
+                self.suspect_after_timeout(key, io);
+                self.time_out(key, now);
             }
             let soonest = self.requests.iter().map(|(_, a)| a.deadline).min();
             self.sweep_at = soonest.map(|at| at.max(now.after(SWEEP)));
@@ -243,7 +243,7 @@ impl ClientCore {
             self.check(io, now);
         }
         self.compare_seeds(io);
-        self.look_for_doubts(now);
+        self.detect_silent_nodes(now);
         self.pump(io);
     }
 
@@ -254,27 +254,27 @@ impl ClientCore {
             let Some(link) = self.links.get_mut(key) else { continue };
             if slept {
                 link.since = now;
-                link.pipe.iter_mut().for_each(|p| p.excuse(now));
+                link.pipe.iter_mut().for_each(|p| p.reset_timeouts(now));
             }
             let (in_flight, since) = (link.in_flight, now.since(link.since));
             let heard = |p: &Pipe| now.since(p.last_received.max(link.asked_since));
             let silent = link.pipe.as_ref().map_or(Duration::ZERO, heard);
             let timeout = self.options.link_timeout;
             match link.state {
-                State::Idle | State::Dialling if since >= timeout => {
+                LinkState::Idle | LinkState::Dialling if since >= timeout => {
                     let why = format!("did not accept the connection within {} ms", since.as_millis());
                     self.lost(io, key, &why);
                 }
-                State::Greeting if since >= timeout => {
+                LinkState::Greeting if since >= timeout => {
                     let after = since.as_millis();
                     let why = format!("accepted the connection, and did not greet within {after} ms");
                     self.lost(io, key, &why);
                 }
-                State::Up if in_flight > 0 && silent >= timeout => {
+                LinkState::Up if in_flight > 0 && silent >= timeout => {
                     let why = format!("took requests and has said nothing for {} ms", silent.as_millis());
                     self.lost(io, key, &why);
                 }
-                State::Up => {
+                LinkState::Up => {
                     if let Some(pipe) = &mut link.pipe
                         && !pipe.is_sending()
                         && now.since(pipe.last_sent) >= self.options.keepalive

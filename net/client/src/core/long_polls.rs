@@ -3,7 +3,7 @@
 //! Long polls have their own in-flight limit and their own connections, so appends and reads never wait behind them.
 //! The client tells the node of each long poll that it cancels. The node answers it at once, which frees its place.
 
-use super::{ClientCore, Place};
+use super::{ClientCore, RequestLocation};
 use crate::Error;
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ impl ClientCore {
         let cancelled =
             self.requests.iter().filter(|(_, asked)| !asked.question && tags.contains(&asked.tag));
         for (key, place) in cancelled.map(|(key, asked)| (key, asked.place)).collect::<Vec<_>>() {
-            if let Place::Sent(link) = place {
+            if let RequestLocation::Sent(link) = place {
                 self.links.get_mut(link).into_iter().for_each(|link| link.cancelled.push(key));
                 self.mark(link);
             }

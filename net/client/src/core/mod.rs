@@ -10,15 +10,17 @@ mod wait_policy;
 
 pub use routing::Routing;
 
-use super::link::{Link, State};
-use super::route::{Addresses, Route, RouteKey, Site, SiteId};
+use super::link::{Link, LinkState};
+use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error, Target};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
-use tidelog_connection::{Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
+use tidelog_connection::{NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, SlabKey, io_tag};
 use tidelog_io::{Io, Op};
-use tidelog_protocol::frame::{Answer, FrameKind, is_patient, request_head, request_meta, request_payload};
+use tidelog_protocol::frame::{
+    Answer, FrameKind, is_waitable_read, request_head, request_meta, request_payload,
+};
 use tidelog_protocol::{
     BusyReason, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Write,
 };
@@ -33,13 +35,13 @@ const SWEEP: Duration = Duration::from_millis(10);
 const CHECK: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Place {
+enum RequestLocation {
     /// The request waits in its route.
     Waiting,
     /// The request waits in the queue of a connection.
-    Queued(Key),
+    Queued(SlabKey),
     /// The request was sent and is unanswered.
-    Sent(Key),
+    Sent(SlabKey),
 }
 
 #[derive(Debug)]
@@ -50,13 +52,13 @@ struct PendingRequest {
     lane: u32,
     order: u64,
     deadline: Monotonic,
-    place: Place,
+    place: RequestLocation,
     /// The total time allowed for the request.
     timeout: Duration,
     /// The time of the latest send.
     sent_at: Monotonic,
     /// Slow connections that carried earlier attempts. They may still answer.
-    earlier: Vec<Key>,
+    earlier: Vec<SlabKey>,
     /// Whether this is an internal request to find leaders; see [`doubts`] and [`routing`].
     question: bool,
     /// An earlier try was sent and its outcome is unknown.
@@ -135,7 +137,7 @@ impl PendingRequest {
 
     /// Returns the send time of the request if only a leader can give this answer.
     fn answered_by_leader(&self, answer: &Result<Reply, RequestError>) -> Option<Monotonic> {
-        let of_leader = matches!(self.route, RouteKey::Leader(_)) && !is_patient(&self.request);
+        let of_leader = matches!(self.route, RouteKey::Leader(_)) && !is_waitable_read(&self.request);
         let linearizable = of_leader
             && matches!(self.request, Request::Read(Read::Records { level, .. }) if level.is_linearizable());
         let leads = match answer {
@@ -188,7 +190,7 @@ impl PendingRequest {
 /// The result of a request.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
-pub struct Done {
+pub struct FinishedRequest {
     /// The tag under which the request was submitted.
     pub tag: u64,
     /// The reply, or the error.
@@ -230,9 +232,9 @@ pub struct ClientCore {
     partitions: Option<NonZeroU64>,
     met: Addresses,
     /// The addresses that the client tries when it knows no leader.
-    addresses: Vec<SiteId>,
-    sites: BTreeMap<SiteId, Site>,
-    nodes: BTreeMap<NodeId, SiteId>,
+    addresses: Vec<AddressId>,
+    sites: BTreeMap<AddressId, AddressState>,
+    nodes: BTreeMap<NodeId, AddressId>,
     routes: FixedMap<RouteKey, Route>,
     /// The number of routes at which the unused ones are dropped.
     routes_max: usize,
@@ -244,23 +246,23 @@ pub struct ClientCore {
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
     links: Slab<Link>,
-    by_place: BTreeMap<(SiteId, u32), Key>,
-    to_dial: VecDeque<Key>,
-    dials: BTreeMap<u64, Key>,
+    by_place: BTreeMap<(AddressId, u32), SlabKey>,
+    to_dial: VecDeque<SlabKey>,
+    dials: BTreeMap<u64, SlabKey>,
     /// Abandoned connects that have not completed yet.
-    abandoned: BTreeMap<u64, SiteId>,
+    abandoned: BTreeMap<u64, AddressId>,
     attempts: u64,
-    dirty: Vec<Key>,
+    dirty: Vec<SlabKey>,
     requests: Slab<PendingRequest>,
     /// The internal requests in `requests`.
-    questions: BTreeMap<RouteKey, Key>,
+    questions: BTreeMap<RouteKey, SlabKey>,
     /// The number of [long polls](long_polls) in `requests`.
     long_polls: usize,
     request_bytes: usize,
     /// The sequences of each session that are in flight.
     sessions: BTreeMap<(PartitionId, SessionId), BTreeSet<Sequence>>,
     orders: u64,
-    done: Vec<Done>,
+    done: Vec<FinishedRequest>,
     /// An empty list for the answers of a receive.
     answers: Vec<Answer>,
     sweep_at: Option<Monotonic>,
@@ -338,7 +340,7 @@ impl ClientCore {
     #[allow(clippy::result_large_err)] // the request itself, given back
     pub fn submit(&mut self, io: &mut dyn Io, asked: ClientRequest, tag: u64) -> Result<(), ClientRequest> {
         let bytes = asked.bytes();
-        let is_long_poll = asked.awaits_news();
+        let is_long_poll = asked.is_long_poll();
         let has_room = if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(bytes) };
         if !has_room {
             return Err(asked);
@@ -350,13 +352,13 @@ impl ClientCore {
             (Target::Leader, request) if request.partition().is_none() => {
                 let why = "a status is of a node or an address, and so is a drain";
                 let error = RequestError::invalid(InvalidReason::Other, why);
-                self.done.push(Done { tag, result: Err(Error::Refused(error)) });
+                self.done.push(FinishedRequest { tag, result: Err(Error::Refused(error)) });
                 return Ok(());
             }
             (Target::Leader, _) => RouteKey::Leader(partition),
             (Target::Node(node), _) => {
                 if let Some(error) = self.unknown(node) {
-                    self.done.push(Done { tag, result: Err(error) });
+                    self.done.push(FinishedRequest { tag, result: Err(error) });
                     return Ok(());
                 }
                 RouteKey::Node(node)
@@ -370,7 +372,7 @@ impl ClientCore {
         };
         if size > limit {
             let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
-            self.done.push(Done { tag, result: Err(Error::Refused(error)) });
+            self.done.push(FinishedRequest { tag, result: Err(Error::Refused(error)) });
             return Ok(());
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
@@ -385,7 +387,7 @@ impl ClientCore {
             lane: u32::try_from(lane).unwrap_or(0),
             order: self.orders,
             deadline,
-            place: Place::Waiting,
+            place: RequestLocation::Waiting,
             timeout,
             sent_at: now,
             earlier: Vec::new(),
@@ -425,33 +427,33 @@ impl ClientCore {
     }
 
     /// Moves the available results to `out`.
-    pub fn drain(&mut self, out: &mut Vec<Done>) {
+    pub fn drain(&mut self, out: &mut Vec<FinishedRequest>) {
         out.append(&mut self.done);
     }
 
     // --- placing -----------------------------------------------------------------------------------------
 
     /// Puts a request back into its route, in the order in which requests were submitted.
-    fn wait(&mut self, key: Key) {
+    fn wait(&mut self, key: SlabKey) {
         if let Some(asked) = self.requests.get_mut(key) {
-            asked.place = Place::Waiting;
+            asked.place = RequestLocation::Waiting;
             self.routes.entry(asked.route).or_default().waiting.insert(asked.order, key);
             self.waiting.insert(asked.route);
         }
     }
 
     /// Queues a request on a connection. Returns `false` if the route has to wait.
-    fn place(&mut self, io: &mut dyn Io, key: Key, now: Monotonic) -> bool {
+    fn place(&mut self, io: &mut dyn Io, key: SlabKey, now: Monotonic) -> bool {
         let Some((route, lane)) = self.requests.get(key).map(|a| (a.route, a.lane)) else { return true };
         let Some(address) = self.choose(io, route, now) else { return false };
         let link = self.link(io, address, lane, now);
         if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
             found.queue.push_back(key);
-            asked.place = Place::Queued(link);
+            asked.place = RequestLocation::Queued(link);
             if matches!(asked.request, Request::Write(Write::Append { .. } | Write::Command { .. })) {
                 self.routes.entry(route).or_default().newest_append = Some(key);
             }
-            if found.state != State::Up && matches!(route, RouteKey::Leader(_)) {
+            if found.state != LinkState::Up && matches!(route, RouteKey::Leader(_)) {
                 let deadline = asked.deadline;
                 self.watch(link, deadline, now);
             }
@@ -461,12 +463,12 @@ impl ClientCore {
     }
 
     /// Returns the address to try for a route, or `None` if the route has to wait.
-    fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<SiteId> {
+    fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<AddressId> {
         let back_off = self.options.back_off;
         let route = self.routes.entry(key).or_default();
         let (sites, known) = (&self.sites, self.addresses.len());
-        let dial_at = |a: &SiteId| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
-        let trusted = |a: &SiteId| sites.get(a).is_none_or(|s| !s.doubted);
+        let dial_at = |a: &AddressId| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
+        let trusted = |a: &AddressId| sites.get(a).is_none_or(|s| !s.doubted);
         if let Some(leader) = route.leader
             && trusted(&leader)
             && dial_at(&leader) <= now
@@ -478,7 +480,7 @@ impl ClientCore {
             RouteKey::Address(address) => Some(address),
             RouteKey::Node(node) => self.nodes.get(&node).copied(),
         };
-        let mut candidates: Vec<SiteId> = match named {
+        let mut candidates: Vec<AddressId> = match named {
             Some(address) => vec![address],
             None => route.candidates(&self.addresses).collect(),
         };
@@ -489,7 +491,7 @@ impl ClientCore {
             let next =
                 candidates.into_iter().find(|a| dial_at(a) <= now && !self.by_place.contains_key(&(*a, 0)));
             if let Some(address) = next {
-                route.next_behind(address, &self.addresses);
+                route.rotate_past(address, &self.addresses);
                 self.link(io, address, 0, now);
             }
             return None;
@@ -508,7 +510,7 @@ impl ClientCore {
     }
 
     /// Returns the connection of a lane to an address, and opens one if there is none.
-    fn link(&mut self, io: &mut dyn Io, address: SiteId, lane: u32, now: Monotonic) -> Key {
+    fn link(&mut self, io: &mut dyn Io, address: AddressId, lane: u32, now: Monotonic) -> SlabKey {
         if let Some(key) = self.by_place.get(&(address, lane)) {
             return *key;
         }
@@ -522,19 +524,19 @@ impl ClientCore {
     fn dial(&mut self, io: &mut dyn Io) {
         while self.dials.len() < DIALS_MAX {
             let Some(key) = self.to_dial.pop_front() else { return };
-            let Some(link) = self.links.get_mut(key).filter(|l| l.state == State::Idle) else { continue };
+            let Some(link) = self.links.get_mut(key).filter(|l| l.state == LinkState::Idle) else { continue };
             self.attempts += 1;
-            link.state = State::Dialling;
+            link.state = LinkState::Dialling;
             link.since = io.clock().now;
             self.dials.insert(self.attempts, key);
             io.submit(
-                io_tag(NetOp::Connect, Key(self.attempts)),
+                io_tag(NetOp::Connect, SlabKey(self.attempts)),
                 Op::Connect { address: self.met[link.address].clone() },
             );
         }
     }
 
-    fn mark(&mut self, key: Key) {
+    fn mark(&mut self, key: SlabKey) {
         if let Some(link) = self.links.get_mut(key)
             && !std::mem::replace(&mut link.dirty, true)
         {
@@ -594,7 +596,8 @@ impl ClientCore {
                 && link.in_flight < link.in_flight_max
             {
                 let Some(request) = link.queue.pop_front() else { break };
-                let Some(asked) = self.requests.get_mut(request).filter(|a| a.place == Place::Queued(key))
+                let Some(asked) =
+                    self.requests.get_mut(request).filter(|a| a.place == RequestLocation::Queued(key))
                 else {
                     continue; // the request has timed out
                 };
@@ -603,7 +606,7 @@ impl ClientCore {
                     continue;
                 }
                 let sent = wait_policy::fitted(&asked.request, asked.route, asked.deadline.since(now));
-                asked.place = Place::Sent(key);
+                asked.place = RequestLocation::Sent(key);
                 asked.sent_at = now;
                 link.in_flight += 1;
                 if matches!(asked.route, RouteKey::Leader(_)) {
@@ -628,7 +631,7 @@ impl ClientCore {
             }
         }
         for (link, request) in unbootstrapped {
-            self.greet_again(io, link, request);
+            self.repeat_hello(io, link, request);
         }
     }
 }

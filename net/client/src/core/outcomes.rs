@@ -1,15 +1,15 @@
 //! The outcomes of requests: answered, refused, retried or unknown.
 
 use super::routing::may_exist;
-use super::{ClientCore, Done, Place};
+use super::{ClientCore, FinishedRequest, RequestLocation};
 use crate::Error;
-use crate::link::State;
-use crate::request::awaits_news;
+use crate::link::LinkState;
+use crate::request::is_long_poll;
+use crate::route::AddressId;
 use crate::route::RouteKey;
-use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::BTreeSet;
-use tidelog_connection::{Key, Pipe};
+use tidelog_connection::{Pipe, SlabKey};
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
 use tidelog_protocol::{Read, Reply, Request, RequestError};
@@ -21,10 +21,10 @@ const REDIRECTS_MAX: u32 = 3;
 const GATHER_MAX: Duration = Duration::from_millis(250);
 
 impl ClientCore {
-    pub(super) fn finish(&mut self, key: Key, result: Result<Reply, Error>) {
+    pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
         let Some(asked) = self.requests.remove(key) else { return };
         self.request_bytes -= asked.request.written_bytes();
-        self.long_polls -= usize::from(awaits_news(&asked.request));
+        self.long_polls -= usize::from(is_long_poll(&asked.request));
         if let Some((session, sequence)) = asked.session()
             && let Some(sequences) = self.sessions.get_mut(&session)
         {
@@ -33,7 +33,7 @@ impl ClientCore {
                 self.sessions.remove(&session);
             }
         }
-        if asked.place == Place::Waiting
+        if asked.place == RequestLocation::Waiting
             && let Some(route) = self.routes.get_mut(&asked.route)
         {
             route.waiting.remove(&asked.order);
@@ -44,14 +44,14 @@ impl ClientCore {
         if asked.question {
             self.questions.remove(&asked.route);
         } else {
-            self.done.push(Done { tag: asked.tag, result });
+            self.done.push(FinishedRequest { tag: asked.tag, result });
         }
     }
 
     /// Ends a request without an answer. `what` describes the cause.
-    pub(super) fn give_up(&mut self, key: Key, what: &str) {
+    pub(super) fn give_up(&mut self, key: SlabKey, what: &str) {
         let Some(asked) = self.requests.get(key) else { return };
-        let sent = asked.ambiguous || matches!(asked.place, Place::Sent(_));
+        let sent = asked.ambiguous || matches!(asked.place, RequestLocation::Sent(_));
         let error = if asked.is_write() && sent {
             Error::Unknown { why: asked.unknown(what) }
         } else {
@@ -65,12 +65,12 @@ impl ClientCore {
     }
 
     /// Ends a request whose time is up.
-    pub(super) fn time_is_up(&mut self, key: Key, now: Monotonic) {
+    pub(super) fn time_out(&mut self, key: SlabKey, now: Monotonic) {
         let Some(asked) = self.requests.get(key) else { return };
         let within = asked.timeout.as_millis();
         let out = match asked.place {
-            Place::Sent(link) => self.links.get(link).map(|l| l.address),
-            Place::Waiting | Place::Queued(_) => None,
+            RequestLocation::Sent(link) => self.links.get(link).map(|l| l.address),
+            RequestLocation::Waiting | RequestLocation::Queued(_) => None,
         };
         let named = match asked.route {
             RouteKey::Leader(_) => None,
@@ -94,14 +94,14 @@ impl ClientCore {
         self.give_up(key, &what);
     }
 
-    pub(super) fn answered(&mut self, io: &mut dyn Io, link: Key, answer: Answer) {
-        let key = Key(answer.number);
+    pub(super) fn answered(&mut self, io: &mut dyn Io, link: SlabKey, answer: Answer) {
+        let key = SlabKey(answer.number);
         let Some(from) = self.links.get_mut(link) else { return };
         from.in_flight = from.in_flight.saturating_sub(1);
         let address = from.address;
         // Late answers to requests that have ended are dropped.
         let Some(asked) = self.requests.get_mut(key) else { return };
-        if asked.place != Place::Sent(link) {
+        if asked.place != RequestLocation::Sent(link) {
             // This node was slow, and another one was asked as well. A successful reply is valid from either node.
             if let Ok(reply) = answer.response
                 && asked.earlier.contains(&link)
@@ -118,7 +118,7 @@ impl ClientCore {
             && self.options.tls.is_some()
             && let Ok(at) = at.parse()
         {
-            let at = self.met.meant(at, address);
+            let at = self.met.resolve_wildcard(at, address);
             self.expect(at, *node);
         }
         let Some(asked) = self.requests.get_mut(key) else { return };
@@ -136,7 +136,7 @@ impl ClientCore {
         };
         match answer.response {
             Ok(reply) => {
-                route.worked();
+                route.note_success();
                 if leads && route.leader.is_none() {
                     route.leader = Some(address);
                 }
@@ -154,13 +154,13 @@ impl ClientCore {
                     && let Ok(at) = at.parse() =>
             {
                 asked.redirects += 1;
-                route.leader = Some(self.met.meant(at, address));
+                route.leader = Some(self.met.resolve_wildcard(at, address));
                 self.wait(key);
             }
             Err(RequestError::NotLeader { hint, address: at }) if leads => {
                 let leader = at
                     .and_then(|a| a.parse().ok())
-                    .map(|a| self.met.meant(a, address))
+                    .map(|a| self.met.resolve_wildcard(a, address))
                     .or_else(|| hint.and_then(|n| self.nodes.get(&n).copied()))
                     .filter(|a| *a != address);
                 let said = match (leader, hint) {
@@ -175,19 +175,19 @@ impl ClientCore {
                     }
                 };
                 let sites = &self.sites;
-                let doubted = |a: &SiteId| sites.get(a).is_some_and(|site| site.doubted);
+                let doubted = |a: &AddressId| sites.get(a).is_some_and(|site| site.doubted);
                 // Nodes without a replica may redirect to each other for ever, so past the limit every address is tried
                 // in turn.
                 match leader.filter(|a| !doubted(a) && asked.redirects < REDIRECTS_MAX) {
                     Some(leader) => {
                         // Forget an earlier leader that is unreachable now.
-                        let away = |known: &SiteId| sites.get(known).is_some_and(|s| s.retry_at > now);
+                        let away = |known: &AddressId| sites.get(known).is_some_and(|s| s.retry_at > now);
                         route.leader = route.leader.filter(|known| !away(known));
                         route.redirected(address, leader);
                         asked.redirects += 1;
                     }
                     None => {
-                        route.not_there(address, &self.addresses);
+                        route.note_miss(address, &self.addresses);
                         route.hold(now, back_off, Duration::ZERO, random);
                     }
                 }
@@ -201,7 +201,7 @@ impl ClientCore {
                 let at_least = match &error {
                     RequestError::Busy { retry_after, .. } => *retry_after,
                     _ => {
-                        route.not_there(address, &self.addresses);
+                        route.note_miss(address, &self.addresses);
                         Duration::ZERO
                     }
                 };
@@ -213,7 +213,7 @@ impl ClientCore {
             Err(error @ RequestError::Ahead { high_water, .. })
                 if leads && asked.may_find_token(high_water, now) =>
             {
-                route.not_there(address, &self.addresses);
+                route.note_miss(address, &self.addresses);
                 self.note(address, error.to_string());
                 self.wait(key);
             }
@@ -222,7 +222,7 @@ impl ClientCore {
                 if leads && may_exist(self.partitions, partition) =>
             {
                 asked.redirects += 1;
-                route.not_there(address, &self.addresses);
+                route.note_miss(address, &self.addresses);
                 if asked.redirects as usize >= self.addresses.len() {
                     route.hold(now, back_off, Duration::ZERO, random);
                 }
@@ -237,7 +237,7 @@ impl ClientCore {
                     return self.give_up(key, &why);
                 }
                 asked.ambiguous = true;
-                route.not_there(address, &self.addresses);
+                route.note_miss(address, &self.addresses);
                 route.hold(now, back_off, Duration::ZERO, random);
                 self.note(address, "stopped leading before it was committed");
                 self.wait(key);
@@ -274,23 +274,24 @@ impl ClientCore {
     }
 
     /// Makes the route wait for the appends still pending on `link`, whose node is not the leader.
-    fn gather(&mut self, route: RouteKey, link: Key, now: Monotonic) {
+    fn gather(&mut self, route: RouteKey, link: SlabKey, now: Monotonic) {
         let route = self.routes.entry(route).or_default();
         let newest = route.newest_append.and_then(|key| self.requests.get(key));
-        if newest.is_some_and(|asked| asked.place == Place::Queued(link) || asked.place == Place::Sent(link))
-        {
+        if newest.is_some_and(|asked| {
+            asked.place == RequestLocation::Queued(link) || asked.place == RequestLocation::Sent(link)
+        }) {
             route.gathers_until = now.after(GATHER_MAX);
         }
     }
 
     /// Handles a connection that broke or could not be made. Its requests are rerouted, or end as unknown.
-    pub(super) fn lost(&mut self, io: &mut dyn Io, key: Key, why: &str) {
-        let Some(link) = self.links.get_mut(key).filter(|l| l.state != State::Closed) else { return };
+    pub(super) fn lost(&mut self, io: &mut dyn Io, key: SlabKey, why: &str) {
+        let Some(link) = self.links.get_mut(key).filter(|l| l.state != LinkState::Closed) else { return };
         let (address, lane) = (link.address, link.lane);
-        let dialling = link.state == State::Dialling;
-        let denies = link.state == State::Greeting
+        let dialling = link.state == LinkState::Dialling;
+        let denies = link.state == LinkState::Greeting
             && (link.is_denied || link.pipe.as_ref().is_some_and(Pipe::has_failed));
-        link.state = State::Closed;
+        link.state = LinkState::Closed;
         link.queue.clear();
         match &mut link.pipe {
             Some(pipe) => pipe.close(io),
@@ -307,17 +308,19 @@ impl ClientCore {
         site.failed(now, self.options.back_off, random);
         (site.doubted, site.denies) = (false, denies);
         why.clone_into(&mut site.said);
-        let held: Vec<Key> = self
+        let held: Vec<SlabKey> = self
             .requests
             .iter()
-            .filter(|(_, a)| matches!(a.place, Place::Queued(l) | Place::Sent(l) if l == key))
+            .filter(
+                |(_, a)| matches!(a.place, RequestLocation::Queued(l) | RequestLocation::Sent(l) if l == key),
+            )
             .map(|(k, _)| k)
             .collect();
         let why = format!("the request was sent to {}, which did not answer: {why}", self.met[address]);
         for request in held {
             let Some(asked) = self.requests.get_mut(request) else { continue };
-            let sent = matches!(asked.place, Place::Sent(_));
-            self.routes.entry(asked.route).or_default().not_there(address, &self.addresses);
+            let sent = matches!(asked.place, RequestLocation::Sent(_));
+            self.routes.entry(asked.route).or_default().note_miss(address, &self.addresses);
             // An answer with routes may have broken the connection, so it is not retried. Later redirects ask again.
             let asks_for_routes =
                 asked.question && matches!(asked.request, Request::Read(Read::Routes { .. }));
@@ -335,16 +338,14 @@ impl ClientCore {
     }
 
     /// Ends the requests that only nodes which deny this client could answer. A retry would not help them.
-    fn end_denied(&mut self, address: SiteId) {
+    fn end_denied(&mut self, address: AddressId) {
         let why = format!("{}: {}", self.met[address], self.sites[&address].said);
         let all_deny = self.addresses.iter().all(|at| self.sites.get(at).is_some_and(|site| site.denies))
-            && self.links.iter().all(|(_, link)| link.state != State::Up);
+            && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
         for key in self.requests.keys() {
-            match self
-                .requests
-                .get(key)
-                .filter(|it| all_deny || it.route == RouteKey::Address(address) && it.place == Place::Waiting)
-            {
+            match self.requests.get(key).filter(|it| {
+                all_deny || it.route == RouteKey::Address(address) && it.place == RequestLocation::Waiting
+            }) {
                 Some(asked) if asked.ambiguous && asked.is_write() => self.give_up(key, &why),
                 Some(_) => self.finish(key, Err(RequestError::Denied { why: why.clone() }.into())),
                 None => {}

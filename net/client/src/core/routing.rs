@@ -5,13 +5,13 @@
 //!
 //! A client that is never redirected also asks periodically, because all nodes that it knows may be replaced over time.
 
-use super::{ClientCore, Place};
-use crate::route::SiteId;
-use crate::route::{RouteKey, Site};
+use super::{ClientCore, RequestLocation};
+use crate::route::AddressId;
+use crate::route::{AddressState, RouteKey};
 use core::time::Duration;
 use std::num::NonZeroU64;
-use tidelog_connection::Key;
-use tidelog_protocol::{Read, Request, Routes, Way};
+use tidelog_connection::SlabKey;
+use tidelog_protocol::{PartitionRoute, Read, Request, Routes};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
 
@@ -56,7 +56,7 @@ impl ClientCore {
     }
 
     /// Counts a redirect from the shard behind `link`, and asks it for routes after several.
-    pub(super) fn note_redirect(&mut self, link: Key, route: RouteKey, now: Monotonic) {
+    pub(super) fn note_redirect(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         self.redirects += 1;
         let Some(address) = self.links.get(link).map(|link| link.address) else { return };
         let site = self.sites.entry(address).or_default();
@@ -67,14 +67,14 @@ impl ClientCore {
     }
 
     /// Refreshes the routes, if that is due, after the shard behind `link` has answered a request.
-    pub(super) fn note_answer(&mut self, link: Key, route: RouteKey, now: Monotonic) {
+    pub(super) fn note_answer(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_EVERY)) {
             self.ask_routes(link, route, now);
         }
     }
 
     /// Asks the shard behind `link` for the nodes, and for its routes around the partition of `route`.
-    pub(super) fn ask_routes(&mut self, link: Key, route: RouteKey, now: Monotonic) {
+    pub(super) fn ask_routes(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         let Some(link) = self.links.get(link) else { return };
         let RouteKey::Leader(around) = route else { return };
         let (to, lane, site) =
@@ -87,33 +87,34 @@ impl ClientCore {
     }
 
     /// Follows the routes that the shard at `from` has sent.
-    pub(super) fn follow(&mut self, routes: &Routes, from: SiteId, now: Monotonic) {
+    pub(super) fn follow(&mut self, routes: &Routes, from: AddressId, now: Monotonic) {
         let is_newest = routes.map_version >= self.map.0 || now.since(self.map.1) >= VERSION_HOLDS;
         if is_newest {
             self.map = (routes.map_version, now);
             for host in &routes.hosts {
-                let address = self.met.meant(host.address.clone(), from);
+                let address = self.met.resolve_wildcard(host.address.clone(), from);
                 self.learn_node(host.node, address);
             }
         }
         // A route with requests under way stays as it is: later requests would overtake them.
-        let placed = self.requests.iter().filter(|(_, asked)| asked.place != Place::Waiting);
+        let placed = self.requests.iter().filter(|(_, asked)| asked.place != RequestLocation::Waiting);
         let in_use: FixedSet<RouteKey> = placed.map(|(_, asked)| asked.route).collect();
         let first = self.partitions;
         for (partition, way, address) in routes.known().filter(|(partition, ..)| may_exist(first, *partition))
         {
-            let (key, address) = (RouteKey::Leader(partition), self.met.meant(address, from));
-            if let Way::Replica(host) | Way::Leader(host) = way {
+            let (key, address) = (RouteKey::Leader(partition), self.met.resolve_wildcard(address, from));
+            if let PartitionRoute::Replica(host) | PartitionRoute::Leader(host) = way {
                 self.expect(address, routes.hosts[usize::from(host)].node);
             }
-            let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
+            let is_silent =
+                |address: &AddressId| self.sites.get(address).is_some_and(AddressState::is_silent);
             if in_use.contains(&key) || is_silent(&address) {
                 continue;
             }
             let route = self.routes.entry(key).or_default();
             route.used_at = now;
             let is_lost = route.leader.is_none_or(|known| known == from || is_silent(&known));
-            if is_lost || is_newest && matches!(way, Way::Leader(_)) {
+            if is_lost || is_newest && matches!(way, PartitionRoute::Leader(_)) {
                 route.leader = Some(address);
             }
         }
@@ -136,10 +137,10 @@ impl ClientCore {
     }
 
     /// Records a node's address, as reported by another node. A known address that works is kept.
-    pub(super) fn learn_node(&mut self, node: NodeId, address: SiteId) {
+    pub(super) fn learn_node(&mut self, node: NodeId, address: AddressId) {
         self.expect(address, node);
-        let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
-        let is_given = |address: &SiteId| self.options.addresses.contains(&self.met[*address]);
+        let is_silent = |address: &AddressId| self.sites.get(address).is_some_and(AddressState::is_silent);
+        let is_given = |address: &AddressId| self.options.addresses.contains(&self.met[*address]);
         let known = self.nodes.entry(node).or_insert(address);
         if is_silent(known) && !is_silent(&address) {
             *known = address;
@@ -172,7 +173,7 @@ mod tests {
                 let hosts = vec![Host { node: NodeId(1), address: address.clone(), ports: Vec::new() }];
                 let first = PartitionId(1 << 48 | round << 10);
                 client.follow(
-                    &Routes { map_version: round, hosts, first, ways: vec![Way::Leader(0); 1024] },
+                    &Routes { map_version: round, hosts, first, ways: vec![PartitionRoute::Leader(0); 1024] },
                     from,
                     now,
                 );

@@ -7,8 +7,8 @@
 
 use super::ClientCore;
 use crate::Error;
-use crate::link::State;
-use crate::route::SiteId;
+use crate::link::LinkState;
+use crate::route::AddressId;
 use tidelog_io::Io;
 use tidelog_protocol::frame::ServerHello;
 use tidelog_protocol::{InvalidReason, RequestError};
@@ -30,7 +30,7 @@ pub(super) enum Seeds {
 
 impl Seeds {
     /// Handles the hello of the seed at `address`.
-    pub(super) fn meet(&mut self, address: &Address, hello: &ServerHello) {
+    pub(super) fn on_seed_hello(&mut self, address: &Address, hello: &ServerHello) {
         let Some(theirs) = hello.cluster else { return };
         let met =
             || format!("{address} is node {} of cluster {:?} ({theirs:08x})", hello.node, hello.cluster_name);
@@ -79,11 +79,11 @@ impl ClientCore {
                     self.link(io, seed, 0, now);
                 }
             }
-            now.after(self.greeting_patience(self.sweep_at.unwrap_or(now), now))
+            now.after(self.hello_timeout(self.sweep_at.unwrap_or(now), now))
         });
-        let is_awaited = |seed: &SiteId| {
+        let is_awaited = |seed: &AddressId| {
             let mut states = self.states_of(*seed).peekable();
-            states.peek().is_some() && states.all(|state| state != State::Up) && !self.is_doubted(*seed)
+            states.peek().is_some() && states.all(|state| state != LinkState::Up) && !self.is_suspected(*seed)
         };
         let waits = now < until && self.given().iter().any(is_awaited);
         match &mut self.seeds {
@@ -96,12 +96,12 @@ impl ClientCore {
     }
 
     /// Returns the addresses from the options. They stay at the front of `addresses`.
-    pub(super) fn given(&self) -> &[SiteId] {
+    pub(super) fn given(&self) -> &[AddressId] {
         &self.addresses[..self.options.addresses.len()]
     }
 
     /// The states of the connections to an address.
-    fn states_of(&self, address: SiteId) -> impl Iterator<Item = State> {
+    fn states_of(&self, address: AddressId) -> impl Iterator<Item = LinkState> {
         let lanes = self.by_place.range((address, 0)..=(address, u32::MAX));
         lanes.filter_map(|(_, key)| Some(self.links.get(*key)?.state))
     }

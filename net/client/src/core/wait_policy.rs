@@ -2,7 +2,7 @@
 
 use crate::route::RouteKey;
 use core::time::Duration;
-use tidelog_protocol::frame::is_patient;
+use tidelog_protocol::frame::is_waitable_read;
 use tidelog_protocol::{Read, Request, Until, WaitPolicy};
 
 /// The most time that is reserved for network transit, so that the answer arrives before the request's deadline.
@@ -21,7 +21,9 @@ pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Opti
     let WaitPolicy { time: wanted, until } = match *request {
         // This read is meant for the leader itself: any other node must redirect it.
         Request::Read(Read::Records { level, .. })
-            if level.is_linearizable() && matches!(route, RouteKey::Leader(_)) && !is_patient(request) =>
+            if level.is_linearizable()
+                && matches!(route, RouteKey::Leader(_))
+                && !is_waitable_read(request) =>
         {
             return None;
         }
@@ -52,6 +54,6 @@ mod tests {
     #[test]
     fn a_read_that_is_sent_at_its_deadline_is_still_meant_for_its_node() {
         let read = ClientRequest::read(PartitionId(0), .., Level::Linearizable).request;
-        assert!(is_patient(&fitted(&read, RouteKey::Node(NodeId(2)), Duration::ZERO).unwrap()));
+        assert!(is_waitable_read(&fitted(&read, RouteKey::Node(NodeId(2)), Duration::ZERO).unwrap()));
     }
 }

@@ -6,16 +6,16 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
+use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
     Admin, BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
-use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, Transport};
-use tidelog_consensus::{Append, Free, Message};
+use tidelog::internal::transport::{ClientRef, NotFound, PeerBody, PeerMessage, Transport, TransportEvent};
+use tidelog_consensus::{Append, FreeMessage, Message};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, Wait};
 use tidelog_net::client::ClientOptions;
-use tidelog_net::client::wire::{ClientRequest, Done};
+use tidelog_net::client::wire::{ClientRequest, FinishedRequest};
 use tidelog_net::internal::{Limits, NetOptions, NetTransport};
 use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
@@ -78,9 +78,9 @@ pub(crate) struct Node {
     /// Peers whose processes the node has seen end.
     pub(crate) ended: Vec<u64>,
     /// Updates for the address book, which this stub does not keep.
-    pub(crate) learned: Vec<tidelog::internal::transport::Learned>,
+    pub(crate) learned: Vec<tidelog::internal::transport::AddressUpdate>,
     /// Refusals that would exclude the node's data directory.
-    pub(crate) verdicts: Vec<tidelog::internal::transport::Expelled>,
+    pub(crate) verdicts: Vec<tidelog::internal::transport::ExpulsionReason>,
     address: SocketAddr,
 }
 
@@ -103,12 +103,16 @@ impl Double {
     }
 
     /// Runs it beside the cluster. Returns the refusals with their senders, and all other events.
-    pub(crate) fn run(&mut self, cluster: &mut Cluster, ms: u64) -> (Vec<(u64, String)>, Vec<Event>) {
+    pub(crate) fn run(
+        &mut self,
+        cluster: &mut Cluster,
+        ms: u64,
+    ) -> (Vec<(u64, String)>, Vec<TransportEvent>) {
         let (mut refusals, mut others) = (Vec::new(), Vec::new());
         for _ in 0..ms {
             for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
                 match event {
-                    Event::Refused { node, reason, .. } => refusals.push((node.0, reason)),
+                    TransportEvent::Refused { node, reason, .. } => refusals.push((node.0, reason)),
                     other => others.push(other),
                 }
             }
@@ -213,9 +217,9 @@ pub(crate) const fn directory(node: u64) -> Incarnation {
     Incarnation(0xd1ec_7031_0000_0000 + node)
 }
 
-pub(crate) fn bootstrapped(nodes: &[u64]) -> Bootstrapped {
+pub(crate) fn bootstrapped(nodes: &[u64]) -> BootstrapRecord {
     let members = nodes.iter().map(|n| Member { node: NodeId(*n), incarnation: directory(*n) }).collect();
-    Bootstrapped { cluster: CLUSTER, members }
+    BootstrapRecord { cluster: CLUSTER, members }
 }
 
 pub(crate) fn hello(node: u64) -> Hello {
@@ -234,7 +238,7 @@ pub(crate) fn hello(node: u64) -> Hello {
 }
 
 pub(crate) fn heartbeat(round: u64) -> PeerMessage {
-    let message = Free::Heartbeat { generation: Generation(1), high_water: Index(0), round };
+    let message = FreeMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round };
     PeerMessage {
         partition: PartitionId(1),
         ends: Default::default(),
@@ -255,7 +259,7 @@ pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
     PeerMessage {
         partition: PartitionId(1),
         ends: Default::default(),
-        message: PeerBody::Raft(Message::Free(Free::Append(append))),
+        message: PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
         records: [Bytes::from(vec![round as u8; bytes])].into(),
     }
 }
@@ -381,7 +385,7 @@ impl Cluster {
         self.nodes.get_mut(&id).expect("a node")
     }
 
-    pub(crate) fn done(&self, client: u64) -> &[Done] {
+    pub(crate) fn done(&self, client: u64) -> &[FinishedRequest] {
         &self.clients[&client].done
     }
 
@@ -394,7 +398,7 @@ impl Cluster {
     }
 
     /// Bootstraps a node, and announces its new identity to its peers.
-    pub(crate) fn bootstrap(&mut self, id: u64, bootstrapped: &Bootstrapped) {
+    pub(crate) fn bootstrap(&mut self, id: u64, bootstrapped: &BootstrapRecord) {
         let node = self.node(id);
         node.own.bootstrapped = Some(bootstrapped.clone());
         node.net.introduce(&mut node.io, node.own.clone());
@@ -452,14 +456,16 @@ impl Node {
     fn turn(&mut self) {
         for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
-                Event::Hello { hello, .. } => self.hellos.push(*hello),
-                Event::Sought { node, found } => self.sought.push((node.0, found.map(|found| found.waits))),
-                Event::Up(node) => {
+                TransportEvent::Hello { hello, .. } => self.hellos.push(*hello),
+                TransportEvent::Sought { node, found } => {
+                    self.sought.push((node.0, found.map(|found| found.waits)))
+                }
+                TransportEvent::Up(node) => {
                     assert!(!self.up.contains(&node.node.0), "up is said once");
                     self.up.push(node.node.0);
                     self.ups += 1;
                 }
-                Event::Down(node) => {
+                TransportEvent::Down(node) => {
                     if self.up.contains(&node.node.0) {
                         self.up.retain(|n| *n != node.node.0);
                         self.downs += 1;
@@ -472,26 +478,26 @@ impl Node {
                         );
                     }
                 }
-                Event::ShardHeartbeat { from, heartbeat } => {
+                TransportEvent::ShardHeartbeat { from, heartbeat } => {
                     self.shard_heartbeats.push((from.node.0, heartbeat))
                 }
-                Event::Peer { from, message } => {
+                TransportEvent::Peer { from, message } => {
                     assert!(self.up.contains(&from.node.0), "messages only over a channel that is up");
                     self.heard.push((from.node.0, message));
                 }
-                Event::Request { client, request } => self.answer(client, &request),
-                Event::Learned(learned) => self.learned.push(learned),
-                Event::Remember(openings) => self.remembered = openings,
-                Event::Ended(peer) => {
+                TransportEvent::Request { client, request } => self.answer(client, &request),
+                TransportEvent::Learned(learned) => self.learned.push(learned),
+                TransportEvent::Remember(openings) => self.remembered = openings,
+                TransportEvent::Ended(peer) => {
                     assert!(!self.up.contains(&peer.node.0), "no process ends while its channel is up");
                     self.ended.push(peer.node.0);
                 }
-                Event::Refused { verdict, reason, .. } => {
+                TransportEvent::Refused { verdict, reason, .. } => {
                     self.verdicts.extend(verdict);
                     self.refusals.push(reason);
                 }
-                Event::Cancelled { .. } => {}
-                Event::ClientGone { connection } => {
+                TransportEvent::Cancelled { .. } => {}
+                TransportEvent::ClientGone { connection } => {
                     self.unanswered.retain(|c| c.connection != connection);
                     self.gone += 1;
                 }
@@ -611,8 +617,8 @@ impl Node {
         self.heard
             .iter()
             .filter_map(|(_, m)| match &m.message {
-                PeerBody::Raft(Message::Free(Free::Heartbeat { round, .. })) => Some(*round),
-                PeerBody::Raft(Message::Free(Free::Append(a))) => Some(a.round),
+                PeerBody::Raft(Message::Free(FreeMessage::Heartbeat { round, .. })) => Some(*round),
+                PeerBody::Raft(Message::Free(FreeMessage::Append(a))) => Some(a.round),
                 _ => None,
             })
             .collect()

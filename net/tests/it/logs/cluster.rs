@@ -8,7 +8,9 @@ use tidelog::config::{Config, InitialMember};
 use tidelog::internal::{Node, Options};
 use tidelog_connection::LayerFactory;
 use tidelog_io::Wait;
-use tidelog_metadata::{Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Map, Outcome, Query};
+use tidelog_metadata::{
+    Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Outcome, PartitionMap, Query,
+};
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::Security;
@@ -246,7 +248,7 @@ impl Cluster {
     }
 
     /// A node's copy of the partition map.
-    pub(crate) fn map(&self, node: u64) -> Option<&Map> {
+    pub(crate) fn map(&self, node: u64) -> Option<&PartitionMap> {
         self.node(node).shard().partition_map()
     }
 }

@@ -1,6 +1,6 @@
 //! The content of restored logs, and restores that meet faults or other data.
 
-use crate::rig::{Place, SECOND, append, cluster, content, create, no_machines, only, open};
+use crate::rig::{Destination, SECOND, append, cluster, content, create, no_machines, only, open};
 use tidelog_backup::Selection;
 use tidelog_client::{
     AppendOptions, At, Era, Fence, Level, LogChange, LogOptions, Offset, PartitionId, RequestError,
@@ -11,7 +11,7 @@ use tidelog_types::Suspended;
 
 #[test]
 fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
-    let (mut old, place) = (cluster(3, 0, no_machines), Place::new());
+    let (mut old, destination) = (cluster(3, 0, no_machines), Destination::new());
     let options = LogOptions::until_trimmed().partitions(2).quota(1 << 30);
     let (orders, closed) = (create(&mut old, "orders", options.clone()), open(&mut old, "default"));
     let owned = create(&mut old, "owned", LogOptions::until_trimmed());
@@ -28,10 +28,10 @@ fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
     let lease = old.run(core.lease("lock", 60 * SECOND)).unwrap().unwrap();
     old.run(core.put_leased("holder", "me", lease.token())).unwrap();
     old.run(core.put("setting", "on")).unwrap();
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
 
     let mut new = cluster(1, 20, no_machines);
-    place.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, Selection::default()).unwrap();
     for (name, log) in [("orders", &orders), ("default", &closed), ("owned", &owned)] {
         let restored = open(&mut new, name);
         assert_eq!(content(&mut new, &restored), content(&mut old, log), "{name}");
@@ -58,16 +58,16 @@ fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
 
 #[test]
 fn a_restored_token_admits_nobody_until_a_take_over() {
-    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
     let log = create(&mut old, "wal", LogOptions::until_trimmed());
     append(&mut old, &log, 5, 10);
     let fence = old.run(log.take_over()).unwrap().fence().unwrap();
     old.run(log.set_cursor_with(fence, "flushed", Offset(3), None)).unwrap();
     old.run(log.trim_with(fence, Offset(1))).unwrap();
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
 
     let mut new = cluster(1, 20, no_machines);
-    place.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, Selection::default()).unwrap();
     let log = open(&mut new, "wal");
     assert_eq!(new.run(log.describe()).unwrap().writer_token, Some(fence.token));
     for refused in [
@@ -91,14 +91,15 @@ fn nothing_that_the_old_cluster_gave_out_after_its_backup_is_believed() {
     let (mut kept, mut lost) = (Vec::new(), Vec::new());
     // The second backup has records of two eras.
     for age in [5, 15] {
-        let (place, log, core) = (Place::new(), open(&mut old, "default"), old.client().consistent_core());
+        let (destination, log, core) =
+            (Destination::new(), open(&mut old, "default"), old.client().consistent_core());
         kept.push(old.run(log.append("saved")).unwrap().end());
-        place.back_up(&mut old);
+        destination.back_up(&mut old);
         lost.push(old.run(log.append("lost")).unwrap().end());
         let version = (0..9).map(|_| old.run(core.put("key", "lost")).unwrap()).max();
 
         let mut new = cluster(3, age, no_machines);
-        place.restore(&mut new, Selection::default()).unwrap();
+        destination.restore(&mut new, Selection::default()).unwrap();
         let log = open(&mut new, "default");
         append(&mut new, &log, 1, 10);
         for (kept, lost) in kept.iter().zip(&lost) {
@@ -115,12 +116,13 @@ fn nothing_that_the_old_cluster_gave_out_after_its_backup_is_believed() {
 
 #[test]
 fn restored_records_do_not_expire_until_retention_is_resumed() {
-    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(1, 20, no_machines), Place::new());
+    let (mut old, mut new, destination) =
+        (cluster(1, 0, no_machines), cluster(1, 20, no_machines), Destination::new());
     let options = LogOptions::until_trimmed().retention_age(10 * SECOND);
     let log = create(&mut old, "events", options.clone());
     append(&mut old, &log, 3, 10);
-    place.back_up(&mut old);
-    assert!(place.restore(&mut new, Selection::default()).unwrap().logs[1].retention_suspended);
+    destination.back_up(&mut old);
+    assert!(destination.restore(&mut new, Selection::default()).unwrap().logs[1].retention_suspended);
     let restored = create(&mut new, "events", options);
     new.run_for(3 * SECOND);
     assert_eq!(content(&mut new, &restored), content(&mut old, &log));
@@ -131,14 +133,15 @@ fn restored_records_do_not_expire_until_retention_is_resumed() {
 
 #[test]
 fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
-    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(3, 5, no_machines), Place::new());
+    let (mut old, mut new, destination) =
+        (cluster(1, 0, no_machines), cluster(3, 5, no_machines), Destination::new());
     let log = open(&mut old, "default");
     for _ in 0..4 {
         append(&mut old, &log, 4, 100_000);
-        place.back_up(&mut old);
+        destination.back_up(&mut old);
     }
-    let call = place.restoring(&new, Selection::default());
-    drop(place.begin(&mut new, call, 1));
+    let call = destination.restoring(&new, Selection::default());
+    drop(destination.begin(&mut new, call, 1));
     let restored = open(&mut new, "default");
     let hasty = restored.within(SECOND / 2);
     let refusals = [
@@ -147,14 +150,14 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
         new.run(hasty.seal()).map(drop),
     ];
     assert!(refusals.iter().all(|it| format!("{it:?}").contains("being restored")), "{refusals:?}");
-    assert!(new.run(Place::new().backing_up(&new)).unwrap_err().to_string().contains("being restored"));
-    let other = place.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
+    assert!(new.run(Destination::new().backing_up(&new)).unwrap_err().to_string().contains("being restored"));
+    let other = destination.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
     assert!(other.unwrap_err().to_string().contains("another restore"));
     new.run(new.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
     new.run_for(5 * SECOND);
 
-    let call = place.restoring(&new, Selection::default());
-    let call = place.begin(&mut new, call, 1);
+    let call = destination.restoring(&new, Selection::default());
+    let call = destination.begin(&mut new, call, 1);
     new.run_for(SECOND / 500);
     for partition in [restored.id(), PartitionId::CORE] {
         let leader = new.leader(partition);
@@ -167,13 +170,16 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
 
 #[test]
 fn a_restore_replaces_no_data() {
-    let (mut old, mut new, place) = (cluster(1, 0, no_machines), cluster(1, 5, no_machines), Place::new());
+    let (mut old, mut new, destination) =
+        (cluster(1, 0, no_machines), cluster(1, 5, no_machines), Destination::new());
     let (log, core) = (open(&mut old, "default"), new.client().consistent_core());
     append(&mut old, &log, 2, 10);
     old.run(old.client().consistent_core().put("key", "saved")).unwrap();
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
     for selection in [Selection::default(), only("default", "default")] {
-        assert!(place.restore(&mut old, selection).unwrap_err().to_string().contains("has the log default"));
+        assert!(
+            destination.restore(&mut old, selection).unwrap_err().to_string().contains("has the log default")
+        );
     }
     append(&mut old, &log, 1, 10);
     let logs = old.client().cluster();
@@ -184,31 +190,37 @@ fn a_restore_replaces_no_data() {
 
     new.run(core.put("key", "other")).unwrap();
     assert!(
-        place.restore(&mut new, Selection::default()).unwrap_err().to_string().contains("has the key key")
+        destination
+            .restore(&mut new, Selection::default())
+            .unwrap_err()
+            .to_string()
+            .contains("has the key key")
     );
     new.run(core.delete("key")).unwrap();
-    place.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, Selection::default()).unwrap();
     let restored = open(&mut new, "default");
     append(&mut new, &restored, 1, 10);
     new.run(core.delete("key")).unwrap();
-    assert!(place.restore(&mut new, Selection::default()).unwrap().was_restored);
-    assert!(new.run(place.backing_up(&new)).unwrap_err().to_string().contains("another cluster"));
+    assert!(destination.restore(&mut new, Selection::default()).unwrap().was_restored);
+    assert!(new.run(destination.backing_up(&new)).unwrap_err().to_string().contains("another cluster"));
     assert_eq!((content(&mut new, &restored).len(), new.run(core.get("key"))), (9, Ok(None)));
 }
 
 #[test]
 fn one_log_is_restored_beside_its_original_up_to_a_time() {
-    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
     let log = open(&mut old, "default");
     append(&mut old, &log, 4, 10);
     old.run(log.set_cursor("reader", Offset(11))).unwrap();
     old.run(log.seal()).unwrap();
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
     let (all, core) = (content(&mut old, &log), old.client().consistent_core());
     let version = old.run(core.version());
     // The same restore works again after its log was deleted.
     for _ in 0..2 {
-        place.restore(&mut old, Selection { until: Some(all[4].1), ..only("default", "earlier") }).unwrap();
+        destination
+            .restore(&mut old, Selection { until: Some(all[4].1), ..only("default", "earlier") })
+            .unwrap();
         let earlier = open(&mut old, "earlier");
         assert_eq!(content(&mut old, &earlier), all[..6]);
         assert_eq!(old.run(earlier.cursor("reader")), Ok(Some(Offset(6))));

@@ -1,4 +1,4 @@
-//! Clusters, a place for their backups, and the comparison of logs.
+//! Clusters, a destination for their backups, and the comparison of logs.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};
@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog::{Batch, MachineFactory, NodeId};
-use tidelog_backup::{Created, Error, Progress, Restored, Selection, Store};
+use tidelog_backup::{BackupOutcome, Error, Progress, RestoreOutcome, Selection, Store};
 use tidelog_client::{LogOptions, Partition, ReplicatedMs};
 use tidelog_testing::TestCluster;
 
@@ -65,14 +65,14 @@ pub(crate) fn only(log: &str, name: &str) -> Selection {
     Selection { log: Some((log.into(), name.into())), ..Selection::default() }
 }
 
-pub(crate) struct Place {
+pub(crate) struct Destination {
     objects: Arc<InMemory>,
     pub(crate) store: Store,
     /// The files that were copied since the stage began, unless that is a verification.
     copied: Cell<Option<u64>>,
 }
 
-impl Progress for Place {
+impl Progress for Destination {
     fn stage(&self, title: &str, _: u64) {
         self.copied.set((!title.starts_with("verifying")).then_some(0));
     }
@@ -82,16 +82,16 @@ impl Progress for Place {
     }
 }
 
-impl Place {
-    pub(crate) fn new() -> Place {
+impl Destination {
+    pub(crate) fn new() -> Destination {
         let objects = Arc::new(InMemory::new());
-        Place { store: Store::of(objects.clone(), "place"), objects, copied: Cell::new(None) }
+        Destination { store: Store::of(objects.clone(), "place"), objects, copied: Cell::new(None) }
     }
 
     pub(crate) fn backing_up(
         &self,
         cluster: &TestCluster,
-    ) -> Pin<Box<dyn Future<Output = Result<Created, Error>> + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<BackupOutcome, Error>> + '_>> {
         let client = cluster.client();
         Box::pin(async move { tidelog_backup::create(&client, &self.store, 0, None, &[], self).await })
     }
@@ -100,16 +100,20 @@ impl Place {
         &self,
         cluster: &TestCluster,
         selection: Selection,
-    ) -> Pin<Box<dyn Future<Output = Result<Restored, Error>> + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<RestoreOutcome, Error>> + '_>> {
         let client = cluster.client();
         Box::pin(async move { tidelog_backup::restore(&client, &self.store, &selection, self).await })
     }
 
-    pub(crate) fn back_up(&self, cluster: &mut TestCluster) -> Created {
+    pub(crate) fn back_up(&self, cluster: &mut TestCluster) -> BackupOutcome {
         cluster.run(self.backing_up(cluster)).unwrap()
     }
 
-    pub(crate) fn restore(&self, cluster: &mut TestCluster, selection: Selection) -> Result<Restored, Error> {
+    pub(crate) fn restore(
+        &self,
+        cluster: &mut TestCluster,
+        selection: Selection,
+    ) -> Result<RestoreOutcome, Error> {
         cluster.run(self.restoring(cluster, selection))
     }
 

@@ -1,6 +1,6 @@
 //! State machines in backups.
 
-use crate::rig::{Place, SECOND, append, cluster, content, create, no_machines, only, open};
+use crate::rig::{Destination, SECOND, append, cluster, content, create, no_machines, only, open};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -101,28 +101,29 @@ fn every_replica_gets_the_state_of_a_trimmed_log_whenever_it_loses_power() {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
     for (kind, more) in [(Kind::InMemory, 0), (Kind::OnShard, 400), (Kind::OnDisk, 400)] {
         let machines = || hashes(kind, Import::PIECE_BYTES + more);
-        let (mut old, mut new, place) = (cluster(3, 0, machines()), cluster(3, 3, machines()), Place::new());
+        let (mut old, mut new, destination) =
+            (cluster(3, 0, machines()), cluster(3, 3, machines()), Destination::new());
         let log = create(&mut old, "sums", LogOptions::until_trimmed());
         append(&mut old, &log, 4, 10);
         old.run(log.trim(Offset(7))).unwrap();
         // The snapshot begins anew at the next leader.
-        let call = place.backing_up(&old);
-        let call = place.begin(&mut old, call, 1);
+        let call = destination.backing_up(&old);
+        let call = destination.begin(&mut old, call, 1);
         let leader = old.leader(log.id());
         old.cut_power(leader);
         old.start(leader);
         old.run(call).unwrap();
-        assert_eq!(place.back_up(&mut old).new_bytes, 0);
+        assert_eq!(destination.back_up(&mut old).new_bytes, 0);
 
         // The records and the first piece have arrived.
-        let call = place.restoring(&new, only("sums", "sums"));
-        let call = place.begin(&mut new, call, 2);
+        let call = destination.restoring(&new, only("sums", "sums"));
+        let call = destination.begin(&mut new, call, 2);
         new.cut_power(NODES[2]);
         let restored = open(&mut new, "sums");
         drop(call);
         new.cut_power(NODES[1]);
         new.start(NODES[1]);
-        place.restore(&mut new, only("sums", "sums")).unwrap();
+        destination.restore(&mut new, only("sums", "sums")).unwrap();
         new.run_for(3 * SECOND);
         for _ in 0..2 {
             NODES.into_iter().for_each(|node| new.start(node));
@@ -140,60 +141,64 @@ fn every_replica_gets_the_state_of_a_trimmed_log_whenever_it_loses_power() {
 
 #[test]
 fn no_snapshot_is_taken_of_a_state_that_has_not_arrived() {
-    let (mut old, place, node) =
-        (cluster(1, 0, hashes(Kind::InMemory, 2 * Import::PIECE_BYTES)), Place::new(), NodeId(1));
+    let (mut old, destination, node) =
+        (cluster(1, 0, hashes(Kind::InMemory, 2 * Import::PIECE_BYTES)), Destination::new(), NodeId(1));
     let log = open(&mut old, "default");
     append(&mut old, &log, 2, 10);
-    place.back_up(&mut old);
-    let call = place.restoring(&old, only("default", "copy"));
-    drop(place.begin(&mut old, call, 1));
+    destination.back_up(&mut old);
+    let call = destination.restoring(&old, only("default", "copy"));
+    drop(destination.begin(&mut old, call, 1));
     let copy = open(&mut old, "copy");
     let _asked = old.replica(node, copy.id()).snapshot();
     old.run_for(2 * SECOND);
     old.cut_power(node);
     old.start(node);
-    place.restore(&mut old, only("default", "copy")).unwrap();
+    destination.restore(&mut old, only("default", "copy")).unwrap();
     assert_eq!(hash(&mut old, &copy, node), hash(&mut old, &log, node));
 }
 
 #[test]
 fn a_cut_takes_a_snapshot_from_before_its_time_or_is_refused() {
-    let (mut old, place, node) = (cluster(1, 0, hashes(Kind::InMemory, 4)), Place::new(), NodeId(1));
+    let (mut old, destination, node) =
+        (cluster(1, 0, hashes(Kind::InMemory, 4)), Destination::new(), NodeId(1));
     let log = create(&mut old, "sums", LogOptions::until_trimmed());
     append(&mut old, &log, 3, 10);
     old.run(log.trim(Offset(3))).unwrap();
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
     append(&mut old, &log, 1, 10);
     let (then, records) = (hash(&mut old, &log, node), content(&mut old, &log));
     append(&mut old, &log, 1, 10);
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
     let cut = |at: usize| Selection { until: Some(records[at].1), ..only("sums", "cut") };
-    assert!(place.restore(&mut old, cut(0)).unwrap_err().to_string().contains("no snapshot from before"));
-    place.restore(&mut old, cut(records.len() - 1)).unwrap();
+    assert!(
+        destination.restore(&mut old, cut(0)).unwrap_err().to_string().contains("no snapshot from before")
+    );
+    destination.restore(&mut old, cut(records.len() - 1)).unwrap();
     let restored = open(&mut old, "cut");
     assert_eq!(hash(&mut old, &restored, node), then);
 }
 
 #[test]
 fn a_state_machine_does_not_begin_in_the_middle_of_a_log() {
-    let (mut old, place) = (cluster(1, 0, no_machines), Place::new());
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
     let log = open(&mut old, "default");
     append(&mut old, &log, 2, 10);
     old.run(log.trim(Offset(3))).unwrap();
-    place.back_up(&mut old);
-    let refused = place.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
+    destination.back_up(&mut old);
+    let refused = destination.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
     assert!(refused.unwrap_err().to_string().contains("neither its snapshot nor its first records"));
 }
 
 #[test]
 fn a_restored_state_does_not_count_towards_the_retention() {
     let machines = || hashes(Kind::OnDisk, 64 << 10);
-    let (mut old, mut new, place) = (cluster(1, 0, machines()), cluster(1, 3, machines()), Place::new());
+    let (mut old, mut new, destination) =
+        (cluster(1, 0, machines()), cluster(1, 3, machines()), Destination::new());
     let log = create(&mut old, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
     append(&mut old, &log, 4, 10);
     old.run(log.trim(Offset(3))).unwrap();
-    place.back_up(&mut old);
-    place.restore(&mut new, only("sums", "sums")).unwrap();
+    destination.back_up(&mut old);
+    destination.restore(&mut new, only("sums", "sums")).unwrap();
     new.run(new.client().cluster().alter_log("sums", tidelog::LogChange::new().resume_retention())).unwrap();
     let restored = open(&mut new, "sums");
     append(&mut new, &restored, 1, 10);
@@ -206,19 +211,19 @@ fn a_restored_state_does_not_count_towards_the_retention() {
 fn a_backup_through_a_plain_leader_has_the_state_or_fails() {
     let (mut hashing, holder) = (hashes(Kind::InMemory, 4), NodeId(1));
     let machines = move |node| if node == holder { hashing(node) } else { no_machines(node) };
-    let (mut old, place) = (cluster(3, 0, machines), Place::new());
+    let (mut old, destination) = (cluster(3, 0, machines), Destination::new());
     let log = create(&mut old, "sums", LogOptions::until_trimmed());
     append(&mut old, &log, 4, 10);
     old.run(log.trim(Offset(7))).unwrap();
     old.run_for(SECOND);
     old.kill(holder);
-    let refused = old.run(place.backing_up(&old)).unwrap_err().to_string();
+    let refused = old.run(destination.backing_up(&old)).unwrap_err().to_string();
     assert!(refused.contains("runs no state machine"), "{refused}");
 
     old.start(holder);
-    place.back_up(&mut old);
+    destination.back_up(&mut old);
     let mut new = cluster(1, 30, hashes(Kind::InMemory, 4));
-    place.restore(&mut new, only("sums", "sums")).unwrap();
+    destination.restore(&mut new, only("sums", "sums")).unwrap();
     let restored = open(&mut new, "sums");
     assert_eq!(hash(&mut new, &restored, holder), hash(&mut old, &log, holder));
 }

@@ -3,9 +3,9 @@
 use core::time::Duration;
 use std::path::Path;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::{Bootstrapped, Member};
+use tidelog::internal::bootstrap::{BootstrapRecord, Member};
 use tidelog::internal::identity::Identity;
-use tidelog::internal::openings::{Opening, PeerOpenings};
+use tidelog::internal::openings::{PeerOpenings, WalOpening};
 use tidelog::internal::request::{
     Admin, Batch, Level, Operation, Read, Request, RequestError, Start, UnavailableReason, Write,
 };
@@ -118,14 +118,14 @@ fn main() {
         incarnation: Incarnation(72),
         shard_count: 1,
         key_hash: tidelog::internal::MAP_VERSION,
-        bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
+        bootstrapped: Some(BootstrapRecord { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
         place: None,
         excluded: None,
         joined: false,
         skip_eras: 0,
         feature_level: 2,
-        openings: vec![Opening { epoch: 1, name: 9, taken: 0 }],
+        openings: vec![WalOpening { epoch: 1, name: 9, taken: 0 }],
     };
     write("identity/formed".into(), &identity.encode());
     let (name, holder, time_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);

@@ -8,7 +8,7 @@
 //!
 //! A reopened WAL starts from its durable hint of the commit index. Entries above the hint may then be replaced.
 
-use super::disk::Disk;
+use super::disk::DiskChecker;
 use super::durable_log::DurableLog;
 use super::kept::whole;
 use super::violation::{Verdict, broken, ensure};
@@ -22,8 +22,8 @@ const LOST: u64 = 0;
 
 /// The last observed state of one replica.
 #[derive(Debug, Default)]
-struct Own {
-    life: (u64, u64),
+struct ObservedState {
+    run_id: (u64, u64),
     /// The entry that has added the replica.
     added: Position,
     high_water: u64,
@@ -38,8 +38,8 @@ struct Own {
 
 /// Checks each honest node in isolation.
 #[derive(Debug, Default)]
-pub(crate) struct Alone {
-    own: BTreeMap<(u64, u64), Own>,
+pub(crate) struct SingleNodeChecker {
+    own: BTreeMap<(u64, u64), ObservedState>,
     /// The number of comparisons of an entry at or below a node's high-water mark with its earlier value.
     pub(crate) compared: u64,
 }
@@ -48,15 +48,15 @@ fn entry(log: &DurableLog, index: u64) -> Option<(u64, u64)> {
     log.entry(index).map(|entry| (entry.generation, entry.hash))
 }
 
-impl Alone {
+impl SingleNodeChecker {
     /// Checks a replica's state after a turn, and compares it with its disk.
     pub(crate) fn observe(
         &mut self,
         world: &World,
-        (node, life): (u64, (u64, u64)),
+        (node, run_id): (u64, (u64, u64)),
         partition: u64,
         replica: &Replica,
-        disk: &Disk,
+        disk: &DiskChecker,
     ) -> Verdict {
         let here = || format!("node {node} partition {partition}, beside a member that lies");
         let (marks, log) = (replica.marks(), disk.log(partition));
@@ -66,7 +66,7 @@ impl Alone {
         if std::mem::replace(&mut own.added, added).generation.era() < added.generation.era()
             && marks.last == Index::ZERO
         {
-            *own = Own { added, ..Own::default() };
+            *own = ObservedState { added, ..ObservedState::default() };
         }
         let in_order = marks.low_water.0 <= marks.high_water.0 + 1
             && marks.high_water <= marks.last
@@ -90,9 +90,9 @@ impl Alone {
         })?;
         (own.low_water, own.snapshot) = (marks.low_water.0, snapshot);
         let mark = marks.high_water.0;
-        if own.life != life {
+        if own.run_id != run_id {
             // The high-water mark restarts from the value on disk.
-            own.life = life;
+            own.run_id = run_id;
             own.fixed.truncate(usize::try_from(mark).unwrap_or(usize::MAX));
             own.high_water = 0;
         }

@@ -12,7 +12,7 @@ use tidelog_consensus::Replica;
 const ALONE_TIMEOUTS: u64 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Asleep {
+pub(super) struct QuiescenceChecker {
     timeout: u64,
     /// The generation that a node leads and the time of its last turn, by node and partition.
     leads: BTreeMap<(u64, u64), (u64, u64)>,
@@ -23,10 +23,10 @@ pub(super) struct Asleep {
     pub(super) slept: u64,
 }
 
-impl Asleep {
+impl QuiescenceChecker {
     /// `timeout`: the longest election time-out of a node, in ns.
-    pub(super) fn new(timeout: u64) -> Asleep {
-        Asleep { timeout, ..Asleep::default() }
+    pub(super) fn new(timeout: u64) -> QuiescenceChecker {
+        QuiescenceChecker { timeout, ..QuiescenceChecker::default() }
     }
 
     /// Checks a replica after a turn of its node at the true time `now`.

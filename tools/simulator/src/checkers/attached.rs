@@ -2,9 +2,9 @@
 //!
 //! Each value begins with the lease that it was put with. The checker follows the changes that watches of all keys
 //! deliver, so it knows which keys each lease has. A deletion that no program asked for is the end of a lease: it must
-//! take all keys of that lease and no others. [`Tenures`] judges whether the lease could have ended.
+//! take all keys of that lease and no others. [`LeaseExpiryChecker`] judges whether the lease could have ended.
 
-use super::tenures::Tenures;
+use super::tenures::LeaseExpiryChecker;
 use super::{Verdict, Violation, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Change, KeyView};
@@ -14,7 +14,7 @@ pub(crate) const OWNED: &str = "owned/";
 
 /// Tracks which keys are attached to which lease.
 #[derive(Debug, Default)]
-pub(crate) struct Attached {
+pub(crate) struct LeasedKeyChecker {
     /// The last version that was followed.
     version: u64,
     /// The lease of each key at that version, or 0 for none. Keys from before a gap in the history are missing.
@@ -32,7 +32,7 @@ fn about(key: &[u8], why: &Violation) -> Violation {
     Violation { invariant: 34, message: format!("key {}: {}", key.escape_ascii(), why.message) }
 }
 
-impl Attached {
+impl LeasedKeyChecker {
     /// The last version that a watch of all keys has delivered.
     pub(crate) const fn version(&self) -> u64 {
         self.version
@@ -44,7 +44,12 @@ impl Attached {
     }
 
     /// Applies and checks the changes that a watch of all keys delivered.
-    pub(crate) fn follow(&mut self, changes: &[Change], tenures: &mut Tenures, now: u64) -> Verdict {
+    pub(crate) fn follow(
+        &mut self,
+        changes: &[Change],
+        tenures: &mut LeaseExpiryChecker,
+        now: u64,
+    ) -> Verdict {
         for together in changes.chunk_by(|one, next| one.version == next.version) {
             let Change { version, key, value } = &together[0];
             if *version <= self.version {
@@ -63,7 +68,7 @@ impl Attached {
         Ok(())
     }
 
-    fn lease_ends(&mut self, deleted: &[Change], tenures: &mut Tenures, now: u64) -> Verdict {
+    fn lease_ends(&mut self, deleted: &[Change], tenures: &mut LeaseExpiryChecker, now: u64) -> Verdict {
         let gone: Vec<_> = deleted.iter().filter_map(|change| self.keys.remove_entry(&change.key)).collect();
         let (Some((key, lease)), version) = (gone.first(), self.version) else { return Ok(()) };
         ensure(34, *lease != 0 && gone.iter().all(|(_, other)| other == lease), || {
@@ -79,7 +84,13 @@ impl Attached {
     }
 
     /// Checks a linearizable list of all keys with the prefix [`OWNED`]. The request was sent at `asked`.
-    pub(crate) fn listed(&self, version: u64, listed: &[KeyView], tenures: &Tenures, asked: u64) -> Verdict {
+    pub(crate) fn listed(
+        &self,
+        version: u64,
+        listed: &[KeyView],
+        tenures: &LeaseExpiryChecker,
+        asked: u64,
+    ) -> Verdict {
         for KeyView { key, value, .. } in listed {
             tenures.lives(lease_of(value), asked, "its key was found").map_err(|why| about(key, &why))?;
         }
@@ -105,8 +116,8 @@ mod tests {
     }
 
     /// Lease 5 lasts until 990 and has the keys `a` and `b`. Key `c` has no lease.
-    fn attached() -> (Attached, Tenures) {
-        let (mut attached, mut tenures) = (Attached::default(), Tenures::new(false));
+    fn attached() -> (LeasedKeyChecker, LeaseExpiryChecker) {
+        let (mut attached, mut tenures) = (LeasedKeyChecker::default(), LeaseExpiryChecker::new(false));
         tenures.confirmed(5, 0, 1000, 1).unwrap();
         let puts = [change(1, 'a', Some(5)), change(2, 'b', Some(5)), change(3, 'c', Some(0))];
         attached.follow(&puts, &mut tenures, 2).unwrap();

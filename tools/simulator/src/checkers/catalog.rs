@@ -10,7 +10,7 @@ use crate::cluster::Node;
 use crate::platter::kind;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{LogId, PartitionId, Position};
 
 /// Whether a partition was created after the bootstrap.
@@ -20,7 +20,7 @@ pub(crate) const fn is_created(partition: u64) -> bool {
 
 /// A partition that was created after the bootstrap.
 #[derive(Debug)]
-struct Created {
+struct CreatedPartition {
     log: LogId,
     name: String,
     /// The true time at which a map first had it.
@@ -33,10 +33,10 @@ struct Created {
 
 /// The partitions of all logs.
 #[derive(Debug, Default)]
-pub(crate) struct Catalog {
+pub(crate) struct CatalogChecker {
     /// The partitions in the newest map, without the core.
     live: Vec<u64>,
-    created: BTreeMap<u64, Created>,
+    created: BTreeMap<u64, CreatedPartition>,
     /// The versions of the map that were seen.
     versions: BTreeSet<u64>,
     /// The numbers of the settings that the core wants, by partition and version.
@@ -52,9 +52,9 @@ pub(crate) struct Catalog {
     tokens: BTreeSet<(u64, u64)>,
 }
 
-impl Catalog {
-    pub(super) fn new(seeded: u64) -> Catalog {
-        Catalog { live: (0..seeded).collect(), ..Catalog::default() }
+impl CatalogChecker {
+    pub(super) fn new(seeded: u64) -> CatalogChecker {
+        CatalogChecker { live: (0..seeded).collect(), ..CatalogChecker::default() }
     }
 
     /// The partitions that exist, without the core.
@@ -75,7 +75,7 @@ impl Catalog {
     }
 
     /// Records that a client is about to delete a log by its id.
-    pub(crate) fn dooms(&mut self, log: LogId, force: bool) {
+    pub(crate) fn note_deletion_request(&mut self, log: LogId, force: bool) {
         self.doomed.insert(log);
         self.forced.extend(force.then_some(log));
     }
@@ -93,14 +93,14 @@ impl Catalog {
     }
 
     /// Checks that a client has asked for the deletion of a partition's log.
-    pub(crate) fn is_doomed(&self, partition: u64, sign: &str) -> Verdict {
+    pub(crate) fn check_deletion_requested(&self, partition: u64, sign: &str) -> Verdict {
         let doomed = self.created.get(&partition).is_some_and(|it| self.doomed.contains(&it.log));
         ensure(45, doomed, || format!("partition {partition}: {sign}, and nobody asked to delete its log"))
     }
 
     /// Checks that a partition has committed a deletion that was asked for, or that its log was deleted by force.
     pub(super) fn has_ended(&self, partition: u64, commits: &Commits, sign: &str) -> Verdict {
-        self.is_doomed(partition, sign)?;
+        self.check_deletion_requested(partition, sign)?;
         let forced = self.created.get(&partition).is_some_and(|it| self.forced.contains(&it.log));
         ensure(45, forced || commits.proves(partition, |(kind, ..)| kind == kind::DELETE), || {
             format!("partition {partition}: {sign}, and it has not committed its deletion")
@@ -120,7 +120,7 @@ impl Catalog {
     }
 
     /// Learns the partitions of a map. No id passes to another log or comes back, and none goes without a deletion.
-    pub(super) fn learn(&mut self, map: &Map, now: u64, commits: &mut Commits) -> Verdict {
+    pub(super) fn learn(&mut self, map: &PartitionMap, now: u64, commits: &mut Commits) -> Verdict {
         let is_newest = self.versions.last() < Some(&map.version());
         if !map.is_bootstrapped() || !self.versions.insert(map.version()) {
             return Ok(());
@@ -134,7 +134,7 @@ impl Catalog {
                 let name = map.log(held.log).map(|log| log.name.to_string()).unwrap_or_default();
                 self.doomed.extend(self.deleting.contains(&name).then_some(held.log));
                 commits.contents().created(id.0, held.initial.len());
-                Created {
+                CreatedPartition {
                     log: held.log,
                     name,
                     seen_ns: now,
@@ -188,7 +188,11 @@ impl Catalog {
                 )
             })?;
         }
-        if state.deleted { self.is_doomed(partition, "it has committed its deletion") } else { Ok(()) }
+        if state.deleted {
+            self.check_deletion_requested(partition, "it has committed its deletion")
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! Checks committed entries (invariants 4, 5, 6, 12, 21). A node's high-water mark counts only if the simulator's own
 //! model of the disks agrees.
 
-use super::content::{Content, Contents};
-use super::history::Appending;
-use super::ledger::{Ledger, State, appends};
+use super::content::{Contents, EntryContent};
+use super::history::AwaitedAppend;
+use super::ledger::{Ledger, LedgerState, appends};
 use super::violation::{Verdict, broken, ensure};
 use crate::members::{Member, Members};
-use crate::payload::Ident;
+use crate::payload::AppendId;
 use crate::platter::{Piece, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tidelog_types::{Fence, Index, ResourceId};
 
 /// A committed entry.
 #[derive(Clone, Debug)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedEntry {
     pub(crate) generation: u64,
     pub(crate) kind: u8,
     pub(crate) hash: u64,
@@ -34,9 +34,9 @@ pub(crate) struct Committed {
     pub(crate) state: u32,
 }
 
-impl Committed {
+impl CommittedEntry {
     /// The first append that has records in the entry.
-    pub(crate) fn ident(&self) -> Option<Ident> {
+    pub(crate) fn ident(&self) -> Option<AppendId> {
         appends(&self.pieces).next()
     }
 }
@@ -45,29 +45,29 @@ impl Committed {
 type Proof = (u8, u64, [u64; 7]);
 
 #[derive(Debug, Default)]
-struct Log {
+struct CommittedLog {
     /// The last entry that opened or used each session.
     used: BTreeMap<u64, u64>,
     /// Sessions that an entry has ended, or that a client was told have expired.
     expired: BTreeSet<u64>,
-    entries: Vec<Committed>,
+    entries: Vec<CommittedEntry>,
     /// Pairs of (commit index, generation): a leader of that generation or an older one committed up to that index.
     /// Both values rise.
     under: Vec<(u64, u64)>,
     sessions: BTreeMap<(u64, u64), u64>,
     /// The fences of all entries.
     fences: BTreeSet<Fence>,
-    idents: BTreeMap<Ident, u64>,
+    idents: BTreeMap<AppendId, u64>,
     /// Pairs of (index of a log-start entry, first index kept once it is committed). Both values rise.
     starts: Vec<(u64, u64)>,
     /// The membership changes, by index.
     members: BTreeMap<u64, Arc<Members>>,
     /// Appends that clients were told are not in the log.
-    denied: BTreeSet<Ident>,
+    denied: BTreeSet<AppendId>,
     ledger: Ledger,
 }
 
-impl Log {
+impl CommittedLog {
     fn token(fences: &BTreeSet<Fence>, resource: ResourceId) -> u64 {
         let of_it = Fence { resource, token: 0 }..=Fence { resource, token: u64::MAX };
         fences.range(of_it).next_back().map_or(0, |fence| fence.token)
@@ -78,7 +78,7 @@ impl Log {
 #[derive(Debug)]
 pub(crate) struct Commits {
     contents: Contents,
-    logs: BTreeMap<u64, Log>,
+    logs: BTreeMap<u64, CommittedLog>,
 }
 
 impl Commits {
@@ -124,7 +124,7 @@ impl Commits {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
-    pub(crate) fn get(&self, partition: u64, index: u64) -> Option<&Committed> {
+    pub(crate) fn get(&self, partition: u64, index: u64) -> Option<&CommittedEntry> {
         self.logs.get(&partition)?.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
@@ -134,7 +134,7 @@ impl Commits {
     }
 
     /// Returns the index of the committed entry that holds a record, the entry, and the record.
-    pub(crate) fn record(&self, partition: u64, offset: u64) -> Option<(u64, &Committed, &Piece)> {
+    pub(crate) fn record(&self, partition: u64, offset: u64) -> Option<(u64, &CommittedEntry, &Piece)> {
         let entries = &self.logs.get(&partition)?.entries;
         let at = entries.partition_point(|entry| entry.end <= offset);
         let entry = entries.get(at)?;
@@ -165,7 +165,7 @@ impl Commits {
     }
 
     /// The newest committed state of a partition, if it has any entry.
-    pub(crate) fn state(&self, partition: u64) -> Option<&State> {
+    pub(crate) fn state(&self, partition: u64) -> Option<&LedgerState> {
         self.logs.get(&partition).map(|log| log.ledger.newest())
     }
 
@@ -190,7 +190,7 @@ impl Commits {
 
     /// Returns the entries that are durable at a majority, and not known to be committed. A node may have committed them,
     /// answered a client and lost its high-water mark, all in one turn.
-    pub(crate) fn decided(&self, partition: u64) -> impl Iterator<Item = &Content> {
+    pub(crate) fn decided(&self, partition: u64) -> impl Iterator<Item = &EntryContent> {
         let members = self.logs.get(&partition).and_then(|log| log.members.values().next_back());
         let above = self.contents.above(partition, self.len(partition));
         above.filter(move |content| self.contents.is_decided(partition, content, members.map(|m| &**m)))
@@ -217,12 +217,12 @@ impl Commits {
     /// The highest committed token of a resource.
     fn token(&self, partition: u64, resource: ResourceId) -> u64 {
         let log = self.logs.get(&partition);
-        log.map_or(0, |log| Log::token(&log.fences, resource))
+        log.map_or(0, |log| CommittedLog::token(&log.fences, resource))
     }
 
     /// Checks the refusal of a conditional append: the reported log end or fencing token must be true.
-    pub(crate) fn conditions(&self, append: &Appending, error: &RequestError) -> Verdict {
-        let Appending { partition, expected, fence, .. } = *append;
+    pub(crate) fn conditions(&self, append: &AwaitedAppend, error: &RequestError) -> Verdict {
+        let AwaitedAppend { partition, expected, fence, .. } = *append;
         match error {
             RequestError::Mismatch { end } => {
                 let ended = end.0 == 0 || self.proves(partition, |(_, at, _)| at == end.0);
@@ -266,7 +266,7 @@ impl Commits {
     }
 
     /// Returns the index at which a client's append is committed.
-    pub(crate) fn find(&self, partition: u64, ident: &Ident) -> Option<u64> {
+    pub(crate) fn find(&self, partition: u64, ident: &AppendId) -> Option<u64> {
         self.logs.get(&partition)?.idents.get(ident).copied()
     }
 
@@ -278,7 +278,7 @@ impl Commits {
     }
 
     /// Records and checks that a client was told that an append is not in the log.
-    pub(crate) fn denied(&mut self, partition: u64, ident: Ident, why: &str) -> Verdict {
+    pub(crate) fn denied(&mut self, partition: u64, ident: AppendId, why: &str) -> Verdict {
         let log = self.logs.entry(partition).or_default();
         log.denied.insert(ident);
         ensure(7, !log.idents.contains_key(&ident), || {
@@ -324,7 +324,7 @@ impl Commits {
     }
 
     /// Checks a report that a client's sequence is at `offset` with a different payload.
-    pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: Ident, offset: u64) -> Verdict {
+    pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: AppendId, offset: u64) -> Verdict {
         let found =
             self.record(partition, offset).map(|(_, entry, _)| entry).filter(|entry| entry.offset == offset);
         let is_other = |session, pieces| session == Some(of) && appends(pieces).next() != Some(own);
@@ -419,7 +419,7 @@ impl Commits {
         let found = contents.get(partition, generation, index);
         let newest = log.members.last_key_value().map(|(_, members)| members);
         let members = found.and_then(|content| content.members.as_ref()).or(newest);
-        let decided = |content: &&Content| {
+        let decided = |content: &&EntryContent| {
             contents.is_decided(partition, content, members.map(|m| &**m))
                 || contents.went_on(partition, index, content)
         };
@@ -456,7 +456,7 @@ impl Commits {
             log.expired.insert(ended);
         }
         if let Some(fence) = content.fence {
-            let newest = Log::token(&log.fences, fence.resource);
+            let newest = CommittedLog::token(&log.fences, fence.resource);
             ensure(13, fence.token >= newest, || {
                 format!(
                     "partition {partition}: {fence:?} is committed at {index}, and {newest} was before it"
@@ -501,7 +501,7 @@ impl Commits {
         }
         let before = log.entries.last().map_or(0, |entry| entry.state);
         let state = content.pieces.iter().fold(before, |hash, piece| crate::machine::hashed(hash, piece.crc));
-        log.entries.push(Committed {
+        log.entries.push(CommittedEntry {
             generation,
             kind: content.kind,
             hash: content.hash,
@@ -586,11 +586,12 @@ impl Commits {
             || format!("node {node} partition {partition}: applied entry {index} of generation {generation}");
         self.shown(partition, index, generation, &here)?;
         let entry = self.get(partition, index);
-        let given = |entry: &Committed| records.iter().map(|(offset, _)| *offset).eq(entry.offset..entry.end);
+        let given =
+            |entry: &CommittedEntry| records.iter().map(|(offset, _)| *offset).eq(entry.offset..entry.end);
         ensure(41, entry.is_some_and(given), || {
             format!("{} as {records:?}; committed is {entry:?}", here())
         })?;
-        let same = |entry: &Committed| {
+        let same = |entry: &CommittedEntry| {
             entry.pieces.iter().map(|piece| piece.crc).eq(records.iter().map(|(_, crc)| *crc))
         };
         ensure(5, entry.is_some_and(same), || format!("{}, committed is another one", here()))?;
@@ -626,13 +627,13 @@ mod tests {
             offset: index - 1,
             offsets: 1,
             hash: generation << 32 | index,
-            pieces: pieces(Ident { client, number: index, random: 0 }, &[(0, 1)]),
+            pieces: pieces(AppendId { client, number: index, random: 0 }, &[(0, 1)]),
             ..Record::default()
         }
     }
 
     /// Records of one append, each as (part, parts). The checksum is the append's number.
-    fn pieces(ident: Ident, parts: &[(u16, u16)]) -> Arc<[Piece]> {
+    fn pieces(ident: AppendId, parts: &[(u16, u16)]) -> Arc<[Piece]> {
         let piece = |&(part, parts)| Piece {
             label: Some(Label { ident, part, parts }),
             len: 32,
@@ -670,7 +671,7 @@ mod tests {
     /// Seed 611000017: a leader committed, refused a request and left its partition in one turn.
     #[test]
     fn a_refusal_of_a_sequence_needs_its_entry_on_a_quorum_of_disks() {
-        let own = Ident { client: 2, number: 1, random: 0 };
+        let own = AppendId { client: 2, number: 1, random: 0 };
         for (nodes, holds) in [(&[1, 2][..], true), (&[1], false)] {
             let commits = stored(&[(record(1, 1, 0, Some((9, 1)), 1), nodes)]);
             assert_eq!(commits.reused(0, (9, 1), own, 0).is_ok(), holds);
@@ -695,7 +696,7 @@ mod tests {
         twice(record(2, 1, 1, Some((9, 2)), 2)).unwrap();
         assert_eq!(number(twice(record(2, 1, 1, Some((9, 1)), 2))), 12);
         let same = Record {
-            pieces: pieces(Ident { client: 1, number: 1, random: 0 }, &[(0, 1)]),
+            pieces: pieces(AppendId { client: 1, number: 1, random: 0 }, &[(0, 1)]),
             ..record(2, 1, 1, None, 1)
         };
         assert_eq!(number(twice(same)), 12);
@@ -703,7 +704,7 @@ mod tests {
 
     #[test]
     fn what_a_client_was_told_is_not_in_the_log_must_not_be() {
-        let ident = Ident { client: 1, number: 1, random: 0 };
+        let ident = AppendId { client: 1, number: 1, random: 0 };
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2])]);
         commits.denied(0, ident, "busy").unwrap();
         assert_eq!(number(commits.shown(0, 1, 1, &here)), 7);
@@ -749,7 +750,7 @@ mod tests {
     #[test]
     fn gaps_of_offsets_and_parts_of_batches_are_found() {
         let batch = |parts: &[(u16, u16)]| {
-            let pieces = pieces(Ident { client: 2, number: 1, random: 0 }, parts);
+            let pieces = pieces(AppendId { client: 2, number: 1, random: 0 }, parts);
             broken_by(&[Record { offsets: parts.len() as u64, pieces, ..data() }])
         };
         assert_eq!(batch(&[(0, 2), (1, 2)]), None);

@@ -1,9 +1,9 @@
 //! The content of each (partition, generation, index), taken from the first disk on which it was durable
 //! (invariant 3), and the disks on which it was ever durable (for invariant 6).
 
-use super::durable_log::{ABSENT, DurableLog, Stored};
+use super::durable_log::{ABSENT, DurableLog, StoredEntry};
 use super::violation::{Verdict, broken, ensure};
-use crate::members::{Added, Member, Members};
+use crate::members::{Member, Members, ReplicaNumber};
 use crate::platter::{Piece, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tidelog_types::{Fence, FixedMap, NodeId};
 
 /// The known properties of an entry.
 #[derive(Clone, Debug)]
-pub(crate) struct Content {
+pub(crate) struct EntryContent {
     pub(crate) kind: u8,
     pub(crate) hash: u64,
     pub(crate) prev_generation: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Content {
     later: Vec<Member>,
 }
 
-impl Content {
+impl EntryContent {
     /// Whether it was ever durable at a replica.
     pub(crate) fn was_on(&self, member: &Member) -> bool {
         match member {
@@ -58,7 +58,7 @@ pub(crate) struct Contents {
     core: usize,
     /// The number of initial voters of each partition that was created after the bootstrap.
     created: BTreeMap<u64, usize>,
-    entries: FixedMap<(u64, u64, u64), Content>,
+    entries: FixedMap<(u64, u64, u64), EntryContent>,
     /// The members that continued without a majority, by partition.
     alone: BTreeSet<(u64, Member)>,
 }
@@ -85,7 +85,7 @@ impl Contents {
     }
 
     /// Returns the entries of a partition above `index`, of all generations. It visits every entry of the run.
-    pub(crate) fn above(&self, partition: u64, index: u64) -> impl Iterator<Item = &Content> {
+    pub(crate) fn above(&self, partition: u64, index: u64) -> impl Iterator<Item = &EntryContent> {
         let entries = self.entries.iter().filter(move |((of, _, at), _)| *of == partition && *at > index);
         entries.map(|(_, content)| content)
     }
@@ -95,7 +95,12 @@ impl Contents {
     ///
     /// A leader may count an entry of a joint configuration after it has left that configuration. This does not apply
     /// to the entry that began the joint configuration.
-    pub(crate) fn is_decided(&self, partition: u64, content: &Content, members: Option<&Members>) -> bool {
+    pub(crate) fn is_decided(
+        &self,
+        partition: u64,
+        content: &EntryContent,
+        members: Option<&Members>,
+    ) -> bool {
         let had = |member: &Member| content.was_on(member);
         match members {
             None => 2 * content.initial_members() > self.initial(partition),
@@ -105,7 +110,7 @@ impl Contents {
     }
 
     /// Whether a member that later continued alone had the entry. That commits it.
-    pub(crate) fn went_on(&self, partition: u64, index: u64, content: &Content) -> bool {
+    pub(crate) fn went_on(&self, partition: u64, index: u64, content: &EntryContent) -> bool {
         let had =
             |(of, member): &(u64, Member)| *of == partition && index < member.1.0 && content.was_on(member);
         self.alone.iter().any(had)
@@ -192,9 +197,9 @@ impl Contents {
     }
 
     /// Records that `record` is durable at the replica `added` on `node`, and compares it with other copies.
-    pub(crate) fn durable(&mut self, node: u64, added: Added, record: &Record) -> Verdict {
+    pub(crate) fn durable(&mut self, node: u64, added: ReplicaNumber, record: &Record) -> Verdict {
         let key = (record.partition, record.generation, record.index);
-        let known = self.entries.entry(key).or_insert_with(|| Content {
+        let known = self.entries.entry(key).or_insert_with(|| EntryContent {
             kind: record.kind,
             hash: record.hash,
             prev_generation: record.prev_generation,
@@ -225,13 +230,13 @@ impl Contents {
 
     /// Returns the entries up to `index`, as far back as they are known. A base at `index` stands for them. Each comes
     /// with whether it is a membership change.
-    pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(Stored, bool)> {
-        let unknown = Stored { generation, hash: ABSENT, batch: 0, bytes: 0, lost: false };
+    pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(StoredEntry, bool)> {
+        let unknown = StoredEntry { generation, hash: ABSENT, batch: 0, bytes: 0, lost: false };
         let mut prefix = vec![(unknown, false); usize::try_from(index).unwrap_or_default()];
         let mut generation = generation;
         for (at, (entry, changes)) in prefix.iter_mut().enumerate().rev() {
             let Some(content) = self.get(partition, generation, at as u64 + 1) else { break };
-            *entry = Stored { generation, hash: content.hash, ..unknown };
+            *entry = StoredEntry { generation, hash: content.hash, ..unknown };
             *changes = content.members.is_some();
             generation = content.prev_generation;
         }
@@ -239,7 +244,7 @@ impl Contents {
     }
 
     /// The entry, if it was ever durable.
-    pub(crate) fn get(&self, partition: u64, generation: u64, index: u64) -> Option<&Content> {
+    pub(crate) fn get(&self, partition: u64, generation: u64, index: u64) -> Option<&EntryContent> {
         self.entries.get(&(partition, generation, index))
     }
 }

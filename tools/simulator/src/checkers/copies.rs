@@ -4,7 +4,7 @@
 //! A copy is usable if its state machine is open, and has every record that its disk has removed. The journals and the
 //! disks tell that. The answers that the replicas give each other play no part.
 
-use super::{Checkers, Maps, Verdict, ensure};
+use super::{Checkers, MapChecker, Verdict, ensure};
 use crate::cluster::Node;
 use std::collections::BTreeMap;
 use tidelog_consensus::Member;
@@ -15,7 +15,7 @@ const UNNOTICED_NS: u64 = 3_000_000_000;
 
 /// The copies of all states.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(super) struct StateCopyChecker {
     /// The last time at which each replica was a usable copy.
     usable_at: BTreeMap<(u64, Member), u64>,
     /// The last change of each partition's voters that was judged.
@@ -30,17 +30,18 @@ impl Checkers {
         let (id, now) = (PartitionId(partition), self.world.now());
         let replica = node.process.as_ref().and_then(|process| process.replica(id));
         let (Some(replica), Some(log)) = (replica, self.log(node.id, partition)) else { return Ok(()) };
-        let applied = self.applied.get(&(node.id, partition)).filter(|(boot, _)| *boot == node.life_of(0).0);
+        let applied =
+            self.applied.get(&(node.id, partition)).filter(|(boot, _)| *boot == node.run_id_of(0).0);
         let end = |index| self.commits.end_at(partition, index);
         if log.last() >= replica.member().added.index.0
             && applied.is_some_and(|(_, index)| end(*index) >= end(log.low_water.saturating_sub(1)))
         {
             self.copies.usable_at.insert((partition, replica.member()), now);
         }
-        let Some((map, held)) = Maps::of(node).and_then(|map| Some((map, map.held(id)?))) else {
+        let Some((map, held)) = MapChecker::of(node).and_then(|map| Some((map, map.held(id)?))) else {
             return Ok(());
         };
-        let Copies { usable_at, judged, replicas } = &mut self.copies;
+        let StateCopyChecker { usable_at, judged, replicas } = &mut self.copies;
         let replicas = replicas.entry(partition).or_insert(usize::MAX);
         *replicas = (*replicas).min(held.replicas as usize);
 
@@ -54,12 +55,16 @@ impl Checkers {
             let seen = members.member(*node).and_then(|member| usable_at.get(&(partition, member)));
             seen.is_some_and(|seen| now - seen <= UNNOTICED_NS)
         };
-        let is_given_up = |node: NodeId| {
+        let is_from_dropped_replica = |node: NodeId| {
             let is_dropped =
                 map.marks(node).is_some_and(|it| it.forced || it.leaves && !self.world.is_up(node.0));
             is_dropped || map.is_lost(&held.members, node)
         };
-        let before = members.outgoing().iter().filter(|node| is_usable(node) && !is_given_up(**node)).count();
+        let before = members
+            .outgoing()
+            .iter()
+            .filter(|node| is_usable(node) && !is_from_dropped_replica(**node))
+            .count();
         let after = members.voters().iter().filter(|node| is_usable(node)).count();
         ensure(48, after >= before.min(*replicas).min(members.voters().len()), || {
             format!(

@@ -10,26 +10,26 @@ use super::violation::{Verdict, ensure};
 use crate::members::{Member, number};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::transport::{PeerBody, PeerMessage};
-use tidelog_consensus::{Repair, Replica};
+use tidelog_consensus::{RepairMessage, Replica};
 use tidelog_types::{Generation, Index, Position};
 
 /// The first damaged entry of an elected candidate when it was last observed, within one opening of its WAL.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
-    life: (u64, u64),
+struct ObservedDamage {
+    run_id: (u64, u64),
     generation: Generation,
     lost: Position,
 }
 
 /// The key of a denial: the asking node, the partition, the generation in the sender's hard state, and the entry.
-type Denied = (u64, u64, Generation, Position);
+type DenialKey = (u64, u64, Generation, Position);
 
 /// The pending decisions and the denials of all replicas.
 #[derive(Debug, Default)]
-pub(crate) struct Decided {
-    deciding: BTreeMap<(u64, u64), Seen>,
+pub(crate) struct DenialChecker {
+    deciding: BTreeMap<(u64, u64), ObservedDamage>,
     /// The senders of each denial.
-    denials: BTreeMap<Denied, BTreeSet<Member>>,
+    denials: BTreeMap<DenialKey, BTreeSet<Member>>,
     /// The number of candidates that truncated their log in the generation that they were elected for. No other node
     /// leads that generation.
     pub(crate) truncated: u64,
@@ -37,10 +37,10 @@ pub(crate) struct Decided {
     pub(crate) healed: u64,
 }
 
-impl Decided {
+impl DenialChecker {
     /// Records a denial that `node` sent to `to`.
     pub(crate) fn sent(&mut self, node: u64, to: u64, message: &PeerMessage) {
-        let PeerBody::Repair(Repair::Missing { generation, first, damaged: false, promised }) =
+        let PeerBody::Repair(RepairMessage::Missing { generation, first, damaged: false, promised }) =
             message.message
         else {
             return;
@@ -53,7 +53,7 @@ impl Decided {
     pub(crate) fn observe(
         &mut self,
         node: u64,
-        life: (u64, u64),
+        run_id: (u64, u64),
         partition: u64,
         replica: &Replica,
         log: &DurableLog,
@@ -62,7 +62,7 @@ impl Decided {
         let key = (node, partition);
         let generation = replica.generation();
         if let Some(seen) = self.deciding.remove(&key)
-            && (seen.life, seen.generation) == (life, generation)
+            && (seen.run_id, seen.generation) == (run_id, generation)
         {
             let there = replica.log().generation_at(seen.lost.index) == Some(seen.lost.generation);
             self.truncated += u64::from(!there);
@@ -93,7 +93,7 @@ impl Decided {
         }
         let lost = replica.status().deciding.then(|| replica.log().damaged_from(Index(1))).flatten();
         if let Some((index, of)) = lost.and_then(|index| Some((index, replica.log().generation_at(index)?))) {
-            self.deciding.insert(key, Seen { life, generation, lost: Position::new(index, of) });
+            self.deciding.insert(key, ObservedDamage { run_id, generation, lost: Position::new(index, of) });
         }
         Ok(())
     }

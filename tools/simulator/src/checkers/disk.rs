@@ -6,8 +6,8 @@
 //! durable before must still be there.
 
 use super::content::Contents;
-use super::durable_log::{DurableLog, Stored};
-use super::place::Place;
+use super::durable_log::{DurableLog, StoredEntry};
+use super::place::BatchLocation;
 use super::violation::{Verdict, broken, ensure};
 use crate::platter::{self, Batch, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(crate) enum GivenUp {
 }
 
 #[derive(Clone, Debug)]
-struct Written {
+struct WrittenRecord {
     epoch: u64,
     lsn: u64,
     /// Whether the record is a copy behind a move marker.
@@ -36,7 +36,7 @@ struct Written {
 
 /// A truncation that has yet to be checked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Removed {
+pub(crate) struct PendingTruncation {
     pub(crate) partition: u64,
     /// The first entry removed.
     pub(crate) index: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Removed {
 
 /// One node's disk.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct DiskChecker {
     node: u64,
     epoch: u64,
     /// The last batch of the epoch, and where the next one begins if it is in the same segment.
@@ -53,9 +53,9 @@ pub(crate) struct Disk {
     expected: u64,
     /// Durable batches that follow one that is not durable yet, by LSN.
     early: BTreeMap<u64, Batch>,
-    written: Vec<Written>,
+    written: Vec<WrittenRecord>,
     /// The batches of the WAL, in order.
-    places: Vec<Place>,
+    places: Vec<BatchLocation>,
     /// The LSN up to which the newest epoch's own headers prove durability.
     proven: u64,
     /// The checkpoints that the newest batch names.
@@ -71,7 +71,7 @@ pub(crate) struct Disk {
     /// Truncations behind `retain_before` that were known to be durable.
     known_truncations: BTreeSet<u64>,
     /// The entries that each base stands for, by the hash of the base's record.
-    bases: BTreeMap<u64, Vec<(Stored, bool)>>,
+    bases: BTreeMap<u64, Vec<(StoredEntry, bool)>>,
     /// The records with which a peer's base replaced damaged or forgotten entries.
     recoveries: BTreeSet<u64>,
     /// The partition and index of the last record if it was a base. `installed` counts the snapshots that came with
@@ -82,7 +82,7 @@ pub(crate) struct Disk {
     restarted: BTreeSet<u64>,
     /// Votes that were ever durable: (partition, generation).
     votes: BTreeMap<(u64, u64), u64>,
-    pub(crate) removed: Vec<Removed>,
+    pub(crate) removed: Vec<PendingTruncation>,
     /// The partitions that were dropped since the last check.
     pub(crate) forgotten: Vec<u64>,
     /// The base LSNs of released segments that have not been checked yet.
@@ -94,14 +94,14 @@ pub(crate) struct Disk {
 static EMPTY: DurableLog = DurableLog::empty();
 
 /// Returns the node's new member number if the record makes it continue alone.
-fn goes_on_as(node: u64, record: &Record) -> Option<(u64, u64)> {
+fn recovered_member(node: u64, record: &Record) -> Option<(u64, u64)> {
     let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
     (members.recovers && members.voters.first() == Some(&(node, number))).then_some(number)
 }
 
-impl Disk {
-    pub(crate) fn new(node: u64) -> Disk {
-        Disk { node, ..Disk::default() }
+impl DiskChecker {
+    pub(crate) fn new(node: u64) -> DiskChecker {
+        DiskChecker { node, ..DiskChecker::default() }
     }
 
     pub(crate) fn log(&self, partition: u64) -> &DurableLog {
@@ -118,12 +118,12 @@ impl Disk {
     }
 
     /// Returns the batches of the WAL, in order.
-    pub(crate) fn places(&self) -> &[Place] {
+    pub(crate) fn places(&self) -> &[BatchLocation] {
         &self.places
     }
 
     /// Whether later batches prove that a batch is durable.
-    pub(crate) fn is_proven(&self, place: &Place) -> bool {
+    pub(crate) fn is_proven(&self, place: &BatchLocation) -> bool {
         place.lsn < if place.epoch == self.epoch { self.proven } else { self.retain_before }
     }
 
@@ -228,7 +228,7 @@ impl Disk {
             (self.last, self.expected) = (batch.lsn, batch.end);
             self.proven = self.proven.max(batch.durable);
             self.named = batch.named;
-            self.places.push(Place::of(&batch));
+            self.places.push(BatchLocation::of(&batch));
             let mut copies = 0;
             for record in batch.records {
                 let moved = copies > 0 && record.kind < kind::ENTRIES;
@@ -272,7 +272,7 @@ impl Disk {
                 if record.kind == kind::MEMBERS && !moved && self.before.is_none() {
                     contents.judge_change(self.node, self.log(record.partition), &record)?;
                 }
-                self.written.push(Written { epoch: batch.epoch, lsn: batch.lsn, moved, record });
+                self.written.push(WrittenRecord { epoch: batch.epoch, lsn: batch.lsn, moved, record });
             }
             if batch.done {
                 self.opened()?;
@@ -283,7 +283,9 @@ impl Disk {
 
     /// Follows a recovery from a lost quorum. From this entry on, the replica is a new member with the same log.
     fn follow_recovery(&mut self, record: &Record, contents: &mut Contents) {
-        let (partition, Some(number)) = (record.partition, goes_on_as(self.node, record)) else { return };
+        let (partition, Some(number)) = (record.partition, recovered_member(self.node, record)) else {
+            return;
+        };
         let log = self.logs.entry(partition).or_default();
         if log.replica.0 == number {
             return;
@@ -318,12 +320,12 @@ impl Disk {
                 let least = self.truncations.entry(partition).or_insert(index);
                 *least = index.min(*least);
                 if let Some(generation) = old.generation_at(index + 1) {
-                    self.removed.push(Removed { partition, index: index + 1, generation });
+                    self.removed.push(PendingTruncation { partition, index: index + 1, generation });
                 }
             }
             let index = kept(log);
             if let Some(generation) = log.generation_at(index + 1) {
-                self.removed.push(Removed { partition, index: index + 1, generation });
+                self.removed.push(PendingTruncation { partition, index: index + 1, generation });
             }
         }
         match prefix {
@@ -375,11 +377,11 @@ impl Disk {
         self.early.clear();
         (self.last, self.expected) = (NONE, lsn);
         self.proven = 0;
-        let kept = |w: &&Written| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);
+        let kept = |w: &&WrittenRecord| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);
         for w in self.written.iter().filter(kept) {
             let log = self.logs.entry(w.record.partition).or_default();
             let before = self.before.as_ref().and_then(|before| before.get(&w.record.partition));
-            if let Some(number) = goes_on_as(self.node, &w.record).filter(|_| !w.moved) {
+            if let Some(number) = recovered_member(self.node, &w.record).filter(|_| !w.moved) {
                 log.replica.0 = number;
             }
             match w.moved {
@@ -484,7 +486,7 @@ mod tests {
     }
 
     struct Log {
-        disk: Disk,
+        disk: DiskChecker,
         contents: Contents,
         epoch: u64,
         at: u64,
@@ -494,8 +496,14 @@ mod tests {
 
     impl Log {
         fn new() -> Log {
-            let mut log =
-                Log { disk: Disk::new(1), contents: Contents::default(), epoch: 0, at: 0, last: 0, end: 0 };
+            let mut log = Log {
+                disk: DiskChecker::new(1),
+                contents: Contents::default(),
+                epoch: 0,
+                at: 0,
+                last: 0,
+                end: 0,
+            };
             log.open(0, vec![]).unwrap();
             log
         }

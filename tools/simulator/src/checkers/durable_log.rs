@@ -4,7 +4,7 @@
 //! durable or count (`disk` does).
 
 use super::violation::{Verdict, ensure};
-use crate::members::Added;
+use crate::members::ReplicaNumber;
 use crate::platter::{Record, kind};
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ pub(crate) type HardState = (u64, u64);
 
 /// An entry on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredEntry {
     pub(crate) generation: u64,
     /// The hash of the entry's record.
     pub(crate) hash: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Stored {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DurableLog {
     /// The entries. Element `i` is entry `i + 1`.
-    entries: Vec<Stored>,
+    entries: Vec<StoredEntry>,
     pub(crate) hard_state: HardState,
     /// The LSN of the batch that holds the hard state.
     pub(crate) promised_in: u64,
@@ -43,7 +43,7 @@ pub(crate) struct DurableLog {
     /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
     /// The number of the replica, and whether it has left its partition.
-    pub(crate) replica: (Added, bool),
+    pub(crate) replica: (ReplicaNumber, bool),
     /// The index and generation of each membership change.
     configured: Vec<(u64, u64)>,
     /// The entry after which the log last restarted. Earlier entries come from other logs and have not been written to
@@ -53,8 +53,8 @@ pub(crate) struct DurableLog {
 
 impl DurableLog {
     /// Returns the length of the common prefix of this log and `prefix`.
-    pub(crate) fn shared(&self, prefix: &[(Stored, bool)]) -> u64 {
-        let same = |(own, (other, _)): &(&Stored, &(Stored, bool))| {
+    pub(crate) fn shared(&self, prefix: &[(StoredEntry, bool)]) -> u64 {
+        let same = |(own, (other, _)): &(&StoredEntry, &(StoredEntry, bool))| {
             let known =
                 own.hash == other.hash || [own.hash, other.hash].iter().any(|h| [LOST, ABSENT].contains(h));
             own.generation == other.generation && known
@@ -63,7 +63,7 @@ impl DurableLog {
     }
 
     /// Restarts the log after a base that stands for `prefix`.
-    pub(crate) fn begin(&mut self, node: u64, record: &Record, prefix: &[(Stored, bool)]) -> Verdict {
+    pub(crate) fn begin(&mut self, node: u64, record: &Record, prefix: &[(StoredEntry, bool)]) -> Verdict {
         ensure(2, record.index >= self.low_water, || {
             format!(
                 "node {node} partition {}: the log is to begin behind {}, and began at {} before",
@@ -115,12 +115,12 @@ impl DurableLog {
     }
 
     /// Entry `index`, from 1.
-    pub(crate) fn entry(&self, index: u64) -> Option<&Stored> {
+    pub(crate) fn entry(&self, index: u64) -> Option<&StoredEntry> {
         self.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
     /// Returns the entries from the low-water mark on, with their indexes.
-    pub(crate) fn live(&self) -> impl Iterator<Item = (u64, &Stored)> {
+    pub(crate) fn live(&self) -> impl Iterator<Item = (u64, &StoredEntry)> {
         let first = self.low_water.max(1);
         let skip = usize::try_from(first - 1).unwrap_or(usize::MAX);
         (first..).zip(self.entries.iter().skip(skip))
@@ -167,7 +167,13 @@ impl DurableLog {
                 let known = known.filter(|entry| entry.generation == record.generation);
                 let hash = known.map_or(LOST, |entry| entry.hash);
                 let bytes = known.map_or(0, |entry| entry.bytes);
-                self.entries.push(Stored { generation: record.generation, hash, batch, bytes, lost: true });
+                self.entries.push(StoredEntry {
+                    generation: record.generation,
+                    hash,
+                    batch,
+                    bytes,
+                    lost: true,
+                });
                 if record.kind == kind::LOST_MEMBERS {
                     self.configured.push((index, record.generation));
                 }
@@ -265,7 +271,7 @@ impl DurableLog {
                     )
                 })?;
                 let Record { generation, hash, bytes, .. } = *record;
-                self.entries.push(Stored { generation, hash, batch, bytes, lost: false });
+                self.entries.push(StoredEntry { generation, hash, batch, bytes, lost: false });
                 if record.kind == kind::MEMBERS {
                     self.configured.push((record.index, generation));
                 }

@@ -1,12 +1,12 @@
 //! Leaders, votes, and the claims of replicas in their messages to each other (invariants 1, 2, 4, 9).
 
 use super::commit::Commits;
-use super::disk::Disk;
+use super::disk::DiskChecker;
 use super::violation::{Verdict, broken, ensure};
 use crate::members::{Member, number};
 use std::collections::BTreeMap;
 use tidelog::internal::transport::{PeerBody, PeerMessage};
-use tidelog_consensus::{Asserting, Free, Message, Repair, Replica};
+use tidelog_consensus::{AssertingMessage, FreeMessage, Message, RepairMessage, Replica};
 use tidelog_types::{Generation, Index, Position};
 
 /// A leader, and the log that it was elected with.
@@ -31,8 +31,8 @@ impl Leader {
 
 /// The last observed state of a replica, within one opening of its WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Seen {
-    life: (u64, u64),
+struct ObservedReplica {
+    run_id: (u64, u64),
     /// The position of the entry that added the replica.
     added: Position,
     generation: u64,
@@ -41,17 +41,17 @@ struct Seen {
 }
 
 /// The key of an acknowledgement: partition, generation, the receiving leader and the sending replica.
-type Confirmed = (u64, u64, u64, Member);
+type AckKey = (u64, u64, u64, Member);
 
 /// Elections of all partitions.
 #[derive(Debug, Default)]
-pub(crate) struct Elections {
+pub(crate) struct ElectionChecker {
     leaders: BTreeMap<(u64, u64), Leader>,
     /// The node that acted as leader, by (partition, generation).
     claims: BTreeMap<(u64, u64), u64>,
     /// The highest index acknowledged to each leader.
-    confirmed: BTreeMap<Confirmed, u64>,
-    seen: BTreeMap<(u64, u64), Seen>,
+    confirmed: BTreeMap<AckKey, u64>,
+    seen: BTreeMap<(u64, u64), ObservedReplica>,
     /// Each replica's generation before the turn being checked.
     spoke: BTreeMap<(u64, u64), u64>,
     /// Each replica's first known damaged entry above its high-water mark, before and after that turn.
@@ -85,10 +85,10 @@ fn runs(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64
     out
 }
 
-impl Elections {
+impl ElectionChecker {
     /// Creates a checker that checks each node in isolation.
-    pub(crate) fn alone() -> Elections {
-        Elections { alone: true, ..Elections::default() }
+    pub(crate) fn alone() -> ElectionChecker {
+        ElectionChecker { alone: true, ..ElectionChecker::default() }
     }
 
     /// The leader of the highest generation seen in a partition.
@@ -109,22 +109,22 @@ impl Elections {
         })
     }
 
-    /// Checks a replica's state after a turn. `life` identifies the process and the opening of its WAL.
+    /// Checks a replica's state after a turn. `run_id` identifies the process and the opening of its WAL.
     pub(crate) fn observe(
         &mut self,
         node: u64,
-        life: (u64, u64),
+        run_id: (u64, u64),
         partition: u64,
         replica: &Replica,
-        disk: &Disk,
+        disk: &DiskChecker,
         commits: &mut Commits,
     ) -> Verdict {
         let (generation, marks) = (replica.generation().0, replica.marks());
-        let before = self.seen.get(&(node, partition)).copied().filter(|s| s.life == life);
+        let before = self.seen.get(&(node, partition)).copied().filter(|s| s.run_id == run_id);
         let added = replica.member().added;
         let before = before.filter(|s| s.added == added);
-        let now = Seen {
-            life,
+        let now = ObservedReplica {
+            run_id,
             added,
             generation,
             high_water: marks.high_water.0,
@@ -215,7 +215,7 @@ impl Elections {
         node: u64,
         partition: u64,
         replica: &Replica,
-        disk: &Disk,
+        disk: &DiskChecker,
         commits: &Commits,
     ) -> Verdict {
         let generation = replica.generation().0;
@@ -249,7 +249,7 @@ impl Elections {
         message: &PeerMessage,
         replica: &Replica,
     ) -> Verdict {
-        let PeerBody::Raft(Message::Free(Free::TransferLeadership { generation, transfer: 1.. })) =
+        let PeerBody::Raft(Message::Free(FreeMessage::TransferLeadership { generation, transfer: 1.. })) =
             &message.message
         else {
             return Ok(());
@@ -276,7 +276,7 @@ impl Elections {
         node: u64,
         to: u64,
         message: &PeerMessage,
-        disk: &Disk,
+        disk: &DiskChecker,
         committed: u64,
     ) -> Verdict {
         let partition = message.partition.0;
@@ -291,7 +291,9 @@ impl Elections {
         };
         let message = match &message.message {
             PeerBody::Raft(message) => message,
-            PeerBody::Repair(Repair::Missing { promised: by, .. }) => return promised(*by, "a denial"),
+            PeerBody::Repair(RepairMessage::Missing { promised: by, .. }) => {
+                return promised(*by, "a denial");
+            }
             PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command | PeerBody::Copy { .. } => {
                 return Ok(());
             }
@@ -309,28 +311,28 @@ impl Elections {
         let vote = |generation: Generation| disk.vote(partition, generation.0).unwrap_or(0);
         match message {
             Message::Free(
-                Free::PreVote { .. }
-                | Free::PreVoteReply { granted: true, .. }
-                | Free::Removed { .. }
-                | Free::TransferRefused { .. }
-                | Free::ReadIndex { .. }
-                | Free::ReadIndexReply { index: Index::ZERO, .. },
+                FreeMessage::PreVote { .. }
+                | FreeMessage::PreVoteReply { granted: true, .. }
+                | FreeMessage::Removed { .. }
+                | FreeMessage::TransferRefused { .. }
+                | FreeMessage::ReadIndex { .. }
+                | FreeMessage::ReadIndexReply { index: Index::ZERO, .. },
             ) => Ok(()),
-            Message::Free(Free::PreVoteReply { generation, granted: false }) => {
+            Message::Free(FreeMessage::PreVoteReply { generation, granted: false }) => {
                 promised(*generation, "a pre-vote's refusal")
             }
             Message::Free(
-                Free::Append(tidelog_consensus::Append { generation, .. })
-                | Free::Lost { generation, .. }
-                | Free::Heartbeat { generation, .. }
-                | Free::Base { generation, .. }
-                | Free::TransferLeadership { generation, .. }
-                | Free::ReadIndexReply { generation, .. },
+                FreeMessage::Append(tidelog_consensus::Append { generation, .. })
+                | FreeMessage::Lost { generation, .. }
+                | FreeMessage::Heartbeat { generation, .. }
+                | FreeMessage::Base { generation, .. }
+                | FreeMessage::TransferLeadership { generation, .. }
+                | FreeMessage::ReadIndexReply { generation, .. },
             ) => {
                 promised(*generation, "a leader's message")?;
                 self.claim(partition, generation.0, node)
             }
-            Message::Asserting(Asserting::Vote { generation, .. }) => {
+            Message::Asserting(AssertingMessage::Vote { generation, .. }) => {
                 promised(*generation, "a vote request")?;
                 ensure(9, vote(*generation) == node, || {
                     format!(
@@ -339,7 +341,7 @@ impl Elections {
                     )
                 })
             }
-            Message::Asserting(Asserting::VoteReply { generation, granted, .. }) => {
+            Message::Asserting(AssertingMessage::VoteReply { generation, granted, .. }) => {
                 promised(*generation, "a vote")?;
                 ensure(9, !granted || vote(*generation) == to, || {
                     format!(
@@ -348,23 +350,23 @@ impl Elections {
                     )
                 })
             }
-            Message::Asserting(Asserting::AppendReply { generation, matched, .. }) => {
+            Message::Asserting(AssertingMessage::AppendReply { generation, matched, .. }) => {
                 promised(*generation, "an acknowledgement")?;
                 self.confirm((partition, generation.0, to, own), *matched);
                 self.matched(node, partition, *generation, *matched, disk, committed)
             }
-            Message::Asserting(Asserting::HeartbeatReply { generation, matched, .. }) => {
+            Message::Asserting(AssertingMessage::HeartbeatReply { generation, matched, .. }) => {
                 promised(*generation, "a heartbeat's answer")?;
                 self.confirm((partition, generation.0, to, own), *matched);
                 self.matched(node, partition, *generation, *matched, disk, committed)
             }
-            Message::Asserting(Asserting::AppendRefused { generation, .. }) => {
+            Message::Asserting(AssertingMessage::AppendRefused { generation, .. }) => {
                 promised(*generation, "a refusal")
             }
         }
     }
 
-    fn confirm(&mut self, told: Confirmed, matched: Index) {
+    fn confirm(&mut self, told: AckKey, matched: Index) {
         let most = self.confirmed.entry(told).or_default();
         *most = matched.0.max(*most);
     }
@@ -376,7 +378,7 @@ impl Elections {
         partition: u64,
         generation: Generation,
         matched: Index,
-        disk: &Disk,
+        disk: &DiskChecker,
         committed: u64,
     ) -> Verdict {
         if let Some((before, Some(lost))) = self.damaged.get(&(node, partition)) {

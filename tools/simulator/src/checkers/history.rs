@@ -4,11 +4,11 @@
 //! read shows the entries that were acknowledged longer ago than its staleness, by true time. The result of an append
 //! is that of its own entry.
 
-use super::commit::{Commits, Committed};
+use super::commit::{Commits, CommittedEntry};
 use super::ledger::appends;
 use super::violation::{Verdict, broken, ensure};
 use crate::log_history::LogHistory;
-use crate::payload::Ident;
+use crate::payload::AppendId;
 use crate::platter::{self, Record, kind};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use tidelog_types::{AppendOptions, At, Era, Fence, Offset, Offsets, ResourceId};
 
 /// An append that a client is waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Appending {
+pub(crate) struct AwaitedAppend {
     pub(crate) partition: u64,
-    pub(crate) ident: Ident,
+    pub(crate) ident: AppendId,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) expected: Option<At>,
     pub(crate) fence: Option<Fence>,
@@ -31,16 +31,16 @@ pub(crate) struct Appending {
     pub(crate) asked_ns: u64,
 }
 
-impl Appending {
+impl AwaitedAppend {
     /// A plain append.
-    pub(crate) fn plain(partition: u64, ident: Ident, history: &History) -> Appending {
+    pub(crate) fn plain(partition: u64, ident: AppendId, history: &HistoryChecker) -> AwaitedAppend {
         let (floor, asked_ns) = (history.floor(partition), history.now);
-        Appending { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
+        AwaitedAppend { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
     }
 
     /// Gives some appends an expected log end (the highest acknowledged one), a fence, or both. Some of the fencing
     /// tokens are stale.
-    pub(crate) fn draw_conditions(&mut self, history: &History) {
+    pub(crate) fn draw_conditions(&mut self, history: &HistoryChecker) {
         let (luck, floor) = (self.ident.random, self.floor);
         let old = u64::from(luck / 32 % 8 == 0);
         let fence = Fence {
@@ -63,7 +63,7 @@ impl Appending {
 
 /// A read that a client is waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct AwaitedRead {
     pub(crate) partition: u64,
     pub(crate) from: Start,
     /// The offset after the last record wanted.
@@ -94,7 +94,7 @@ pub(crate) struct Outcomes {
 
 /// All clients' histories.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct HistoryChecker {
     /// Whether partitions have state machines.
     machines: bool,
     /// The maximum clock drift in parts per million.
@@ -105,7 +105,7 @@ pub(crate) struct History {
     highest: BTreeMap<u64, Vec<(u64, u64, u64)>>,
     /// The offset after the highest acknowledged record, by partition.
     ends: BTreeMap<u64, u64>,
-    acked: BTreeMap<(u64, Ident), (u64, u64)>,
+    acked: BTreeMap<(u64, AppendId), (u64, u64)>,
     /// Session ids by (partition, key).
     sessions: BTreeMap<(u64, u128), u64>,
     pub(crate) outcomes: Outcomes,
@@ -113,9 +113,9 @@ pub(crate) struct History {
     logs: BTreeMap<u64, LogHistory>,
 }
 
-impl History {
-    pub(crate) fn new(machines: bool, wild_clocks: Option<u64>) -> History {
-        History { machines, drift_ppm: wild_clocks.unwrap_or(DRIFT_PPM), ..History::default() }
+impl HistoryChecker {
+    pub(crate) fn new(machines: bool, wild_clocks: Option<u64>) -> HistoryChecker {
+        HistoryChecker { machines, drift_ppm: wild_clocks.unwrap_or(DRIFT_PPM), ..HistoryChecker::default() }
     }
 
     /// Highest index acknowledged so far.
@@ -149,15 +149,20 @@ impl History {
     }
 
     /// Checks the acknowledgement of an append.
-    pub(crate) fn acked(&mut self, append: &Appending, done: &Appended, commits: &mut Commits) -> Verdict {
+    pub(crate) fn acked(
+        &mut self,
+        append: &AwaitedAppend,
+        done: &Appended,
+        commits: &mut Commits,
+    ) -> Verdict {
         self.outcomes.acked += 1;
         let (index, generation) = (done.index.0, done.generation.0);
-        let Appending { partition, ident, session, expected, fence, floor, asked_ns } = append;
+        let AwaitedAppend { partition, ident, session, expected, fence, floor, asked_ns } = append;
         let here =
             || format!("partition {partition}: {ident:?} (session {session:?}) was acknowledged at {index}");
         commits.shown(*partition, index, generation, &here)?;
         let entry = commits.get(*partition, index);
-        let committed = entry.and_then(Committed::ident);
+        let committed = entry.and_then(CommittedEntry::ident);
         ensure(7, committed == Some(*ident), || format!("{}; committed there is {committed:?}", here()))?;
         let Offsets { start, end } = done.offsets;
         ensure(40, entry.is_some_and(|entry| (entry.offset, entry.end) == (start.0, end.0)), || {
@@ -209,9 +214,9 @@ impl History {
     }
 
     /// Checks the offsets that a `Writer` reports for a batch. Its entry may hold other batches too.
-    pub(crate) fn written(&mut self, append: &Appending, offsets: Offsets, commits: &Commits) -> Verdict {
+    pub(crate) fn written(&mut self, append: &AwaitedAppend, offsets: Offsets, commits: &Commits) -> Verdict {
         self.outcomes.acked += 1;
-        let Appending { partition, ident, expected, floor, .. } = *append;
+        let AwaitedAppend { partition, ident, expected, floor, .. } = *append;
         let here = || format!("partition {partition}: {ident:?} was acknowledged with the offsets {offsets}");
         let Some((index, entry, first)) = commits.record(partition, offsets.start.0) else {
             let decided =
@@ -300,8 +305,8 @@ impl History {
     }
 
     /// Checks the answer to a read.
-    pub(crate) fn read(&mut self, read: &Reading, answer: &Records, commits: &mut Commits) -> Verdict {
-        let Reading { partition, from, floor, .. } = read;
+    pub(crate) fn read(&mut self, read: &AwaitedRead, answer: &Records, commits: &mut Commits) -> Verdict {
+        let AwaitedRead { partition, from, floor, .. } = read;
         let (high_water, bytes) = (answer.high_water.0, answer.records.concat());
         let here = || format!("partition {partition}: a read from {from:?} that reflects {floor}");
         let records: Vec<Record> = match platter::records(&bytes) {
@@ -337,8 +342,8 @@ impl History {
     }
 
     /// Checks the decoded answer to a read: it has the committed records from the place that was asked for, without gaps.
-    pub(crate) fn page(&mut self, read: &Reading, page: &Page, commits: &mut Commits) -> Verdict {
-        let Reading { partition, from, to, floor, .. } = *read;
+    pub(crate) fn page(&mut self, read: &AwaitedRead, page: &Page, commits: &mut Commits) -> Verdict {
+        let AwaitedRead { partition, from, to, floor, .. } = *read;
         self.reflects(read, page.high_water.0, page.staleness)?;
         page.records.iter().try_for_each(|record| commits.delivered(partition, record))?;
         let Page { next: At { offset: next, .. }, bounds, .. } = *page;
@@ -374,11 +379,11 @@ impl History {
     /// Checks the high-water mark and the staleness that an answer reports.
     pub(crate) fn reflects(
         &mut self,
-        read: &Reading,
+        read: &AwaitedRead,
         high_water: u64,
         staleness: Option<Duration>,
     ) -> Verdict {
-        let Reading { partition, from, floor, asked_ns, linearizable, .. } = read;
+        let AwaitedRead { partition, from, floor, asked_ns, linearizable, .. } = read;
         if *linearizable {
             self.logs.entry(*partition).or_default().read(*asked_ns, self.now, high_water);
         }
@@ -406,7 +411,7 @@ impl History {
     }
 
     /// Checks at the end of a run that every acknowledged append is still at its acknowledged index.
-    pub(crate) fn all_there(&self, commits: &Commits) -> Verdict {
+    pub(crate) fn check_acked_present(&self, commits: &Commits) -> Verdict {
         for ((partition, ident), (index, _)) in &self.acked {
             let found = commits.find(*partition, ident);
             ensure(7, found == Some(*index), || {

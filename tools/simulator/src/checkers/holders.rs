@@ -9,7 +9,7 @@ use tidelog_types::{Fence, ResourceId};
 
 /// Tracks the holder of each resource.
 #[derive(Debug, Default)]
-pub(crate) struct Holders {
+pub(crate) struct HolderChecker {
     /// Whether clocks drift beyond the bound. Two clients may then hold a resource at once, but tokens still rise.
     wild_clocks: bool,
     /// The last holder of each resource, its token, and the true time at which its lease ends.
@@ -21,9 +21,9 @@ pub(crate) struct Holders {
     pub(crate) successions: u64,
 }
 
-impl Holders {
-    pub(crate) fn new(wild_clocks: bool) -> Holders {
-        Holders { wild_clocks, ..Holders::default() }
+impl HolderChecker {
+    pub(crate) fn new(wild_clocks: bool) -> HolderChecker {
+        HolderChecker { wild_clocks, ..HolderChecker::default() }
     }
 
     /// Checks a client that considers itself the holder from `now` to `until`.
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn two_holders_at_a_time_are_found() {
         let fence = |token| Fence { resource: ResourceId::NAMED_FROM, token };
-        let mut holders = Holders::default();
+        let mut holders = HolderChecker::default();
         holders.holds(1, fence(5), 100, 200).unwrap();
         holders.holds(1, fence(5), 150, 250).unwrap();
         assert!(holders.holds(2, fence(9), 249, 300).is_err(), "both hold it");
@@ -84,7 +84,7 @@ mod tests {
         holders.holds(2, fence(9), 181, 300).unwrap();
         assert!(holders.acked(fence(9)).is_ok() && holders.acked(fence(10)).is_err());
 
-        let mut wild = Holders::new(true);
+        let mut wild = HolderChecker::new(true);
         wild.holds(1, fence(5), 100, 200).unwrap();
         wild.holds(2, fence(9), 150, 300).unwrap();
         assert!(wild.holds(3, fence(8), 160, 300).is_err(), "tokens rise with any clocks");

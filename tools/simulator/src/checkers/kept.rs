@@ -8,7 +8,7 @@ use super::commit::Commits;
 use super::violation::{Verdict, broken, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
-use tidelog::internal::snapshot::{CHUNK_BYTES, Piece, Walk};
+use tidelog::internal::snapshot::{CHUNK_BYTES, SnapshotVerifier, VerifiedPiece};
 use tidelog_consensus::Replica;
 use tidelog_sim::World;
 use tidelog_types::{Index, Position};
@@ -17,7 +17,7 @@ use tidelog_types::{Index, Position};
 pub(super) const SNAPSHOTS: &str = "/data/node/snap";
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct ObservedRetention {
     /// The position of the entry that added the replica. A later replica starts from scratch.
     added: Position,
     low_water: u64,
@@ -28,13 +28,13 @@ struct Seen {
 
 /// The last observed state of every replica.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
-    seen: BTreeMap<(u64, u64), Seen>,
+pub(crate) struct RetentionChecker {
+    seen: BTreeMap<(u64, u64), ObservedRetention>,
     /// How often the committed log start of a replica rose.
     pub(crate) later_starts: u64,
 }
 
-impl Kept {
+impl RetentionChecker {
     /// Checks a replica's state after a turn.
     pub(crate) fn observe(
         &mut self,
@@ -47,7 +47,7 @@ impl Kept {
         let seen = self.seen.entry((node, partition)).or_default();
         let added = replica.member().added;
         if seen.added != added {
-            *seen = Seen { added, ..Seen::default() };
+            *seen = ObservedRetention { added, ..ObservedRetention::default() };
         }
         let (marks, snapshot) = (replica.marks(), replica.log().snapshot());
         let low = marks.low_water;
@@ -87,7 +87,8 @@ impl Kept {
         }
         self.later_starts += u64::from(log_start > seen.log_start);
         let log_start = log_start.max(seen.log_start);
-        *seen = Seen { added, low_water: low.0, snapshot, log_start, high_water: marks.high_water };
+        *seen =
+            ObservedRetention { added, low_water: low.0, snapshot, log_start, high_water: marks.high_water };
         Ok(())
     }
 }
@@ -106,16 +107,16 @@ pub(super) fn whole(world: &World, node: u64, partition: u64, covered: Position)
     let path = Path::new(SNAPSHOTS).join(partition.to_string()).join(name);
     let bytes =
         world.durable_contents(node, &path).ok_or_else(|| format!("{} is not durable", path.display()))?;
-    let mut walk = Walk::default();
+    let mut walk = SnapshotVerifier::default();
     loop {
         let from = usize::try_from(walk.at()).map_or(bytes.len(), |at| at.min(bytes.len()));
         let to = (from + CHUNK_BYTES).min(bytes.len());
         match walk.take(bytes.get(from..to).unwrap_or_default()).map_err(|error| error.to_string())? {
-            Piece::Header(header) if header.covered != covered || header.partition.0 != partition => {
+            VerifiedPiece::Header(header) if header.covered != covered || header.partition.0 != partition => {
                 return Err(format!("it is of {header:?}"));
             }
-            Piece::End(_) => return Ok(()),
-            Piece::Header(_) | Piece::Chunk(..) => {}
+            VerifiedPiece::End(_) => return Ok(()),
+            VerifiedPiece::Header(_) | VerifiedPiece::Chunk(..) => {}
         }
     }
 }

@@ -11,14 +11,14 @@ use tidelog_types::Monotonic;
 
 /// The leases of all leaders.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
+pub(crate) struct LeaderLeaseChecker {
     /// The process number, the generation and the lease's end by the node's clock, by partition and node.
     held: BTreeMap<(u64, u64), (u64, u64, Monotonic)>,
     /// The highest generation of each partition that had a leader.
     led: BTreeMap<u64, u64>,
 }
 
-impl Leases {
+impl LeaderLeaseChecker {
     /// Checks a replica after a turn. `replica` is `None` if the node has none now.
     pub(crate) fn observe(
         &mut self,
@@ -38,9 +38,10 @@ impl Leases {
             return Ok(());
         }
         *newest = generation;
-        for (&(_, other), &(life, earlier, until)) in self.held.range((partition, 0)..=(partition, u64::MAX))
+        for (&(_, other), &(run_id, earlier, until)) in
+            self.held.range((partition, 0)..=(partition, u64::MAX))
         {
-            let ended = !world.is_up(other) || world.lives(other) != life;
+            let ended = !world.is_up(other) || world.lives(other) != run_id;
             let over = earlier >= generation || ended || world.clock(other).now >= until;
             ensure(13, over, || {
                 format!(

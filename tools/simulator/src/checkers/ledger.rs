@@ -4,21 +4,21 @@
 //! It is written from `docs/formats/record.md` and shares no code with the product. Clients announce their trims and
 //! seals here before they send them, so an entry that nobody asked for is noticed.
 
-use super::commit::Committed;
-use super::content::Content;
+use super::commit::CommittedEntry;
+use super::content::EntryContent;
 use super::violation::{Verdict, ensure};
-use crate::payload::{Ident, Label, WRITERS_FROM};
+use crate::payload::{AppendId, Label, WRITERS_FROM};
 use crate::platter::{Piece, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;
 use tidelog_types::{Authority, Fence, ReplicatedMs, ResourceId};
 
 /// The name of a cursor, as entries have it.
-type Name = [u64; 4];
+type CursorKey = [u64; 4];
 
 /// The replicated state of a partition after some entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct LedgerState {
     /// The first offset that readers see.
     pub(crate) start: u64,
     /// The token of the newest take-over.
@@ -29,30 +29,36 @@ pub(crate) struct State {
     /// The version of the settings, and their numbers: age, bytes, quota, largest record, fence required.
     pub(crate) settings: Option<(u64, [u64; 5])>,
     /// The cursors that were set and not deleted.
-    cursors: BTreeMap<Name, Cursor>,
+    cursors: BTreeMap<CursorKey, LedgerCursor>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Cursor {
+struct LedgerCursor {
     offset: u64,
     /// The replicated time at which it expires.
     expires: u64,
     token: u64,
 }
 
-static INITIAL: State =
-    State { start: 0, writer: None, sealed: None, deleted: false, settings: None, cursors: BTreeMap::new() };
+static INITIAL: LedgerState = LedgerState {
+    start: 0,
+    writer: None,
+    sealed: None,
+    deleted: false,
+    settings: None,
+    cursors: BTreeMap::new(),
+};
 
-impl State {
+impl LedgerState {
     /// The name, offset and token of each cursor that has not expired at `now`.
-    fn cursors(&self, now: u64) -> impl Iterator<Item = (Name, (u64, u64))> {
+    fn cursors(&self, now: u64) -> impl Iterator<Item = (CursorKey, (u64, u64))> {
         self.cursors
             .iter()
             .filter(move |(_, it)| now < it.expires)
             .map(|(name, it)| (*name, (it.offset, it.token)))
     }
 
-    fn is_that_of(&self, replica: &Replica, now: u64) -> bool {
+    fn matches_replica(&self, replica: &Replica, now: u64) -> bool {
         let own = replica.state();
         let cursors = own
             .cursors(ReplicatedMs(now))
@@ -68,7 +74,7 @@ impl State {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// Each state, with the index of the entry that led to it.
-    states: Vec<(u64, State)>,
+    states: Vec<(u64, LedgerState)>,
     /// The number of the last committed batch of each `Writer`.
     written: BTreeMap<u64, u64>,
     /// The offsets to which clients may trim, whoever the writer is.
@@ -80,7 +86,7 @@ pub(crate) struct Ledger {
 }
 
 /// The appends that have records in an entry, in their order. A `Writer` packs several into one.
-pub(crate) fn appends(pieces: &[Piece]) -> impl Iterator<Item = Ident> {
+pub(crate) fn appends(pieces: &[Piece]) -> impl Iterator<Item = AppendId> {
     pieces.iter().filter_map(|piece| piece.label).filter(|label| label.part == 0).map(|label| label.ident)
 }
 
@@ -94,7 +100,7 @@ fn are_whole(pieces: &[Piece]) -> bool {
 
 impl Ledger {
     /// The newest committed state.
-    pub(crate) fn newest(&self) -> &State {
+    pub(crate) fn newest(&self) -> &LedgerState {
         self.states.last().map_or(&INITIAL, |(_, state)| state)
     }
 
@@ -109,13 +115,13 @@ impl Ledger {
 
     /// Whether a client that could append now has asked for this trim or seal.
     fn writer_asked(&self, trim: Option<u64>) -> bool {
-        let State { writer, settings, .. } = *self.newest();
+        let LedgerState { writer, settings, .. } = *self.newest();
         let needs_fence = settings.is_some_and(|(_, numbers)| numbers[4] & 1 == 1);
         self.unforced.contains(&(trim, writer)) && (writer.is_some() || !needs_fence)
     }
 
     /// The state after the entry `index`, and all later ones.
-    fn since(&self, index: u64) -> impl Iterator<Item = &State> {
+    fn since(&self, index: u64) -> impl Iterator<Item = &LedgerState> {
         let (before, later) = self.states.split_at(self.states.partition_point(|(at, _)| *at <= index));
         [before.last().map_or(&INITIAL, |(_, state)| state)]
             .into_iter()
@@ -127,14 +133,19 @@ impl Ledger {
     pub(crate) fn agrees(&self, replica: &Replica, now: u64, here: &dyn Fn() -> String) -> Verdict {
         let mark = replica.marks().high_water.0;
         let now = now.max(replica.log().newest_timestamp().0);
-        ensure(46, self.since(mark).any(|state| state.is_that_of(replica, now)), || {
+        ensure(46, self.since(mark).any(|state| state.matches_replica(replica, now)), || {
             let (own, first) = (replica.state(), self.since(mark).next());
             format!("{} has the state {own:?}; the entries up to its mark {mark} define {first:?}", here())
         })
     }
 
     /// Checks an entry that is committed behind `before`, and applies it.
-    pub(crate) fn follow(&mut self, partition: u64, before: &[Committed], entry: &Content) -> Verdict {
+    pub(crate) fn follow(
+        &mut self,
+        partition: u64,
+        before: &[CommittedEntry],
+        entry: &EntryContent,
+    ) -> Verdict {
         let index = before.len() as u64 + 1;
         let here = || format!("partition {partition}: entry {index} of kind {}", entry.kind);
         let end = before.last().map_or(0, |last| last.end);
@@ -185,7 +196,7 @@ impl Ledger {
                     format!("{} sets a cursor at {a}, and the log has {}..{end}", here(), state.start)
                 })?;
                 let expires = if b == 0 { u64::MAX } else { entry.timestamp.saturating_add(b) };
-                state.cursors.insert([c, d, e, f], Cursor { offset: a, expires, token: g });
+                state.cursors.insert([c, d, e, f], LedgerCursor { offset: a, expires, token: g });
             }
         }
         self.states.push((index, state));
@@ -193,8 +204,8 @@ impl Ledger {
     }
 
     /// Checks a data entry.
-    fn admits(&mut self, entry: &Content, here: &dyn Fn() -> String) -> Verdict {
-        let (state, Content { pieces, fence, .. }) = (self.newest(), entry);
+    fn admits(&mut self, entry: &EntryContent, here: &dyn Fn() -> String) -> Verdict {
+        let (state, EntryContent { pieces, fence, .. }) = (self.newest(), entry);
         ensure(41, pieces.len() as u64 == entry.end - entry.offset && are_whole(pieces), || {
             format!("{} takes the offsets {}..{} for {pieces:?}", here(), entry.offset, entry.end)
         })?;
@@ -210,7 +221,7 @@ impl Ledger {
                 format!("{} has {fence:?} and {pieces:?}, against {:?}", here(), state.settings)
             })?;
         }
-        for Ident { client, number, .. } in appends(pieces).filter(|ident| ident.client >= WRITERS_FROM) {
+        for AppendId { client, number, .. } in appends(pieces).filter(|ident| ident.client >= WRITERS_FROM) {
             let last = self.written.insert(client, number).unwrap_or(0);
             ensure(44, number == last + 1, || {
                 format!(
@@ -226,8 +237,8 @@ impl Ledger {
     fn may_remove(
         &self,
         partition: u64,
-        before: &[Committed],
-        entry: &Content,
+        before: &[CommittedEntry],
+        entry: &EntryContent,
         here: &dyn Fn() -> String,
     ) -> Verdict {
         let (state, [index, offset, ..]) = (self.newest(), entry.numbers);

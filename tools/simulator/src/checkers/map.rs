@@ -7,20 +7,20 @@ use super::{Verdict, ensure};
 use crate::cluster::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
-use tidelog_metadata::{Map, Reason};
+use tidelog_metadata::{PartitionMap, Reason};
 use tidelog_types::{PartitionId, Position};
 
 /// The opening of a node's WAL, and the entry that added its replica of the core. A new replica begins with an empty
 /// map.
-type Life = ((u64, u64), Option<Position>);
+type CoreReplicaRun = ((u64, u64), Option<Position>);
 
 /// Compares the partition maps of all nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Maps {
+pub(crate) struct MapChecker {
     /// The map of each version, and the node on which it was first seen.
-    versions: BTreeMap<u64, (Map, u64)>,
-    /// Each node's `Life` and map version at the last check.
-    seen: BTreeMap<u64, (Life, u64)>,
+    versions: BTreeMap<u64, (PartitionMap, u64)>,
+    /// Each node's `CoreReplicaRun` and map version at the last check.
+    seen: BTreeMap<u64, (CoreReplicaRun, u64)>,
     /// The ordered moves, by partition and number.
     orders: BTreeSet<(u64, u64)>,
     /// The moves that operators ordered.
@@ -30,7 +30,7 @@ pub(crate) struct Maps {
 /// The number of versions remembered. Replicas that are further behind are not compared.
 const KEPT: usize = 4096;
 
-impl Maps {
+impl MapChecker {
     /// Returns the number of partition moves that were ordered.
     pub(crate) fn moves(&self) -> u64 {
         self.orders.len() as u64
@@ -42,7 +42,7 @@ impl Maps {
     }
 
     /// The partition map on a node.
-    pub(crate) fn of(node: &Node) -> Option<&Map> {
+    pub(crate) fn of(node: &Node) -> Option<&PartitionMap> {
         node.process.as_ref()?.shards().find_map(Shard::partition_map)
     }
 
@@ -53,14 +53,14 @@ impl Maps {
             node.process.as_ref().and_then(|process| process.shards().find_map(Shard::core_failure));
         let bug = failure.filter(|why| why.contains("panicked") && !why.contains(crate::profile::INJECTED));
         ensure(17, bug.is_none(), || format!("the consistent core of node {} has failed: {bug:?}", node.id))?;
-        let Some(map) = Maps::of(node) else { return Ok(()) };
+        let Some(map) = MapChecker::of(node) else { return Ok(()) };
         let core = node.process.as_ref().and_then(|process| process.shard().replica(PartitionId::CORE));
-        let (life, version) = ((node.life_of(0), core.map(|core| core.member().added)), map.version());
-        let before = self.seen.insert(node.id, (life, version));
-        if before == Some((life, version)) {
+        let (run_id, version) = ((node.run_id_of(0), core.map(|core| core.member().added)), map.version());
+        let before = self.seen.insert(node.id, (run_id, version));
+        if before == Some((run_id, version)) {
             return Ok(());
         }
-        let goes_back = before.is_some_and(|(then, before)| then == life && version < before);
+        let goes_back = before.is_some_and(|(then, before)| then == run_id && version < before);
         ensure(24, !goes_back, || {
             format!("node {}: the map went back from {before:?} to {version}", node.id)
         })?;

@@ -31,45 +31,45 @@ mod timestamps;
 mod violation;
 mod watches;
 
-use alone::Alone;
+use alone::SingleNodeChecker;
 pub(crate) use alone::holds;
-use asleep::Asleep;
-use attached::Attached;
+use asleep::QuiescenceChecker;
+use attached::LeasedKeyChecker;
 pub(crate) use attached::OWNED;
-use history::History;
-pub(crate) use history::{Appending, Reading};
-use kept::Kept;
-use leases::Leases;
-pub(crate) use map::Maps;
+use history::HistoryChecker;
+pub(crate) use history::{AwaitedAppend, AwaitedRead};
+use kept::RetentionChecker;
+use leases::LeaderLeaseChecker;
+pub(crate) use map::MapChecker;
 use space::Sizes;
-use tasks::Tasks;
-use tenures::Tenures;
-use timestamps::Timestamps;
+use tasks::TaskChecker;
+use tenures::LeaseExpiryChecker;
+use timestamps::TimestampChecker;
 pub(crate) use violation::{Verdict, Violation, broken, ensure};
-use watches::Watches;
+use watches::WatchChecker;
 
 use crate::cluster::{Node, Process};
 use crate::key_history::KeyHistories;
-use crate::machine::{Kind, Step};
+use crate::machine::{MachineStep, MachineStepKind};
 use crate::members::{Members, number};
 use crate::platter::{self, Item, Segment};
 use crate::profile::Profile;
 use crate::rot::ShardOf;
-use catalog::Catalog;
+use catalog::CatalogChecker;
 pub(crate) use catalog::is_created;
 use commit::Commits;
 use content::Contents;
-use decided::Decided;
-pub(crate) use disk::{Disk, GivenUp};
-pub(crate) use durable_log::{DurableLog, Stored};
-use election::Elections;
-use holders::Holders;
-pub(crate) use place::Place;
+use decided::DenialChecker;
+pub(crate) use disk::{DiskChecker, GivenUp};
+pub(crate) use durable_log::{DurableLog, StoredEntry};
+use election::ElectionChecker;
+use holders::HolderChecker;
+pub(crate) use place::BatchLocation;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog::internal::transport::{PeerBody, owner};
 use tidelog::{Outcome, RequestError};
-use tidelog_consensus::{Free, Message, Replica};
+use tidelog_consensus::{FreeMessage, Message, Replica};
 use tidelog_io::Io;
 use tidelog_sim::World;
 use tidelog_types::{Index, PartitionId};
@@ -84,7 +84,7 @@ const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;
 /// All checkers of a run.
 pub(crate) struct Checkers {
     world: World,
-    pub(crate) catalog: Catalog,
+    pub(crate) catalog: CatalogChecker,
     /// The partitions of which each node had a replica after its last turn.
     hosted: BTreeMap<u64, Vec<u64>>,
     segment_bytes: u64,
@@ -93,27 +93,27 @@ pub(crate) struct Checkers {
     memory_max: usize,
     sizes: Sizes,
     /// The models of all WALs, by node and shard.
-    disks: BTreeMap<(u64, u32), Disk>,
+    disks: BTreeMap<(u64, u32), DiskChecker>,
     /// Shards of each node.
     shards: BTreeMap<u64, u32>,
-    elections: Elections,
-    asleep: Asleep,
-    leases: Leases,
+    elections: ElectionChecker,
+    asleep: QuiescenceChecker,
+    leases: LeaderLeaseChecker,
     commits: Commits,
-    pub(crate) history: History,
-    kept: Kept,
-    pub(crate) maps: Maps,
-    pub(crate) holders: Holders,
+    pub(crate) history: HistoryChecker,
+    kept: RetentionChecker,
+    pub(crate) maps: MapChecker,
+    pub(crate) holders: HolderChecker,
     pub(crate) keys: KeyHistories,
-    pub(crate) tenures: Tenures,
-    pub(crate) timestamps: Timestamps,
-    pub(crate) tasks: Tasks,
-    pub(crate) attached: Attached,
-    pub(crate) watches: Watches,
-    decided: Decided,
-    copies: copies::Copies,
+    pub(crate) tenures: LeaseExpiryChecker,
+    pub(crate) timestamps: TimestampChecker,
+    pub(crate) tasks: TaskChecker,
+    pub(crate) attached: LeasedKeyChecker,
+    pub(crate) watches: WatchChecker,
+    decided: DenialChecker,
+    copies: copies::StateCopyChecker,
     /// The checker of each honest node in isolation. Set once a member lies.
-    alone: Option<Alone>,
+    alone: Option<SingleNodeChecker>,
     /// Last entry applied, by node and partition, in one process.
     applied: BTreeMap<(u64, u64), (u64, u64)>,
     /// The process and epoch of each shard's WAL when it was last observed.
@@ -137,7 +137,7 @@ impl Checkers {
     pub(crate) fn new(world: &World, profile: &Profile) -> Checkers {
         Checkers {
             world: world.clone(),
-            catalog: Catalog::new(profile.partitions),
+            catalog: CatalogChecker::new(profile.partitions),
             hosted: BTreeMap::new(),
             segment_bytes: profile.segment_bytes(),
             sizes: Sizes::new(profile),
@@ -146,25 +146,27 @@ impl Checkers {
             disks: profile
                 .all_nodes()
                 .flat_map(|node| (0..profile.shards_of(node)).map(move |shard| (node, shard)))
-                .map(|log| (log, Disk::new(log.0)))
+                .map(|log| (log, DiskChecker::new(log.0)))
                 .collect(),
             shards: profile.all_nodes().map(|node| (node, profile.shards_of(node))).collect(),
-            elections: Elections::default(),
-            asleep: Asleep::new(u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX)),
-            leases: Leases::default(),
+            elections: ElectionChecker::default(),
+            asleep: QuiescenceChecker::new(
+                u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX),
+            ),
+            leases: LeaderLeaseChecker::default(),
             commits: Commits::new(profile.replication, &profile.nodes),
-            history: History::new(profile.machines, profile.wild_clocks),
-            kept: Kept::default(),
-            maps: Maps::default(),
-            holders: Holders::new(profile.wild_clocks.is_some()),
+            history: HistoryChecker::new(profile.machines, profile.wild_clocks),
+            kept: RetentionChecker::default(),
+            maps: MapChecker::default(),
+            holders: HolderChecker::new(profile.wild_clocks.is_some()),
             keys: KeyHistories::default(),
-            tenures: Tenures::new(profile.wild_clocks.is_some()),
-            timestamps: Timestamps::default(),
-            tasks: Tasks::default(),
-            attached: Attached::default(),
-            watches: Watches::default(),
-            decided: Decided::default(),
-            copies: copies::Copies::default(),
+            tenures: LeaseExpiryChecker::new(profile.wild_clocks.is_some()),
+            timestamps: TimestampChecker::default(),
+            tasks: TaskChecker::default(),
+            attached: LeasedKeyChecker::default(),
+            watches: WatchChecker::default(),
+            decided: DenialChecker::default(),
+            copies: copies::StateCopyChecker::default(),
             alone: None,
             applied: BTreeMap::new(),
             lives: BTreeMap::new(),
@@ -177,12 +179,12 @@ impl Checkers {
     }
 
     /// Returns the catalog together with the committed logs.
-    pub(crate) fn logs(&mut self) -> (&mut Catalog, &Commits) {
+    pub(crate) fn logs(&mut self) -> (&mut CatalogChecker, &Commits) {
         (&mut self.catalog, &self.commits)
     }
 
     /// Checks the error with which an append has ended.
-    pub(crate) fn failed(&mut self, append: &Appending, error: &tidelog::Error) -> Verdict {
+    pub(crate) fn failed(&mut self, append: &AwaitedAppend, error: &tidelog::Error) -> Verdict {
         if let Some(refusal) = error.refusal() {
             self.refused(append.partition, refusal)?;
             self.commits.conditions(append, refusal)?;
@@ -197,7 +199,7 @@ impl Checkers {
     pub(crate) fn refused(&self, partition: u64, refusal: &RequestError) -> Verdict {
         match refusal {
             RequestError::LogDeleted => {
-                self.catalog.is_doomed(partition, "a client is told that it is deleted")
+                self.catalog.check_deletion_requested(partition, "a client is told that it is deleted")
             }
             RequestError::Truncated { first } => self.history.begins_at(partition, first.0, &self.commits),
             _ => Ok(()),
@@ -210,15 +212,15 @@ impl Checkers {
     }
 
     /// Checks that every acknowledged append is committed at its acknowledged index.
-    pub(crate) fn history_is_there(&self) -> Verdict {
-        self.history.all_there(&self.commits)
+    pub(crate) fn check_acked_committed(&self) -> Verdict {
+        self.history.check_acked_present(&self.commits)
     }
 
     /// Marks a member as lying. From now on, each other node is checked in isolation.
     pub(crate) fn alone(&mut self, liar: u64) {
         self.disks.retain(|(node, _), _| *node != liar);
-        self.alone = Some(Alone::default());
-        self.elections = Elections::alone();
+        self.alone = Some(SingleNodeChecker::default());
+        self.elections = ElectionChecker::alone();
     }
 
     /// Returns how often an entry at or below a node's high-water mark was compared with its earlier value.
@@ -242,7 +244,7 @@ impl Checkers {
     }
 
     /// Returns the clients' history together with the committed log.
-    pub(crate) fn clients(&mut self) -> (&mut History, &mut Commits) {
+    pub(crate) fn clients(&mut self) -> (&mut HistoryChecker, &mut Commits) {
         (&mut self.history, &mut self.commits)
     }
 
@@ -258,7 +260,7 @@ impl Checkers {
     }
 
     /// Records that a client was told that nothing was appended. This must stay true (R4).
-    pub(crate) fn denied(&mut self, append: &Appending, why: &str) -> Verdict {
+    pub(crate) fn denied(&mut self, append: &AwaitedAppend, why: &str) -> Verdict {
         self.commits.denied(append.partition, append.ident, why)
     }
 
@@ -279,17 +281,17 @@ impl Checkers {
 
     /// Returns how often a log restarted from a base.
     pub(crate) fn based(&self) -> u64 {
-        self.disks.values().map(Disk::based).sum()
+        self.disks.values().map(DiskChecker::based).sum()
     }
 
     /// Returns how often a log restarted from another replica's snapshot.
     pub(crate) fn installed(&self) -> u64 {
-        self.disks.values().map(Disk::installed).sum()
+        self.disks.values().map(DiskChecker::installed).sum()
     }
 
     /// Returns how often a base repaired a log that lacked entries which no other replica kept.
     pub(crate) fn made_whole(&self) -> u64 {
-        self.disks.values().map(Disk::made_whole).sum()
+        self.disks.values().map(DiskChecker::made_whole).sum()
     }
 
     /// Returns how often a candidate truncated damaged entries that the others denied, and how often it led with them
@@ -326,7 +328,7 @@ impl Checkers {
     /// Runs the checks after a node's turn, however the turn ended.
     pub(crate) fn after_turn(&mut self, node: &mut Node) -> Verdict {
         let id = node.id;
-        if let Some(map) = Maps::of(node) {
+        if let Some(map) = MapChecker::of(node) {
             let learned = self.catalog.learn(map, self.world.now(), &mut self.commits);
             if self.alone.is_none() {
                 learned?;
@@ -343,7 +345,7 @@ impl Checkers {
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
             for truncated in std::mem::take(&mut disk.removed) {
                 if alone.is_some() {
-                    continue; // `Alone` checks committed entries itself.
+                    continue; // `SingleNodeChecker` checks committed entries itself.
                 }
                 commits.removed(id, truncated.partition, truncated.index, truncated.generation)?;
             }
@@ -351,25 +353,27 @@ impl Checkers {
                 catalog.has_ended(partition, commits, &format!("node {id} has dropped it"))?;
             }
             disk.given_up(node.take_released(shard));
-            let epoch = node.life_of(shard).1;
+            let epoch = node.run_id_of(shard).1;
             disk.judge_given_up(epoch, || platter::files_of(world, id, shard), segment_bytes)?;
         }
         if let Some(process) = &node.process {
             for &partition in &hosted {
                 let shard = process.holder(PartitionId(partition));
-                let (life, Some(disk)) = (node.life_of(shard), disks.get_mut(&(id, shard))) else { continue };
+                let (run_id, Some(disk)) = (node.run_id_of(shard), disks.get_mut(&(id, shard))) else {
+                    continue;
+                };
                 if let Some(replica) = process.replica(PartitionId(partition)) {
-                    elections.observe(id, life, partition, replica, disk, commits)?;
+                    elections.observe(id, run_id, partition, replica, disk, commits)?;
                     if alone.is_none() {
                         asleep.observe(world.now(), id, partition, replica)?;
                     }
                     if let Some(alone) = alone {
-                        alone.observe(world, (id, life), partition, replica, disk)?;
+                        alone.observe(world, (id, run_id), partition, replica, disk)?;
                     } else {
                         kept.observe(world, id, partition, replica, commits)?;
                         let log = disk.log(partition);
                         catalog.observe(id, partition, replica, log, commits)?;
-                        decided.observe(id, life, partition, replica, log, commits.contents())?;
+                        decided.observe(id, run_id, partition, replica, log, commits.contents())?;
                     }
                     let marks = replica.marks();
                     let open = marks.last.0.saturating_sub(marks.high_water.0);
@@ -391,7 +395,7 @@ impl Checkers {
             }
             if alone.is_none() {
                 decided.sent(id, to.0, &message);
-                if let PeerBody::Raft(Message::Free(Free::Removed { by })) = message.message {
+                if let PeerBody::Raft(Message::Free(FreeMessage::Removed { by })) = message.message {
                     let told = (to.0, number(message.ends.to));
                     commits.told_to_leave(message.partition.0, &told, number(by))?;
                 }
@@ -401,7 +405,7 @@ impl Checkers {
             self.maps.observe(node)?;
         }
         self.failures(node)?;
-        self.applied(node, node.life_of(0))?;
+        self.applied(node, node.run_id_of(0))?;
         self.bounds(node)?;
         if self.alone.is_none() && !self.applied.is_empty() {
             hosted.iter().try_for_each(|partition| self.count_copies(node, *partition))?;
@@ -423,7 +427,7 @@ impl Checkers {
     pub(crate) fn disk_is_new(&mut self, id: u64) {
         let shards = self.shards.get(&id).copied().unwrap_or(1);
         self.catalog.wipe(id);
-        self.disks.extend((0..shards).map(|shard| ((id, shard), Disk::new(id))));
+        self.disks.extend((0..shards).map(|shard| ((id, shard), DiskChecker::new(id))));
     }
 
     /// Feeds the node's newly durable batches to its disk models. Also called around the start of a process.
@@ -479,11 +483,11 @@ impl Checkers {
     /// Invariant 16: after a failed write or sync of a batch, the WAL is reopened or the process ends.
     fn failures(&mut self, node: &mut Node) -> Verdict {
         for shard in 0..node.shards {
-            let life = node.life_of(shard);
-            let before = self.lives.insert((node.id, shard), life);
+            let run_id = node.run_id_of(shard);
+            let before = self.lives.insert((node.id, shard), run_id);
             let Some(process) = &mut node.process else { return Ok(()) };
             let Some(failure) = process.io_of(shard).take_failure() else { continue };
-            ensure(16, before != Some(life) || process.at(shard).wal().is_none(), || {
+            ensure(16, before != Some(run_id) || process.at(shard).wal().is_none(), || {
                 format!("node {} goes on with the WAL of shard {shard} after: {failure}", node.id)
             })?;
         }
@@ -491,33 +495,33 @@ impl Checkers {
     }
 
     /// Checks invariant 5 on the entries given to state machines.
-    fn applied(&mut self, node: &Node, life: (u64, u64)) -> Verdict {
+    fn applied(&mut self, node: &Node, run_id: (u64, u64)) -> Verdict {
         let steps = node.take_applied();
         // The records of one entry are applied in one turn.
         for batch in steps.chunk_by(|one, next| {
             !one.ends_batch && (one.partition, one.index) == (next.partition, next.index)
         }) {
-            let Step { partition, index, generation, payload_crc, kind, ends_batch, .. } =
+            let MachineStep { partition, index, generation, payload_crc, kind, ends_batch, .. } =
                 batch[batch.len() - 1];
             let key = (node.id, partition);
             let previous =
-                self.applied.get(&key).filter(|(boot, _)| *boot == life.0).map_or(0, |(_, last)| *last);
+                self.applied.get(&key).filter(|(boot, _)| *boot == run_id.0).map_or(0, |(_, last)| *last);
             // The node itself compares an opened state with its log. Whatever follows it must fit.
-            if kind == Kind::Opened {
-                self.applied.insert(key, (life.0, index));
+            if kind == MachineStepKind::Opened {
+                self.applied.insert(key, (run_id.0, index));
                 continue;
             }
-            let restored = kind == Kind::Installed;
+            let restored = kind == MachineStepKind::Installed;
             if self.alone.is_some() {
                 ensure(5, if restored { previous <= index } else { previous < index }, || {
                     format!("node {} partition {partition}: applied entry {index} behind {previous}", node.id)
                 })?;
-                self.applied.insert(key, (life.0, index));
+                self.applied.insert(key, (run_id.0, index));
                 continue;
             }
             if restored {
                 self.commits.restored(node.id, partition, previous, index, payload_crc)?;
-                self.applied.insert(key, (life.0, index));
+                self.applied.insert(key, (run_id.0, index));
                 continue;
             }
             ensure(41, ends_batch, || {
@@ -525,7 +529,7 @@ impl Checkers {
             })?;
             let records: Vec<_> = batch.iter().map(|step| (step.offset, step.payload_crc)).collect();
             self.commits.applied(key, previous, (index, generation), &records)?;
-            self.applied.insert(key, (life.0, index));
+            self.applied.insert(key, (run_id.0, index));
         }
         Ok(())
     }
@@ -643,7 +647,7 @@ impl Checkers {
     /// model. `lost` lists the damaged entries that no other replica keeps, as (node, partition, index).
     pub(crate) fn finish(&self, lost: &[(u64, u64, u64)]) -> Verdict {
         if self.alone.is_none() {
-            self.history_is_there()?;
+            self.check_acked_committed()?;
         }
         self.disks.iter().try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, lost))
     }
@@ -655,12 +659,12 @@ impl Checkers {
     }
 
     /// Returns the model of one shard's WAL.
-    pub(crate) fn disk(&self, shard: ShardOf) -> Option<&Disk> {
+    pub(crate) fn disk(&self, shard: ShardOf) -> Option<&DiskChecker> {
         self.disks.get(&shard)
     }
 
     /// Returns the models of all WALs.
-    pub(crate) fn disks(&self) -> impl Iterator<Item = (ShardOf, &Disk)> {
+    pub(crate) fn disks(&self) -> impl Iterator<Item = (ShardOf, &DiskChecker)> {
         self.disks.iter().map(|(shard, disk)| (*shard, disk))
     }
 

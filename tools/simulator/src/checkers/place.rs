@@ -4,7 +4,7 @@ use crate::platter::{Batch, kind};
 
 /// The location of a batch, and the kinds of records in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct BatchLocation {
     pub(crate) epoch: u64,
     pub(crate) lsn: u64,
     pub(crate) end: u64,
@@ -25,13 +25,13 @@ pub(crate) struct Place {
     pub(crate) summary: Option<u64>,
 }
 
-impl Place {
-    pub(crate) fn of(batch: &Batch) -> Place {
+impl BatchLocation {
+    pub(crate) fn of(batch: &Batch) -> BatchLocation {
         let of = |kinds: &[u8]| batch.records.iter().find(|r| kinds.contains(&r.kind));
         let entries = batch.records.iter().filter(|r| r.kind < kind::ENTRIES).count() as u64;
         let copies = of(&[kind::MOVED]).map_or(0, |r| r.index);
         let plain = |kind: u8| kind < kind::ENTRIES || matches!(kind, kind::HIGH_WATER | kind::PADDING);
-        Place {
+        BatchLocation {
             epoch: batch.epoch,
             lsn: batch.lsn,
             end: batch.end,

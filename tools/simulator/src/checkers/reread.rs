@@ -4,7 +4,7 @@
 //! It is written from `docs/formats` and is simpler than recovery: it takes every whole batch at its stated
 //! place, whatever damage surrounds it.
 
-use super::disk::Disk;
+use super::disk::DiskChecker;
 use super::violation::{Verdict, ensure};
 use super::{platter, segment};
 use crate::platter::{Batch, Item, kind};
@@ -16,7 +16,7 @@ use tidelog_sim::World;
 pub(crate) fn compare(
     world: &World,
     (id, shard): (u64, u32),
-    disk: &Disk,
+    disk: &DiskChecker,
     lost: &[(u64, u64, u64)],
 ) -> Verdict {
     let mut entries: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();

@@ -4,7 +4,7 @@
 //! of the disk. They count only up to the amount that retention lets a replica keep, or that it holds back
 //! for other replicas, which may be everything. A node's own counters are not used.
 
-use super::disk::Disk;
+use super::disk::DiskChecker;
 use crate::profile::Profile;
 use tidelog_sim::World;
 
@@ -40,7 +40,7 @@ impl Sizes {
         &self,
         world: &World,
         (node, shard): (u64, u32),
-        disk: &Disk,
+        disk: &DiskChecker,
         more: u64,
     ) -> Result<(), String> {
         let directory = format!("/data/node/shard-{shard:04}/");

@@ -2,29 +2,29 @@
 //!
 //! Each view of the group has a number that rises with each change. So the views of all members have one order, in
 //! whatever order they arrive. From one view to the next, a task keeps its holder and its token, unless the holder gave it
-//! back or its lease has ended. [`Tenures`] judges whether the lease could have ended.
+//! back or its lease has ended. [`LeaseExpiryChecker`] judges whether the lease could have ended.
 
-use super::tenures::Tenures;
+use super::tenures::LeaseExpiryChecker;
 use super::{Verdict, Violation, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{GroupView, Task};
 
 /// Compares the views of a task group.
 #[derive(Debug, Default)]
-pub(crate) struct Tasks {
+pub(crate) struct TaskChecker {
     views: BTreeMap<u64, Vec<Task>>,
     /// Tasks and tokens that their holders have given back, or have tried to.
     given_back: BTreeSet<(u32, u64)>,
 }
 
-impl Tasks {
+impl TaskChecker {
     /// Records that the holder is about to give a task back.
     pub(crate) fn gives_back(&mut self, task: u32, token: u64) {
         self.given_back.insert((task, token));
     }
 
     /// Checks a view of the group that a member received.
-    pub(crate) fn seen(&mut self, view: &GroupView, tenures: &mut Tenures, now: u64) -> Verdict {
+    pub(crate) fn seen(&mut self, view: &GroupView, tenures: &mut LeaseExpiryChecker, now: u64) -> Verdict {
         let GroupView { changed, tasks, .. } = view;
         if let Some(known) = self.views.get(changed) {
             return ensure(33, known == tasks, || {
@@ -41,7 +41,13 @@ impl Tasks {
         Ok(())
     }
 
-    fn follows(&self, before: &[Task], after: &[Task], tenures: &mut Tenures, now: u64) -> Verdict {
+    fn follows(
+        &self,
+        before: &[Task],
+        after: &[Task],
+        tenures: &mut LeaseExpiryChecker,
+        now: u64,
+    ) -> Verdict {
         ensure(33, before.len() == after.len(), || {
             format!("the group had {} tasks, and has {}", before.len(), after.len())
         })?;
@@ -79,7 +85,7 @@ mod tests {
             changed,
             tasks: vec![Task { token, lease, asked_back: false }],
         };
-        let (mut tasks, mut tenures) = (Tasks::default(), Tenures::new(false));
+        let (mut tasks, mut tenures) = (TaskChecker::default(), LeaseExpiryChecker::new(false));
         tenures.confirmed(5, 0, 1000, 1).unwrap();
         tasks.seen(&view(10, 10, 5), &mut tenures, 2).unwrap();
         if gives_back {

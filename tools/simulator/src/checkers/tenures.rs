@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// Tracks when each lease may end and when it was seen to end.
 #[derive(Debug, Default)]
-pub(crate) struct Tenures {
+pub(crate) struct LeaseExpiryChecker {
     /// Whether clocks drift beyond the bound. A lease may then end early.
     wild_clocks: bool,
     leases: BTreeMap<u64, Tenure>,
@@ -27,9 +27,9 @@ struct Tenure {
     ended: Option<(u64, &'static str)>,
 }
 
-impl Tenures {
-    pub(crate) fn new(wild_clocks: bool) -> Tenures {
-        Tenures { wild_clocks, leases: BTreeMap::new() }
+impl LeaseExpiryChecker {
+    pub(crate) fn new(wild_clocks: bool) -> LeaseExpiryChecker {
+        LeaseExpiryChecker { wild_clocks, leases: BTreeMap::new() }
     }
 
     /// Records that the core granted or renewed a lease for `time`, on a request sent at `asked`.
@@ -39,7 +39,7 @@ impl Tenures {
         tenure.granted.get_or_insert(now);
         // The guarantee holds for clocks that differ by less than 1 %.
         tenure.until = tenure.until.max(asked + time - time / 100);
-        self.has_had_its_time(lease)
+        self.check_full_duration(lease)
     }
 
     /// Records that the holder is about to revoke its lease.
@@ -50,7 +50,7 @@ impl Tenures {
     /// Checks an answer that shows that a lease has ended.
     pub(crate) fn ended(&mut self, lease: u64, now: u64, sign: &'static str) -> Verdict {
         self.leases.entry(lease).or_default().ended.get_or_insert((now, sign));
-        self.has_had_its_time(lease)
+        self.check_full_duration(lease)
     }
 
     /// Checks a linearizable answer that shows a lease as alive. The request was sent at `asked`.
@@ -81,7 +81,7 @@ impl Tenures {
         open.map(|(lease, _)| *lease).collect()
     }
 
-    fn has_had_its_time(&self, lease: u64) -> Verdict {
+    fn check_full_duration(&self, lease: u64) -> Verdict {
         let Some(&Tenure { until, revoked, ended: Some((ended, why)), .. }) = self.leases.get(&lease) else {
             return Ok(());
         };
@@ -95,8 +95,8 @@ impl Tenures {
 mod tests {
     use super::*;
 
-    fn granted(wild_clocks: bool) -> Tenures {
-        let mut tenures = Tenures::new(wild_clocks);
+    fn granted(wild_clocks: bool) -> LeaseExpiryChecker {
+        let mut tenures = LeaseExpiryChecker::new(wild_clocks);
         tenures.confirmed(7, 100, 1000, 110).unwrap();
         tenures
     }

@@ -15,14 +15,14 @@ use tidelog_sim::World;
 const SLACK_MS: u64 = 100;
 
 #[derive(Debug, Default)]
-pub(crate) struct Timestamps {
+pub(crate) struct TimestampChecker {
     /// The ceiling at true time 0, in milliseconds.
     base: u64,
     /// The last entry that was judged in each partition, and its timestamp.
     judged: BTreeMap<u64, (u64, u64)>,
 }
 
-impl Timestamps {
+impl TimestampChecker {
     /// The rise of the ceiling since true time 0. The world's clocks run up to half too fast, and the slew adds a twentieth.
     fn risen(world: &World) -> u64 {
         world.now() / 1_000_000 * 8 / 5

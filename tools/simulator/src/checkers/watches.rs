@@ -17,34 +17,34 @@ const RECOVERED_FROM: u64 = 1 << 48;
 
 /// All changes of one version whose keys have the prefix: the key, and the checksum of its value.
 #[derive(PartialEq, Eq, Debug)]
-struct Statement {
+struct VersionChanges {
     prefix: &'static str,
     changes: Vec<(Vec<u8>, Option<u32>)>,
 }
 
-impl Statement {
-    fn of(prefix: &'static str, changes: &[Change]) -> Statement {
+impl VersionChanges {
+    fn of(prefix: &'static str, changes: &[Change]) -> VersionChanges {
         let short = |change: &Change| (change.key.clone(), change.value.as_deref().map(crc32c::crc32c));
-        Statement { prefix, changes: changes.iter().map(short).collect() }
+        VersionChanges { prefix, changes: changes.iter().map(short).collect() }
     }
 
     /// Returns the changes whose keys the other statement covers too.
-    fn shared_with(&self, other: &Statement) -> impl Iterator<Item = &(Vec<u8>, Option<u32>)> {
+    fn shared_with(&self, other: &VersionChanges) -> impl Iterator<Item = &(Vec<u8>, Option<u32>)> {
         self.changes.iter().filter(|(key, _)| key.starts_with(other.prefix.as_bytes()))
     }
 }
 
 /// Compares all statements about each version.
 #[derive(Debug, Default)]
-pub(crate) struct Watches {
-    versions: BTreeMap<u64, Vec<Statement>>,
+pub(crate) struct WatchChecker {
+    versions: BTreeMap<u64, Vec<VersionChanges>>,
     /// The total bytes of the values that programs have sent.
     sent_bytes: usize,
     /// The number of versions that watches have covered.
     pub(crate) covered: u64,
 }
 
-impl Watches {
+impl WatchChecker {
     /// Records that a program is about to put a value of `bytes` bytes.
     pub(crate) fn puts(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
@@ -52,7 +52,7 @@ impl Watches {
 
     /// Checks an acknowledged put.
     pub(crate) fn acknowledged(&mut self, change: Change) -> Verdict {
-        self.state(change.version, Statement::of("", &[change]))
+        self.state(change.version, VersionChanges::of("", &[change]))
     }
 
     /// Checks the answer to a watch from version `from`: these changes, and `next` as the version to continue at.
@@ -69,7 +69,7 @@ impl Watches {
             ensure(35, !these.is_empty() || !prefix.is_empty(), || {
                 format!("a watch of all keys from version {from} to {next} lacks version {version}")
             })?;
-            let statement = Statement::of(prefix, these);
+            let statement = VersionChanges::of(prefix, these);
             let keys = || statement.changes.iter().map(|(key, _)| key);
             let fits = |key: &Vec<u8>| {
                 key.starts_with(prefix.as_bytes()) && keys().filter(|other| *other == key).count() == 1
@@ -103,7 +103,7 @@ impl Watches {
         self.versions.last_key_value().map_or(0, |(version, _)| *version)
     }
 
-    fn state(&mut self, version: u64, new: Statement) -> Verdict {
+    fn state(&mut self, version: u64, new: VersionChanges) -> Verdict {
         let known = self.versions.entry(version).or_default();
         for old in known.iter() {
             ensure(35, old.shared_with(&new).eq(new.shared_with(old)), || {
@@ -127,7 +127,7 @@ mod tests {
 
     /// The put of key `a` has version 2. Judges the answer to a watch from version 1.
     fn judged(prefix: &'static str, changes: &[Change], next: u64) -> Verdict {
-        let mut watches = Watches::default();
+        let mut watches = WatchChecker::default();
         watches.acknowledged(put(2, "a")).unwrap();
         watches.told(prefix, 1, changes, next)
     }
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_history_that_is_dropped_too_early_is_found() {
-        let mut watches = Watches::default();
+        let mut watches = WatchChecker::default();
         assert!(watches.compacted(1, 5).is_err());
         watches.compacted(1, RECOVERED_FROM + 1).unwrap();
         watches.puts(KEPT_BYTES);

@@ -1,8 +1,8 @@
 //! Clients that get, set and delete keys of the consistent core, one operation after the other.
 
-use super::{Asked, Client};
+use super::{Client, SentRequest};
 use crate::checkers::{Checkers, Verdict, broken};
-use crate::key_history::{self, Call, Told, Value};
+use crate::key_history::{self, Call, KeyOutcome, Value};
 use tidelog::internal::request::Reply;
 use tidelog_metadata::{Answer, Command, Outcome, Query};
 use tidelog_net::client::Outcome as Effect;
@@ -20,13 +20,13 @@ pub(super) struct AskedKey {
 impl Client {
     /// Submits a random operation on the current key, unless the previous one is still pending.
     pub(super) fn ask_key(&mut self, nodes: &[u64], checkers: &mut Checkers) {
-        let busy = self.asked.values().any(|asked| matches!(asked, Asked::Key(_)));
+        let busy = self.asked.values().any(|asked| matches!(asked, SentRequest::Key(_)));
         if busy {
             return;
         }
         let (key, version) = checkers.keys.key();
         let name = format!("key {key}").into_bytes();
-        let (mut asked, mut deletes) = (key_history::Asked::Get, false);
+        let (mut asked, mut deletes) = (key_history::KeyRequest::Get, false);
         let mut request = if self.random.coin() {
             ClientRequest::query(PartitionId::CORE, Query::Get(name).encode(), self.linearizable())
         } else {
@@ -38,7 +38,7 @@ impl Client {
                 1 | 2 => version,
                 _ => None,
             };
-            asked = key_history::Asked::Change { to, expected };
+            asked = key_history::KeyRequest::Change { to, expected };
             let command = match deletes {
                 true => Command::Delete { key: name, expected },
                 false => Command::Put { key: name, value: to.to_le_bytes().into(), expected, lease: 0 },
@@ -51,8 +51,8 @@ impl Client {
             request = request.at(Target::Node(NodeId(node)));
         }
         let call = checkers.keys.call(key, asked);
-        if !self.submit(request, Asked::Key(AskedKey { call, deletes })) {
-            checkers.keys.answer(call, Told::Failed);
+        if !self.submit(request, SentRequest::Key(AskedKey { call, deletes })) {
+            checkers.keys.answer(call, KeyOutcome::Failed);
         }
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn answered(asked: AskedKey, result: Result<Reply, Error>, checkers: 
 }
 
 /// Interprets the answer to a key operation. Returns `None` if it is of another kind.
-fn told(result: &Result<Reply, Error>, deletes: bool) -> Option<Told> {
+fn told(result: &Result<Reply, Error>, deletes: bool) -> Option<KeyOutcome> {
     let result = match result {
         Ok(Reply::Appended { result, .. }) => result.as_ref().map(|result| Outcome::decode(result)),
         Ok(Reply::Answer { answer }) => {
@@ -75,20 +75,20 @@ fn told(result: &Result<Reply, Error>, deletes: bool) -> Option<Told> {
             return match keys.first() {
                 Some(key) => {
                     let value = key.value.as_slice().try_into().ok()?;
-                    Some(Told::Found(Value::from_le_bytes(value), key.version))
+                    Some(KeyOutcome::Found(Value::from_le_bytes(value), key.version))
                 }
-                None => Some(Told::Found(0, 0)),
+                None => Some(KeyOutcome::Found(0, 0)),
             };
         }
         Ok(_) => return None,
-        Err(error) if error.outcome() == Effect::NotDone => return Some(Told::Failed),
+        Err(error) if error.outcome() == Effect::NotDone => return Some(KeyOutcome::Failed),
         Err(_) => None,
     };
     match result {
-        None => Some(Told::Unknown),
-        Some(Some(Outcome::Done { version })) => Some(Told::Changed((!deletes).then_some(version))),
-        Some(Some(Outcome::Conflict { version })) => Some(Told::Conflict(version)),
-        Some(Some(Outcome::Refused(_))) => Some(Told::Failed),
+        None => Some(KeyOutcome::Unknown),
+        Some(Some(Outcome::Done { version })) => Some(KeyOutcome::Changed((!deletes).then_some(version))),
+        Some(Some(Outcome::Conflict { version })) => Some(KeyOutcome::Conflict(version)),
+        Some(Some(Outcome::Refused(_))) => Some(KeyOutcome::Failed),
         Some(_) => None,
     }
 }

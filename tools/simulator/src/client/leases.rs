@@ -1,6 +1,6 @@
 //! Clients that hold resources for a while. They renew their leases or fail to, and append under their fencing tokens.
 
-use super::{Asked, Client};
+use super::{Client, SentRequest};
 use crate::checkers::{Checkers, Verdict};
 use core::time::Duration;
 use tidelog_metadata::{Command, Outcome};
@@ -14,7 +14,7 @@ const RESOURCES: [&str; 2] = ["disk", "printer"];
 
 /// A lease that a client holds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Holding {
+pub(crate) struct HeldLease {
     pub(crate) fence: Fence,
     time: Duration,
     /// The end of the lease, by the client's own clock.
@@ -38,13 +38,13 @@ impl Client {
         let sent = self.net.io.clock().now;
         self.holding = self.holding.take().filter(|holding| holding.until > sent);
         let (command, asked) = match self.holding {
-            Some(Holding { fence, .. }) if self.random.below(6) == 0 => {
+            Some(HeldLease { fence, .. }) if self.random.below(6) == 0 => {
                 checkers.holders.gives_up(self.id, fence, checkers.history.now);
                 self.holding = None;
                 self.revoked += 1;
                 return self.command_core(&Command::Revoke(fence.token));
             }
-            Some(Holding { fence, time, .. }) => (
+            Some(HeldLease { fence, time, .. }) => (
                 Command::Keep(vec![fence.token]),
                 AskedLease { sent, time, keeps: Some(fence), revoked: self.revoked },
             ),
@@ -61,7 +61,7 @@ impl Client {
                 )
             }
         };
-        self.submit(ClientRequest::command(&command), Asked::Lease(asked));
+        self.submit(ClientRequest::command(&command), SentRequest::Lease(asked));
     }
 
     /// Handles the answer to a lease request.
@@ -87,7 +87,7 @@ impl Client {
         let (now, until) = (self.net.io.clock().now, sent.after(time - time / DRIFT));
         let until =
             until.max(self.holding.filter(|held| held.fence == fence).map_or(until, |held| held.until));
-        self.holding = Some(Holding { fence, time, until });
+        self.holding = Some(HeldLease { fence, time, until });
         let true_now = checkers.history.now;
         let left = u64::try_from(until.since(now).as_nanos()).unwrap_or(u64::MAX);
         checkers.holders.holds(self.id, fence, true_now, true_now.saturating_add(left))

@@ -1,6 +1,6 @@
 //! The requests of an operator: members, lost majorities, feature levels.
 
-use super::{Asked, Client};
+use super::{Client, SentRequest};
 use std::net::SocketAddr;
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
@@ -10,12 +10,12 @@ use tidelog_types::{Index, NodeId, PartitionId};
 impl Client {
     /// Asks a node to raise the feature level to the one that its program supports.
     pub(crate) fn raise(&mut self, node: u64) {
-        self.submit(ClientRequest::raise(NodeId(node)), Asked::Raise);
+        self.submit(ClientRequest::raise(NodeId(node)), SentRequest::Raise);
     }
 
     /// Sends a command to the consistent core.
     pub(crate) fn command_core(&mut self, command: &Command) {
-        self.submit(ClientRequest::command(command), Asked::Core);
+        self.submit(ClientRequest::command(command), SentRequest::Core);
     }
 
     /// Sends any command that operators may send.
@@ -37,22 +37,22 @@ impl Client {
         let nodes = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let (partition, expect) = (PartitionId(partition), Index(expect));
         let request = ClientRequest::change_members(partition, expect, nodes(voters), nodes(learners));
-        self.submit(request.forced(), Asked::Change);
+        self.submit(request.forced(), SentRequest::Change);
     }
 
     /// Asks for a step of a recovery.
     pub(crate) fn recover(&mut self, step: ClientRequest) {
-        self.submit(step, Asked::Change);
+        self.submit(step, SentRequest::Change);
     }
 
     /// Asks the core to admit a node; with `replace`, in place of a lost data directory.
     pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
-        self.submit(ClientRequest::admit(NodeId(node), address, replace), Asked::Change);
+        self.submit(ClientRequest::admit(NodeId(node), address, replace), SentRequest::Change);
     }
 
     /// Whether a membership request is pending.
     pub(crate) fn changes_members(&self) -> bool {
-        self.asked.values().any(|asked| matches!(asked, Asked::Change))
+        self.asked.values().any(|asked| matches!(asked, SentRequest::Change))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads of a simulated client: at every level, and of any node.
 
-use super::{Asked, Client};
-use crate::checkers::{Checkers, Reading};
+use super::{Client, SentRequest};
+use crate::checkers::{AwaitedRead, Checkers};
 use std::time::Duration;
 use tidelog::internal::request::{Level, ReadToken, Start};
 use tidelog_net::{ClientRequest, Target};
@@ -37,7 +37,10 @@ impl Client {
             request = request.at(Target::Node(NodeId(node)));
         }
         let (asked_ns, linearizable) = (history.now, level.is_linearizable());
-        self.submit(request, Asked::Read(Reading { partition, from, to, floor, asked_ns, linearizable }));
+        self.submit(
+            request,
+            SentRequest::Read(AwaitedRead { partition, from, to, floor, asked_ns, linearizable }),
+        );
     }
 
     /// Draws the beginning and the end of a read. Both may lie inside a batch.
@@ -69,7 +72,8 @@ impl Client {
         let from = Offset(checkers.history.end(partition).saturating_sub(10));
         let level = if self.leases { Level::Lease } else { Level::Linearizable };
         let request = ClientRequest::read(PartitionId(partition), from.., level);
-        let read = Reading { partition, from: from.into(), to: None, floor, asked_ns, linearizable: true };
-        self.submit(request.at(Target::Node(NodeId(node))), Asked::Read(read));
+        let read =
+            AwaitedRead { partition, from: from.into(), to: None, floor, asked_ns, linearizable: true };
+        self.submit(request.at(Target::Node(NodeId(node))), SentRequest::Read(read));
     }
 }

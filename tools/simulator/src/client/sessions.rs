@@ -1,7 +1,7 @@
 //! Sessions of a client: appends that enter the log at most once, tried again until their outcome is clear.
 
-use super::{Asked, Client};
-use crate::checkers::{Appending, Checkers};
+use super::{Client, SentRequest};
+use crate::checkers::{AwaitedAppend, Checkers};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +16,8 @@ const PARKED_FOR: Duration = Duration::from_millis(50);
 
 /// An append of a session. Its content is the same in every attempt.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) append: Appending,
+pub(super) struct SessionAppend {
+    pub(super) append: AwaitedAppend,
     /// The session as its client names it. The append has its id in the log.
     pub(super) given: SessionId,
     pub(super) payload: Batch,
@@ -33,11 +33,11 @@ pub(super) struct Session {
     pub(super) opening: bool,
     pub(super) next: u64,
     /// The unacknowledged appends, by sequence.
-    pub(super) open: BTreeMap<u64, Entry>,
+    pub(super) open: BTreeMap<u64, SessionAppend>,
     /// The sequences in `open` that wait for a retry.
     pub(super) parked: BTreeSet<u64>,
     /// The acknowledged appends, by sequence.
-    pub(super) done: BTreeMap<u64, Entry>,
+    pub(super) done: BTreeMap<u64, SessionAppend>,
 }
 
 impl Session {
@@ -93,8 +93,8 @@ impl Client {
         let ident = self.ident();
         let len = self.payload_len(payload_max);
         let session = Some((id.in_log().0, sequence));
-        let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        let entry = Entry { append, given: id, payload: ident.batch(len), unknown: false };
+        let append = AwaitedAppend { session, ..AwaitedAppend::plain(partition, ident, &checkers.history) };
+        let entry = SessionAppend { append, given: id, payload: ident.batch(len), unknown: false };
         let sent = self.send(&entry);
         if let Some(session) = self.sessions.get_mut(&partition) {
             session.open.insert(sequence, entry);
@@ -110,25 +110,25 @@ impl Client {
         let sequence = (next + 1).saturating_sub(self.random.below(4)).max(1);
         let ident = self.ident();
         let session = Some((id.in_log().0, sequence));
-        let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        self.send(&Entry { append, given: id, payload: ident.batch(100), unknown: false });
+        let append = AwaitedAppend { session, ..AwaitedAppend::plain(partition, ident, &checkers.history) };
+        self.send(&SessionAppend { append, given: id, payload: ident.batch(100), unknown: false });
     }
 
     pub(super) fn open(&mut self, partition: u64, key: u128) {
         let request = ClientRequest::open_session(PartitionId(partition), SessionKey(key));
-        if !self.submit(request, Asked::Open { partition, key })
+        if !self.submit(request, SentRequest::Open { partition, key })
             && let Some(session) = self.sessions.get_mut(&partition)
         {
             session.opening = false;
         }
     }
 
-    pub(super) fn send(&mut self, entry: &Entry) -> bool {
+    pub(super) fn send(&mut self, entry: &SessionAppend) -> bool {
         let Some((_, sequence)) = entry.append.session else { return false };
         let of = SessionRef { session: entry.given, sequence: Sequence(sequence) };
         let request =
             ClientRequest::append_once(PartitionId(entry.append.partition), of, entry.payload.clone());
-        self.submit(request, Asked::Append(entry.append, !entry.unknown))
+        self.submit(request, SentRequest::Append(entry.append, !entry.unknown))
     }
 
     /// Resends an append that was already acknowledged.
@@ -137,8 +137,8 @@ impl Client {
         let known: Vec<u64> = session.done.keys().copied().collect();
         if let Some(entry) = self.random.pick(&known).and_then(|s| session.done.get(s)).cloned() {
             // The real-time order was checked at the first acknowledgement.
-            let append = Appending { floor: 0, ..entry.append };
-            self.send(&Entry { append, unknown: true, ..entry });
+            let append = AwaitedAppend { floor: 0, ..entry.append };
+            self.send(&SessionAppend { append, unknown: true, ..entry });
         }
     }
 

@@ -1,7 +1,7 @@
 //! Tails of an embedding program.
 
 use crate::checkers::{Checkers, Verdict};
-use crate::following::{Following, draw_start};
+use crate::following::{TailChecker, draw_start};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::{Partition, Tail};
@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The tails of one program.
 #[derive(Debug, Default)]
 pub(super) struct Tails {
-    tails: Vec<(Following, Tail)>,
+    tails: Vec<(TailChecker, Tail)>,
     paused_until: Monotonic,
     /// The number of records received.
     pub(super) records: u64,
@@ -37,7 +37,7 @@ impl Tails {
             drop(self.tails.remove(0));
         }
         let from = draw_start(random, checkers.history.end(partition));
-        self.tails.push((Following::from(partition, from, checkers), handle.tail(from)));
+        self.tails.push((TailChecker::from(partition, from, checkers), handle.tail(from)));
     }
 
     /// Drops all tails.

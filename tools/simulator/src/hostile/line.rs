@@ -9,7 +9,7 @@ const QUEUE_MAX: usize = 256;
 
 /// A connection.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct HostileConnection {
     /// The connection, or `None` while it is being dialled.
     pub(super) conn: Option<ConnId>,
     /// The node at its other end, once that is known.
@@ -30,9 +30,9 @@ pub(super) struct Line {
     pub(super) sending: bool,
 }
 
-impl Line {
-    fn new(conn: Option<ConnId>, to: Option<u64>) -> Line {
-        Line {
+impl HostileConnection {
+    fn new(conn: Option<ConnId>, to: Option<u64>) -> HostileConnection {
+        HostileConnection {
             conn,
             dialled: to.is_some(),
             to,
@@ -48,12 +48,12 @@ impl Line {
         }
     }
 
-    pub(super) fn accepted(conn: ConnId) -> Line {
-        Line::new(Some(conn), None)
+    pub(super) fn accepted(conn: ConnId) -> HostileConnection {
+        HostileConnection::new(Some(conn), None)
     }
 
-    pub(super) fn dialled(to: u64) -> Line {
-        Line::new(None, Some(to))
+    pub(super) fn dialled(to: u64) -> HostileConnection {
+        HostileConnection::new(None, Some(to))
     }
 
     /// Returns the process id claimed on this connection. Now and then it switches to a new one.

@@ -15,18 +15,18 @@ mod words;
 use crate::cluster::Cluster;
 use crate::profile::PORT;
 use bytes::Bytes;
-use line::Line;
+use line::HostileConnection;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::bootstrap::{Bootstrapped, Hello};
+use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
 use tidelog::internal::transport::PeerBody;
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{NodeId, PartitionId};
-pub(crate) use words::Habits;
+pub(crate) use words::Behaviours;
 
 /// The maximum number of connections.
 const LINES_MAX: usize = 64;
@@ -48,7 +48,7 @@ fn tag(what: u64, line: u64) -> IoTag {
 
 /// The counters of a run's hostile member.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct HostileCounters {
     /// Channels that honest nodes took for a member's.
     pub(crate) channels: u64,
     /// Frames sent.
@@ -59,40 +59,40 @@ pub(crate) struct Told {
 }
 
 /// The hostile member.
-pub(crate) struct Hostile {
+pub(crate) struct HostileMember {
     world: World,
     id: u64,
     io: SimIo,
     random: Random,
-    habits: Habits,
+    habits: Behaviours,
     /// The hello that an honest process of this node would send.
     hello: Hello,
     others: Vec<(u64, SocketAddr)>,
     partitions: u64,
     listener: Option<ListenerId>,
-    lines: BTreeMap<u64, Line>,
+    lines: BTreeMap<u64, HostileConnection>,
     last_line: u64,
     /// Earlier hellos, each with its recipient.
     recorded: Vec<(u64, Bytes)>,
     /// The generations that it pretends to lead, by partition.
     thrones: BTreeMap<u64, u64>,
-    pub(crate) told: Told,
+    pub(crate) told: HostileCounters,
 }
 
-impl Hostile {
+impl HostileMember {
     /// Takes the place of a node whose process is gone. `hello` is that node's true hello.
     pub(crate) fn new(
         world: &World,
         id: u64,
         (hello, partitions): (Hello, u64),
         others: Vec<(u64, SocketAddr)>,
-        habits: Habits,
+        habits: Behaviours,
         random: Random,
-    ) -> Hostile {
+    ) -> HostileMember {
         let mut io = world.node(id);
         io.submit(tag(LISTEN, 0), Op::Listen { address: world.address(id, PORT).into() });
         world.wake(id);
-        Hostile {
+        HostileMember {
             world: world.clone(),
             id,
             io,
@@ -106,7 +106,7 @@ impl Hostile {
             last_line: 0,
             recorded: Vec::new(),
             thrones: BTreeMap::new(),
-            told: Told::default(),
+            told: HostileCounters::default(),
         }
     }
 
@@ -123,7 +123,7 @@ impl Hostile {
                 }
                 (ACCEPT, Ok(Output::Connected { conn, .. })) => {
                     let number = self.number();
-                    self.lines.insert(number, Line::accepted(conn));
+                    self.lines.insert(number, HostileConnection::accepted(conn));
                     self.receive(number);
                     if let Some(listener) = self.listener {
                         self.io.submit(tag(ACCEPT, 0), Op::Accept { listener });
@@ -177,8 +177,8 @@ impl Hostile {
                 self.told.channels += u64::from(!std::mem::replace(&mut open.counted, true));
             }
             for _ in 0..self.random.between((0, self.habits.frames_max)) {
-                if self.lines.get(&line).is_some_and(Line::has_room) {
-                    self.say_something(line, cluster);
+                if self.lines.get(&line).is_some_and(HostileConnection::has_room) {
+                    self.send_random_frame(line, cluster);
                 }
             }
             if self.random.below(400) == 0 {
@@ -195,7 +195,7 @@ impl Hostile {
             return;
         }
         let number = self.number();
-        self.lines.insert(number, Line::dialled(to));
+        self.lines.insert(number, HostileConnection::dialled(to));
         self.io.submit(tag(CONNECT, number), Op::Connect { address: address.into() });
     }
 
@@ -284,7 +284,7 @@ impl Hostile {
     }
 
     /// Sends one random frame.
-    fn say_something(&mut self, number: u64, cluster: &Cluster) {
+    fn send_random_frame(&mut self, number: u64, cluster: &Cluster) {
         let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
         if self.habits.garbage && self.random.below(200) == 0 {
             let bytes = words::garbage(&mut self.random);
@@ -296,7 +296,7 @@ impl Hostile {
         let partition = PartitionId(self.random.below(self.partitions));
         let replica = cluster.replica(to, partition);
         if self.habits.leads && self.random.below(6) == 0 {
-            self.reign(partition, cluster);
+            self.pretend_to_lead(partition, cluster);
         }
         let leads = replica.is_some_and(Replica::is_leader);
         self.told.to_leaders += u64::from(leads);
@@ -306,15 +306,21 @@ impl Hostile {
             .hello
             .bootstrapped
             .as_ref()
-            .map_or(0, |bootstrapped: &Bootstrapped| bootstrapped.cluster.tag());
-        let mut words =
-            words::Words { random: &mut self.random, habits: &self.habits, replica, partition, throne, tag };
+            .map_or(0, |bootstrapped: &BootstrapRecord| bootstrapped.cluster.tag());
+        let mut words = words::FrameForger {
+            random: &mut self.random,
+            habits: &self.habits,
+            replica,
+            partition,
+            throne,
+            tag,
+        };
         let bytes = words.frame();
         self.queue(number, bytes);
     }
 
     /// Pretends to lead the next generation of a partition from now on.
-    fn reign(&mut self, partition: PartitionId, cluster: &Cluster) {
+    fn pretend_to_lead(&mut self, partition: PartitionId, cluster: &Cluster) {
         let nodes = self.others.iter().filter_map(|(node, _)| cluster.replica(*node, partition));
         let newest = nodes.map(|replica| replica.generation().0).max().unwrap_or(0);
         let own = self.thrones.entry(partition.0).or_insert(0);
@@ -329,7 +335,7 @@ impl Hostile {
         for (partition, message) in said {
             let replica = cluster.replica(to, partition);
             if let Some(bytes) = words::reply(&mut self.random, &self.habits, replica, partition, &message)
-                && self.lines.get(&number).is_some_and(Line::has_room)
+                && self.lines.get(&number).is_some_and(HostileConnection::has_room)
             {
                 self.queue(number, bytes);
             }

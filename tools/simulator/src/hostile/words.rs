@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
-use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair, Replica};
+use tidelog_consensus::{
+    Append, AssertingMessage, DiskHealth, DiskState, FreeMessage, Message, RepairMessage, Replica,
+};
 use tidelog_net::internal::wire::{
     FrameHeader, FrameKind, PeerHello, SLOT_BYTES, decode_appends, decode_messages, encode_message, set_share,
 };
@@ -35,7 +37,7 @@ const NO_SNAPSHOT: u64 = 22;
 
 /// The behaviours of one hostile member. They are a random subset, because the absence of some lets others go further.
 #[derive(Clone, Debug)]
-pub(crate) struct Habits {
+pub(crate) struct Behaviours {
     /// The kinds of messages that it sends unsolicited.
     kinds: Vec<u64>,
     /// Grants every vote.
@@ -66,8 +68,8 @@ pub(crate) struct Habits {
     pub(super) pause_us: u64,
 }
 
-impl Habits {
-    pub(crate) fn draw(random: &mut Random) -> Habits {
+impl Behaviours {
+    pub(crate) fn draw(random: &mut Random) -> Behaviours {
         let mut kinds: Vec<u64> = (0..KINDS).filter(|kind| *kind != LOST && random.below(3) != 0).collect();
         // `Lost` excludes a node until an operator intervenes. It must be rare, or nothing else would be tested.
         if random.below(4) == 0 {
@@ -81,7 +83,7 @@ impl Habits {
             // A node believes a removal that it hears under two names.
             kinds.retain(|kind| *kind != REMOVED);
         }
-        Habits {
+        Behaviours {
             kinds,
             votes: random.coin(),
             confirms: random.coin(),
@@ -102,10 +104,10 @@ impl Habits {
 }
 
 #[cfg(test)]
-impl Habits {
+impl Behaviours {
     /// Sends only repair and snapshot messages, of every kind.
-    pub(crate) fn repairs() -> Habits {
-        Habits {
+    pub(crate) fn repairs() -> Behaviours {
+        Behaviours {
             kinds: vec![
                 FETCH,
                 FETCHED,
@@ -254,13 +256,13 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
 /// Returns a reply to an honest peer that grants every vote and acknowledges everything.
 pub(super) fn reply(
     random: &mut Random,
-    habits: &Habits,
+    habits: &Behaviours,
     replica: Option<&Replica>,
     partition: PartitionId,
     message: &PeerBody,
 ) -> Option<Bytes> {
     let wall = WallMs(if random.below(8) == 0 { random.bits() } else { 0 });
-    let disk = Disk { oldest_ms: random.below(4), health: Health::Steady };
+    let disk = DiskState { oldest_ms: random.below(4), health: DiskHealth::Steady };
     let far = |random: &mut Random, index: u64| match random.below(16) {
         0 => u64::MAX,
         1 => index + random.below(100),
@@ -268,21 +270,21 @@ pub(super) fn reply(
     };
     let PeerBody::Raft(message) = message else { return None };
     let answer = match message {
-        Message::Free(Free::PreVote { generation, .. }) if habits.votes => {
-            Message::Free(Free::PreVoteReply { generation: *generation, granted: true })
+        Message::Free(FreeMessage::PreVote { generation, .. }) if habits.votes => {
+            Message::Free(FreeMessage::PreVoteReply { generation: *generation, granted: true })
         }
-        Message::Asserting(Asserting::Vote { generation, .. }) if habits.votes => {
-            Message::Asserting(Asserting::VoteReply { generation: *generation, granted: true, wall })
+        Message::Asserting(AssertingMessage::Vote { generation, .. }) if habits.votes => {
+            Message::Asserting(AssertingMessage::VoteReply { generation: *generation, granted: true, wall })
         }
-        Message::Free(Free::Append(append)) if habits.confirms => {
+        Message::Free(FreeMessage::Append(append)) if habits.confirms => {
             let matched = Index(far(random, append.prev.index.0.saturating_add(append.count)));
             let Append { generation, round, .. } = *append;
-            Message::Asserting(Asserting::AppendReply { generation, matched, round })
+            Message::Asserting(AssertingMessage::AppendReply { generation, matched, round })
         }
-        Message::Free(Free::Heartbeat { generation, round, .. }) if habits.confirms => {
+        Message::Free(FreeMessage::Heartbeat { generation, round, .. }) if habits.confirms => {
             let last = replica.map_or(0, |replica| replica.log().last().index.0);
             let (generation, round, matched) = (*generation, *round, Index(far(random, last)));
-            Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk })
+            Message::Asserting(AssertingMessage::HeartbeatReply { generation, round, matched, wall, disk })
         }
         _ => return None,
     };
@@ -290,9 +292,9 @@ pub(super) fn reply(
 }
 
 /// Builds one frame for one replica.
-pub(super) struct Words<'a> {
+pub(super) struct FrameForger<'a> {
     pub(super) random: &'a mut Random,
-    pub(super) habits: &'a Habits,
+    pub(super) habits: &'a Behaviours,
     /// The receiving replica.
     pub(super) replica: Option<&'a Replica>,
     pub(super) partition: PartitionId,
@@ -302,7 +304,7 @@ pub(super) struct Words<'a> {
     pub(super) tag: u32,
 }
 
-impl Words<'_> {
+impl FrameForger<'_> {
     pub(super) fn frame(&mut self) -> Bytes {
         if self.habits.hurries && self.random.below(16) == 0 {
             return self.hurried();
@@ -344,8 +346,8 @@ impl Words<'_> {
         let (high_water, round) = (Index(self.mark()), self.round());
         let (first, behind) = (last.index.next(), last.index.next());
         let said = [
-            PeerBody::Raft(Message::Free(Free::Heartbeat { generation, high_water, round })),
-            PeerBody::Repair(Repair::Fetch { generation: last.generation, first, last: behind }),
+            PeerBody::Raft(Message::Free(FreeMessage::Heartbeat { generation, high_water, round })),
+            PeerBody::Repair(RepairMessage::Fetch { generation: last.generation, first, last: behind }),
         ];
         let meta: Vec<u8> = said.iter().flat_map(|message| encode_message(self.partition, message)).collect();
         frame(FrameKind::Messages, &meta, &[])
@@ -412,21 +414,23 @@ impl Words<'_> {
         WallMs(if self.random.coin() { self.random.bits() } else { self.near(1_000_000) })
     }
 
-    fn disk(&mut self) -> Disk {
-        let health =
-            *self.random.pick(&[Health::Steady, Health::Behind, Health::Stalled]).unwrap_or(&Health::Steady);
-        Disk { oldest_ms: self.near(100), health }
+    fn disk(&mut self) -> DiskState {
+        let health = *self
+            .random
+            .pick(&[DiskHealth::Steady, DiskHealth::Behind, DiskHealth::Stalled])
+            .unwrap_or(&DiskHealth::Steady);
+        DiskState { oldest_ms: self.near(100), health }
     }
 
     fn message(&mut self, kind: u64) -> PeerBody {
         let generation = self.generation();
         PeerBody::Raft(match kind {
-            0 => Message::Free(Free::PreVote { generation, last: self.claimed() }),
-            1 => Message::Free(Free::PreVoteReply { generation, granted: self.random.coin() }),
+            0 => Message::Free(FreeMessage::PreVote { generation, last: self.claimed() }),
+            1 => Message::Free(FreeMessage::PreVoteReply { generation, granted: self.random.coin() }),
             2 | 3 => {
                 let (prev, high_water, round) = (self.position(), self.index(), self.round());
                 let count = if self.random.below(8) == 0 { self.near(1) } else { 0 };
-                Message::Free(Free::Append(Append {
+                Message::Free(FreeMessage::Append(Append {
                     generation,
                     prev,
                     count,
@@ -435,43 +439,55 @@ impl Words<'_> {
                     frees: false,
                 }))
             }
-            4 => Message::Free(Free::Heartbeat { generation, high_water: self.index(), round: self.round() }),
+            4 => Message::Free(FreeMessage::Heartbeat {
+                generation,
+                high_water: self.index(),
+                round: self.round(),
+            }),
             5 => {
                 let (last, by_transfer) = (self.claimed(), self.random.coin());
-                Message::Asserting(Asserting::Vote { generation, last, by_transfer })
+                Message::Asserting(AssertingMessage::Vote { generation, last, by_transfer })
             }
             6 => {
                 let (granted, wall) = (self.random.coin(), self.wall());
-                Message::Asserting(Asserting::VoteReply { generation, granted, wall })
+                Message::Asserting(AssertingMessage::VoteReply { generation, granted, wall })
             }
             7 => {
                 let (matched, round) = (self.index(), self.round());
-                Message::Asserting(Asserting::AppendReply { generation, matched, round })
+                Message::Asserting(AssertingMessage::AppendReply { generation, matched, round })
             }
             8 => {
                 let (prev, hint, round) = (self.index(), self.position(), self.round());
                 let damaged = self.random.coin();
-                Message::Asserting(Asserting::AppendRefused { generation, prev, hint, round, damaged })
+                Message::Asserting(AssertingMessage::AppendRefused { generation, prev, hint, round, damaged })
             }
             9 => {
                 let (round, matched) = (self.round(), self.index());
                 let (wall, disk) = (self.wall(), self.disk());
-                Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk })
+                Message::Asserting(AssertingMessage::HeartbeatReply {
+                    generation,
+                    round,
+                    matched,
+                    wall,
+                    disk,
+                })
             }
             FETCH => {
                 let (at, last) = (self.position(), self.index());
                 let (generation, first) = (at.generation, at.index);
-                return PeerBody::Repair(Repair::Fetch { generation, first, last });
+                return PeerBody::Repair(RepairMessage::Fetch { generation, first, last });
             }
             FETCHED | MISSING => {
                 let (at, damaged) = (self.position(), self.random.coin());
                 let promised = self.generation();
                 let (generation, first) = (at.generation, at.index);
-                return PeerBody::Repair(Repair::Missing { generation, first, damaged, promised });
+                return PeerBody::Repair(RepairMessage::Missing { generation, first, damaged, promised });
             }
-            13 => Message::Free(Free::TransferLeadership { generation, transfer: self.random.below(3) }),
-            14 => Message::Free(Free::TransferRefused { generation, transfer: self.random.below(3) }),
-            FETCH_BASE => return PeerBody::Repair(Repair::FetchBase { removed: self.index() }),
+            13 => {
+                Message::Free(FreeMessage::TransferLeadership { generation, transfer: self.random.below(3) })
+            }
+            14 => Message::Free(FreeMessage::TransferRefused { generation, transfer: self.random.below(3) }),
+            FETCH_BASE => return PeerBody::Repair(RepairMessage::FetchBase { removed: self.index() }),
             FETCH_SNAPSHOT => {
                 let (covered, at, above) = (self.covered(), self.place(), self.index());
                 // No replica can tell a false commit of an entry that it has, so this one is of no generation.
@@ -480,17 +496,17 @@ impl Words<'_> {
             }
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Lacking),
             // These messages lack their payloads.
-            BASE => Message::Free(Free::Base { generation, round: self.round() }),
-            GIVEN_BASE => return PeerBody::Repair(Repair::Base),
+            BASE => Message::Free(FreeMessage::Base { generation, round: self.round() }),
+            GIVEN_BASE => return PeerBody::Repair(RepairMessage::Base),
             SNAPSHOT_PIECE => return PeerBody::Snapshot(self.piece()),
-            REMOVED => Message::Free(Free::Removed { by: self.claimed() }),
+            REMOVED => Message::Free(FreeMessage::Removed { by: self.claimed() }),
             _ => {
                 let confirmed = if self.random.coin() {
                     Position::new(self.last().index.next(), self.last().generation)
                 } else {
                     self.position()
                 };
-                Message::Free(Free::Lost { generation, confirmed })
+                Message::Free(FreeMessage::Lost { generation, confirmed })
             }
         })
     }
@@ -514,7 +530,7 @@ impl Words<'_> {
         let count = if self.random.below(16) == 0 { self.near(count) } else { count };
         let (high_water, round) = (self.index(), self.round());
         let append = Append { generation, prev, count, high_water, round, frees: false };
-        let append = PeerBody::Raft(Message::Free(Free::Append(append)));
+        let append = PeerBody::Raft(Message::Free(FreeMessage::Append(append)));
         let mut message = encode_message(self.partition, &append);
         if self.random.below(8) > 0 {
             return frame(FrameKind::Append, &message, &payload);
@@ -531,7 +547,8 @@ impl Words<'_> {
         let prev = Position::new(Index(at.index.0.saturating_sub(1)), at.generation);
         let (payload, count) = self.records(prev, at.generation);
         let count = if self.random.below(8) == 0 { self.near(count) } else { count };
-        let message = PeerBody::Repair(Repair::Fetched { generation: at.generation, first: at.index, count });
+        let message =
+            PeerBody::Repair(RepairMessage::Fetched { generation: at.generation, first: at.index, count });
         frame(FrameKind::Fetched, &encode_message(self.partition, &message), &payload)
     }
 

@@ -1,6 +1,6 @@
 //! The work of an owner on whole logs, and on the state of their partitions.
 
-use super::{Deed, Desk, NAMES, reader, writer};
+use super::{NAMES, OwnerEvent, OwnerState, reader, writer};
 use crate::checkers::ensure;
 use crate::platter::kind;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const AGE_MS: (u64, u64) = (200, 3_000);
 const RECORD_BYTES: (u64, u64) = (2 << 10, 16 << 10);
 
 /// Carries out one random action.
-pub(super) async fn act(desk: &Desk) {
+pub(super) async fn act(desk: &OwnerState) {
     let name = desk.pick(&NAMES).unwrap_or_default();
     let Some(partition) = desk.partition() else { return create(desk, name).await };
     match desk.below(100) {
@@ -41,12 +41,12 @@ pub(super) async fn act(desk: &Desk) {
     }
 }
 
-fn millis(desk: &Desk) -> Duration {
+fn millis(desk: &OwnerState) -> Duration {
     Duration::from_millis(desk.between(AGE_MS))
 }
 
 /// Creates a log with random options, or opens the one that has the name.
-async fn create(desk: &Desk, name: &'static str) {
+async fn create(desk: &OwnerState, name: &'static str) {
     let mut options = LogOptions::until_trimmed().require_fence(desk.one_in(6));
     if desk.one_in(3) {
         options = options.partitions(desk.between((2, PARTITIONS_MAX.into())) as u32);
@@ -70,30 +70,30 @@ async fn create(desk: &Desk, name: &'static str) {
     match desk.client.cluster().create_log(name, options).await {
         Ok(log) => {
             if desk.keep(log) {
-                desk.did(if had_one { Deed::CreatedAgain } else { Deed::Created });
+                desk.count_event(if had_one { OwnerEvent::CreatedAgain } else { OwnerEvent::Created });
             }
         }
         Err(_) => drop(open(desk, name).await),
     }
 }
 
-async fn open(desk: &Desk, name: &str) -> Option<Log> {
+async fn open(desk: &OwnerState, name: &str) -> Option<Log> {
     let log = desk.client.cluster().open_log(name).await.ok()?;
     desk.keep(log.clone());
     Some(log)
 }
 
-async fn delete(desk: &Desk, name: &'static str) {
+async fn delete(desk: &OwnerState, name: &'static str) {
     if desk.one_in(5) {
         let Some(log) = open(desk, name).await.map(|log| log.id()) else { return };
         desk.check(move |checkers| {
-            checkers.catalog.dooms(log, true);
+            checkers.catalog.note_deletion_request(log, true);
             Ok(())
         })
         .await;
         if desk.client.request(ClientRequest::command(&Command::DeleteLog { log, force: true })).await.is_ok()
         {
-            desk.did(Deed::Forced);
+            desk.count_event(OwnerEvent::Forced);
         }
         return;
     }
@@ -110,12 +110,12 @@ async fn delete(desk: &Desk, name: &'static str) {
     })
     .await;
     if done {
-        desk.did(Deed::Deleted);
+        desk.count_event(OwnerEvent::Deleted);
     }
 }
 
 /// Changes one setting. After a success, every partition has committed it.
-async fn alter(desk: &Desk, name: &'static str) {
+async fn alter(desk: &OwnerState, name: &'static str) {
     let (change, nodes) = (LogChange::new(), desk.profile.nodes.len() as u64);
     let bytes = Some(desk.between(BYTES));
     let change = match desk.below(7) {
@@ -135,8 +135,8 @@ async fn alter(desk: &Desk, name: &'static str) {
             let has = |(kind, _, numbers): (u8, u64, [u64; 7])| {
                 kind == kind::SETTINGS && (numbers[0] > info.version || numbers[1..6] == wanted)
             };
-            let is_there =
-                checkers.commits_mut().proves(id.0, has) || checkers.catalog.is_doomed(id.0, "").is_ok();
+            let is_there = checkers.commits_mut().proves(id.0, has)
+                || checkers.catalog.check_deletion_requested(id.0, "").is_ok();
             ensure(46, is_there, || {
                 format!("partition {id} has not committed the successful change to {info:?}")
             })
@@ -144,11 +144,11 @@ async fn alter(desk: &Desk, name: &'static str) {
     })
     .await;
     desk.keep(log);
-    desk.did(Deed::Altered);
+    desk.count_event(OwnerEvent::Altered);
 }
 
 /// Draws an offset of a partition. Some are below its start or above its end.
-pub(super) async fn offset(desk: &Desk, partition: &Partition) -> Offset {
+pub(super) async fn offset(desk: &OwnerState, partition: &Partition) -> Offset {
     let id = partition.id().0;
     let (start, end) = desk
         .check(move |checkers| {
@@ -159,7 +159,7 @@ pub(super) async fn offset(desk: &Desk, partition: &Partition) -> Offset {
 }
 
 /// Draws force, no token, or the token of the present writer or of an earlier one.
-async fn authority(desk: &Desk, id: u64) -> Authority {
+async fn authority(desk: &OwnerState, id: u64) -> Authority {
     let writer =
         desk.check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|it| it.writer))).await;
     match desk.below(6) {
@@ -170,7 +170,7 @@ async fn authority(desk: &Desk, id: u64) -> Authority {
     }
 }
 
-async fn trim(desk: &Desk, partition: &Partition) {
+async fn trim(desk: &OwnerState, partition: &Partition) {
     let (id, before) = (partition.id().0, offset(desk, partition).await);
     let by = authority(desk, id).await;
     desk.check(move |checkers| {
@@ -195,10 +195,10 @@ async fn trim(desk: &Desk, partition: &Partition) {
             Ok(commits.record(id, before.0).is_some_and(|(_, entry, _)| entry.offset < before.0))
         })
         .await;
-    desk.did(if is_inside { Deed::TrimmedInside } else { Deed::Trimmed });
+    desk.count_event(if is_inside { OwnerEvent::TrimmedInside } else { OwnerEvent::Trimmed });
 }
 
-async fn seal(desk: &Desk, partition: &Partition) {
+async fn seal(desk: &OwnerState, partition: &Partition) {
     let id = partition.id().0;
     let by = authority(desk, id).await;
     let floor = desk
@@ -217,13 +217,13 @@ async fn seal(desk: &Desk, partition: &Partition) {
         history.extends(id, floor, bounds, commits)
     })
     .await;
-    desk.did(Deed::Sealed);
+    desk.count_event(OwnerEvent::Sealed);
     // Few other appends would meet the seal before the log is deleted.
     writer::append(desk, partition).await;
 }
 
 /// Sets or deletes a cursor. Half of the cursors expire.
-async fn cursor(desk: &Desk, partition: &Partition) {
+async fn cursor(desk: &OwnerState, partition: &Partition) {
     let (id, name) = (partition.id().0, desk.pick(&["backup", "consumer"]).unwrap_or_default());
     let (at, by) = (offset(desk, partition).await, authority(desk, id).await);
     let result = match desk.below(3) {
@@ -244,10 +244,10 @@ async fn cursor(desk: &Desk, partition: &Partition) {
         })
     })
     .await;
-    desk.did(Deed::CursorSet);
+    desk.count_event(OwnerEvent::CursorSet);
 }
 
-async fn describe(desk: &Desk, partition: &Partition) {
+async fn describe(desk: &OwnerState, partition: &Partition) {
     let id = partition.id().0;
     let floor = desk.check(move |checkers| Ok(checkers.history.floor(id))).await;
     match partition.describe().await {
@@ -263,21 +263,23 @@ async fn describe(desk: &Desk, partition: &Partition) {
 }
 
 /// Asks the core to move a replica between two random nodes. It refuses many such moves.
-async fn move_replica(desk: &Desk, partition: PartitionId) {
+async fn move_replica(desk: &OwnerState, partition: PartitionId) {
     let node = || NodeId(desk.pick(&desk.profile.nodes).unwrap_or(1));
     if desk.client.consistent_core().move_replica(partition, node(), node()).await.is_ok() {
-        desk.did(Deed::Moved);
+        desk.count_event(OwnerEvent::Moved);
     }
 }
 
 /// Checks the error of any request to a partition, and counts the refusals that the state of its log causes.
-pub(super) async fn failed(desk: &Desk, partition: u64, error: Error) {
+pub(super) async fn failed(desk: &OwnerState, partition: u64, error: Error) {
     let Error::Refused(refusal) = error else { return };
     match refusal {
-        RequestError::LogDeleted => desk.did(Deed::MetDeletion),
-        RequestError::Sealed { .. } => desk.did(Deed::MetSeal),
-        RequestError::HeldByCursor { .. } => desk.did(Deed::Held),
-        RequestError::QuotaExceeded { .. } | RequestError::TooLarge { .. } => desk.did(Deed::MetSettings),
+        RequestError::LogDeleted => desk.count_event(OwnerEvent::MetDeletion),
+        RequestError::Sealed { .. } => desk.count_event(OwnerEvent::MetSeal),
+        RequestError::HeldByCursor { .. } => desk.count_event(OwnerEvent::Held),
+        RequestError::QuotaExceeded { .. } | RequestError::TooLarge { .. } => {
+            desk.count_event(OwnerEvent::MetSettings)
+        }
         _ => {}
     }
     desk.check(move |checkers| checkers.refused(partition, &refusal)).await;

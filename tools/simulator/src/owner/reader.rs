@@ -1,8 +1,8 @@
 //! Reads and tails through the production handles. Tails go on while nodes fail, and other nodes serve them then.
 
-use super::{Deed, Desk, keeper};
-use crate::checkers::Reading;
-use crate::following::{Following, draw_start};
+use super::{OwnerEvent, OwnerState, keeper};
+use crate::checkers::AwaitedRead;
+use crate::following::{TailChecker, draw_start};
 use std::cell::RefCell;
 use std::rc::Rc;
 use tidelog_net::Target;
@@ -13,17 +13,18 @@ use tidelog_types::{NodeId, PartitionId};
 const TAIL_MS: (u64, u64) = (200, 4_000);
 
 /// Sends the requests of a handle to a random node, or to the leader.
-fn anywhere(desk: &Desk, partition: &Partition) -> Partition {
+fn anywhere(desk: &OwnerState, partition: &Partition) -> Partition {
     let node = desk.pick(&desk.profile.nodes).filter(|_| desk.one_in(2));
     partition.at(node.map_or(Target::Leader, |node| Target::Node(NodeId(node))))
 }
 
 /// Makes one linearizable read.
-pub(super) async fn read(desk: &Desk, partition: &Partition) {
+pub(super) async fn read(desk: &OwnerState, partition: &Partition) {
     let (id, from) = (partition.id().0, keeper::offset(desk, partition).await);
     let (floor, asked_ns) =
         desk.check(move |checkers| Ok((checkers.history.floor(id), checkers.history.now))).await;
-    let reading = Reading { partition: id, from: from.into(), to: None, floor, asked_ns, linearizable: true };
+    let reading =
+        AwaitedRead { partition: id, from: from.into(), to: None, floor, asked_ns, linearizable: true };
     match anywhere(desk, partition).read_page(from.., Level::Linearizable).await {
         Ok(page) => {
             desk.check(move |checkers| {
@@ -31,20 +32,20 @@ pub(super) async fn read(desk: &Desk, partition: &Partition) {
                 history.page(&reading, &page, commits)
             })
             .await;
-            desk.did(Deed::Read);
+            desk.count_event(OwnerEvent::Read);
         }
         Err(error) => keeper::failed(desk, id, error).await,
     }
 }
 
 /// Follows a partition of an owner's log for a while.
-pub(super) async fn follow(desk: &Desk) {
+pub(super) async fn follow(desk: &OwnerState) {
     let (Some(partition), end) = (desk.partition(), desk.soon(TAIL_MS)) else { return };
     desk.unless(|desk| !desk.acts.get() || desk.has_come(end), tail(desk, &partition)).await;
 }
 
 /// Follows one partition of the log `default` after the other, while clients send requests.
-pub(super) async fn follow_default(desk: Rc<Desk>) {
+pub(super) async fn follow_default(desk: Rc<OwnerState>) {
     loop {
         desk.pause((10, 100)).await;
         desk.wait_for(|desk| desk.asks.get()).await;
@@ -55,16 +56,16 @@ pub(super) async fn follow_default(desk: Rc<Desk>) {
 }
 
 /// Follows a partition from a random place, until its log is sealed or deleted.
-async fn tail(desk: &Desk, partition: &Partition) {
+async fn tail(desk: &OwnerState, partition: &Partition) {
     let id = partition.id().0;
     let end = desk.check(move |checkers| Ok(checkers.history.end(id))).await;
     let from = draw_start(&mut desk.random.borrow_mut(), end);
-    let following = desk.check(move |checkers| Ok(Following::from(id, from, checkers))).await;
+    let following = desk.check(move |checkers| Ok(TailChecker::from(id, from, checkers))).await;
     let (following, mut tail) = (Rc::new(RefCell::new(following)), anywhere(desk, partition).tail(from));
     while let Some(next) = tail.next().await {
         let ends = match &next {
             Ok(TailEvent::Record(_)) => {
-                desk.did(Deed::Tailed);
+                desk.count_event(OwnerEvent::Tailed);
                 false
             }
             Err(TailError::Failed(error)) => *error == RequestError::LogDeleted,
@@ -76,7 +77,7 @@ async fn tail(desk: &Desk, partition: &Partition) {
             .borrow_mut()
             .push(Box::new(move |checkers| following.borrow_mut().said(next, checkers).map(drop)));
         if ends {
-            return desk.did(Deed::TailEnded);
+            return desk.count_event(OwnerEvent::TailEnded);
         }
         if failed {
             desk.pause((1, 20)).await;

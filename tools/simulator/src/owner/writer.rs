@@ -1,7 +1,7 @@
 //! The appends of an owner: through the production `Writer`, and plain ones that a take-over must keep out.
 
-use super::{Deed, Desk, NAMES, keeper, reader};
-use crate::checkers::{Appending, ensure};
+use super::{NAMES, OwnerEvent, OwnerState, keeper, reader};
+use crate::checkers::{AwaitedAppend, ensure};
 use crate::payload::WRITERS_FROM;
 use crate::platter::kind;
 use std::collections::VecDeque;
@@ -14,14 +14,14 @@ const SENDS: (u64, u64) = (5, 60);
 /// The most batches whose outcomes are not awaited yet.
 const OPEN_MAX: usize = 12;
 
-fn len(desk: &Desk) -> usize {
+fn len(desk: &OwnerState) -> usize {
     desk.below(if desk.one_in(30) { 20 << 10 } else { 1 << 10 }) as usize
 }
 
 /// Makes one plain append.
-pub(super) async fn append(desk: &Desk, partition: &Partition) {
+pub(super) async fn append(desk: &OwnerState, partition: &Partition) {
     let (id, ident) = (partition.id().0, desk.ident(desk.id, desk.next_number()));
-    let append = desk.check(move |checkers| Ok(Appending::plain(id, ident, &checkers.history))).await;
+    let append = desk.check(move |checkers| Ok(AwaitedAppend::plain(id, ident, &checkers.history))).await;
     match partition.append(ident.batch(len(desk))).await {
         Ok(done) => {
             desk.check(move |checkers| {
@@ -34,13 +34,13 @@ pub(super) async fn append(desk: &Desk, partition: &Partition) {
     }
 }
 
-async fn failed(desk: &Desk, append: Appending, error: Error) {
+async fn failed(desk: &OwnerState, append: AwaitedAppend, error: Error) {
     keeper::failed(desk, append.partition, error.clone()).await;
     desk.check(move |checkers| checkers.failed(&append, &error)).await;
 }
 
 /// Opens a writer. A take-over must have a committed entry with its token, at the end that it reports.
-async fn open(desk: &Desk, partition: &Partition, options: WriterOptions) -> Result<Writer, Error> {
+async fn open(desk: &OwnerState, partition: &Partition, options: WriterOptions) -> Result<Writer, Error> {
     let (id, writer) = (partition.id().0, partition.writer_with(options).await?);
     let (Some(fence), end) = (writer.fence(), writer.end()) else { return Ok(writer) };
     desk.check(move |checkers| {
@@ -54,12 +54,12 @@ async fn open(desk: &Desk, partition: &Partition, options: WriterOptions) -> Res
         catalog.took_over(id, fence.token)
     })
     .await;
-    desk.did(Deed::TookOver);
+    desk.count_event(OwnerEvent::TookOver);
     Ok(writer)
 }
 
 /// Sends a run of batches through one writer. Some come in bursts, so that the writer packs them.
-pub(super) async fn write(desk: &Desk) {
+pub(super) async fn write(desk: &OwnerState) {
     let Some(partition) = desk.partition() else { return };
     let id = partition.id().0;
     let newest =
@@ -81,7 +81,7 @@ pub(super) async fn write(desk: &Desk) {
     let mut open = VecDeque::new();
     for number in (1..=desk.between(SENDS)).take_while(|_| desk.acts.get()) {
         let ident = desk.ident(client, number);
-        let plain = desk.check(move |checkers| Ok(Appending::plain(id, ident, &checkers.history))).await;
+        let plain = desk.check(move |checkers| Ok(AwaitedAppend::plain(id, ident, &checkers.history))).await;
         let expected =
             (open.is_empty() && (number > 1 || fence.is_some()) && desk.one_in(4)).then(|| writer.end_at());
         let sending = match expected {
@@ -89,7 +89,7 @@ pub(super) async fn write(desk: &Desk) {
             None => writer.send(ident.batch(len(desk))),
         };
         let Ok(outcome) = sending.await else { break };
-        open.push_back((Appending { expected, fence, ..plain }, outcome));
+        open.push_back((AwaitedAppend { expected, fence, ..plain }, outcome));
         if desk.one_in(3) {
             desk.pause((0, 40)).await;
         }
@@ -103,7 +103,7 @@ pub(super) async fn write(desk: &Desk) {
 }
 
 /// Awaits and checks the outcomes of a writer's batches. After the first failure, all later batches must fail too.
-async fn judge(desk: &Desk, open: &mut VecDeque<(Appending, Pending<Offsets>)>) {
+async fn judge(desk: &OwnerState, open: &mut VecDeque<(AwaitedAppend, Pending<Offsets>)>) {
     let mut has_failed = false;
     while let Some((append, outcome)) = open.pop_front() {
         match outcome.await {
@@ -116,7 +116,7 @@ async fn judge(desk: &Desk, open: &mut VecDeque<(Appending, Pending<Offsets>)>) 
                     history.written(&append, offsets, commits)
                 })
                 .await;
-                desk.did(Deed::Written);
+                desk.count_event(OwnerEvent::Written);
             }
             // The error describes the batch that failed first.
             Err(error) if has_failed => {
@@ -127,7 +127,7 @@ async fn judge(desk: &Desk, open: &mut VecDeque<(Appending, Pending<Offsets>)>) 
             Err(error) => {
                 has_failed = true;
                 if matches!(error, Error::Refused(RequestError::TokenTooOld { .. })) {
-                    desk.did(Deed::Fenced);
+                    desk.count_event(OwnerEvent::Fenced);
                 }
                 failed(desk, append, error).await;
             }
@@ -136,7 +136,7 @@ async fn judge(desk: &Desk, open: &mut VecDeque<(Appending, Pending<Offsets>)>) 
 }
 
 /// Takes over and reads every partition of the logs that exist.
-pub(super) async fn prove(desk: &Desk) {
+pub(super) async fn prove(desk: &OwnerState) {
     for name in NAMES {
         let mut proven = 0;
         loop {

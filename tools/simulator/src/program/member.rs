@@ -1,6 +1,6 @@
 //! A program's part in the group: its lease, and the tasks that it holds.
 
-use super::{Ask, MILLI, Told, is_from_before_recovery};
+use super::{MILLI, ProgramAnswer, ProgramRequest, is_from_before_recovery};
 use crate::checkers::{Checkers, Verdict, broken};
 use tidelog_metadata::{Answer, Command, Outcome, Query, Task};
 use tidelog_sim::Random;
@@ -56,12 +56,17 @@ impl Member {
         (self.lease, self.earlier) = (None, self.earlier + 1);
     }
 
-    pub(super) fn ask(&mut self, random: &mut Random, checkers: &mut Checkers) -> Option<Ask> {
+    pub(super) fn ask(&mut self, random: &mut Random, checkers: &mut Checkers) -> Option<ProgramRequest> {
         let (now, time) = (checkers.history.now, self.time_ms() * MILLI);
         let Some(lease) = &mut self.lease else {
             let holder = format!("program {}.{}", self.id, self.earlier);
             let (group, tasks, time_ms) = (GROUP.into(), self.tasks, self.time_ms() as u32);
-            return random.coin().then_some(Ask::Command(Command::Join { group, tasks, holder, time_ms }));
+            return random.coin().then_some(ProgramRequest::Command(Command::Join {
+                group,
+                tasks,
+                holder,
+                time_ms,
+            }));
         };
         let (id, unkept) = (lease.id, now - lease.kept);
         let command = match lease.end {
@@ -81,27 +86,35 @@ impl Member {
             }
             End::Late(_) | End::Silence => None,
         };
-        command.map(Ask::Command)
+        command.map(ProgramRequest::Command)
     }
 
     pub(super) fn hear(
         &mut self,
-        ask: &Ask,
+        ask: &ProgramRequest,
         sent: u64,
-        told: Told,
+        told: ProgramAnswer,
         random: &mut Random,
         checkers: &mut Checkers,
     ) -> Verdict {
         let (now, time) = (checkers.history.now, self.time_ms() * MILLI);
         match (ask, told, &mut self.lease) {
-            (_, Told::Nothing, _) => Ok(()),
-            (Ask::Command(Command::Join { .. }), Told::Outcome(Outcome::Granted { lease: id, .. }, _), _) => {
+            (_, ProgramAnswer::Nothing, _) => Ok(()),
+            (
+                ProgramRequest::Command(Command::Join { .. }),
+                ProgramAnswer::Outcome(Outcome::Granted { lease: id, .. }, _),
+                _,
+            ) => {
                 let end =
                     [End::Revoke, End::Silence, End::Late(random.below(LOOK_NS))][random.below(3) as usize];
                 self.lease = Some(Lease { id, kept: sent, stays_until: now + random.between(STAYS_NS), end });
                 checkers.tenures.confirmed(id, sent, time, now)
             }
-            (Ask::Command(Command::Keep(_)), Told::Outcome(Outcome::Lost(lost), generation), Some(lease)) => {
+            (
+                ProgramRequest::Command(Command::Keep(_)),
+                ProgramAnswer::Outcome(Outcome::Lost(lost), generation),
+                Some(lease),
+            ) => {
                 let id = lease.id;
                 if lost.is_empty() {
                     lease.kept = sent;
@@ -113,9 +126,11 @@ impl Member {
                 }
                 checkers.tenures.ended(id, now, "it could not be kept")
             }
-            (Ask::Command(Command::Revoke(id)), Told::Outcome(Outcome::Done { .. }, _), _) => {
-                checkers.tenures.ended(*id, now, "it was revoked")
-            }
+            (
+                ProgramRequest::Command(Command::Revoke(id)),
+                ProgramAnswer::Outcome(Outcome::Done { .. }, _),
+                _,
+            ) => checkers.tenures.ended(*id, now, "it was revoked"),
             (_, told, _) => broken(32, format!("a request about a lease was answered with {told:?}")),
         }
     }
@@ -139,9 +154,9 @@ impl Holder {
     }
 
     /// Waits for the next change of the group.
-    pub(super) fn look(&mut self) -> Ask {
+    pub(super) fn look(&mut self) -> ProgramRequest {
         self.has_news = false;
-        Ask::Await(Query::Group { name: GROUP.into(), seen: self.seen })
+        ProgramRequest::Await(Query::Group { name: GROUP.into(), seen: self.seen })
     }
 
     pub(super) fn ask(
@@ -149,7 +164,7 @@ impl Holder {
         lease: Option<u64>,
         random: &mut Random,
         checkers: &mut Checkers,
-    ) -> Option<Ask> {
+    ) -> Option<ProgramRequest> {
         let lease = lease?;
         let gives =
             |task: &Task, random: &mut Random| random.below(32) < if task.asked_back { 16 } else { 1 };
@@ -160,20 +175,20 @@ impl Holder {
         let (task, token) = due.or(again)?;
         self.given_back = Some((task, token));
         checkers.tasks.gives_back(task, token);
-        Some(Ask::Command(Command::GiveBack { group: GROUP.into(), task, token }))
+        Some(ProgramRequest::Command(Command::GiveBack { group: GROUP.into(), task, token }))
     }
 
-    pub(super) fn hear(&mut self, told: Told, checkers: &mut Checkers) -> Verdict {
+    pub(super) fn hear(&mut self, told: ProgramAnswer, checkers: &mut Checkers) -> Verdict {
         match told {
-            Told::Answer(Answer::Group(Some(view))) if view.changed > self.seen => {
+            ProgramAnswer::Answer(Answer::Group(Some(view))) if view.changed > self.seen => {
                 checkers.tasks.seen(&view, &mut checkers.tenures, checkers.history.now)?;
                 (self.seen, self.tasks, self.has_news) = (view.changed, view.tasks, true);
                 Ok(())
             }
             // An old state may not have the group yet.
-            Told::Nothing | Told::Answer(Answer::Group(None)) | Told::Outcome(Outcome::Done { .. }, _) => {
-                Ok(())
-            }
+            ProgramAnswer::Nothing
+            | ProgramAnswer::Answer(Answer::Group(None))
+            | ProgramAnswer::Outcome(Outcome::Done { .. }, _) => Ok(()),
             told => broken(33, format!("a member that has seen change {} was told {told:?}", self.seen)),
         }
     }

@@ -1,6 +1,6 @@
 //! A program's keys. All programs use the same few keys, so keys also move from one lease to another.
 
-use super::{Ask, Programs, Told, is_from_before_recovery};
+use super::{ProgramAnswer, ProgramRequest, Programs, is_from_before_recovery};
 use crate::checkers::{Checkers, OWNED, Verdict, Violation, broken};
 use tidelog_metadata::{Answer, Change, Command, Outcome, Query, VALUE_BYTES_MAX};
 use tidelog_sim::Random;
@@ -32,7 +32,7 @@ impl Owner {
         lease: Option<u64>,
         random: &mut Random,
         checkers: &mut Checkers,
-    ) -> Option<Ask> {
+    ) -> Option<ProgramRequest> {
         if let Some(lease) = lease.filter(|lease| *lease != self.leases[0]) {
             self.leases = [lease, self.leases[0]];
         }
@@ -41,7 +41,7 @@ impl Owner {
             let mut value = [lease.to_le_bytes(), random.bits().to_le_bytes()].concat();
             value.resize(bytes as usize, 0xAB);
             checkers.watches.puts(value.len());
-            Some(Ask::Command(Command::Put { key, value, expected: None, lease }))
+            Some(ProgramRequest::Command(Command::Put { key, value, expected: None, lease }))
         };
         // A program with a lease knows that the core works.
         if lease.is_some() && self.large_bytes > 0 && random.below(8) < if self.flood { 7 } else { 1 } {
@@ -56,40 +56,48 @@ impl Owner {
             6 => {
                 let key = key(DELETED_KEYS, random);
                 checkers.attached.deletes(&key);
-                Some(Ask::Command(Command::Delete { key, expected: None }))
+                Some(ProgramRequest::Command(Command::Delete { key, expected: None }))
             }
-            7 | 8 => Some(Ask::Query(Query::List { prefix: OWNED.into(), behind: None })),
-            9 => Some(Ask::Query(Query::Leases(0))),
+            7 | 8 => Some(ProgramRequest::Query(Query::List { prefix: OWNED.into(), behind: None })),
+            9 => Some(ProgramRequest::Query(Query::Leases(0))),
             _ => None,
         }
     }
 
-    pub(super) fn hear(ask: Ask, sent: u64, told: Told, checkers: &mut Checkers) -> Verdict {
+    pub(super) fn hear(
+        ask: ProgramRequest,
+        sent: u64,
+        told: ProgramAnswer,
+        checkers: &mut Checkers,
+    ) -> Verdict {
         let now = checkers.history.now;
         let of_keys = |why: Violation| Violation { invariant: 34, ..why };
         match (ask, told) {
-            (_, Told::Nothing)
-            | (Ask::Command(Command::Delete { .. }), Told::Outcome(Outcome::Done { .. }, _)) => Ok(()),
+            (_, ProgramAnswer::Nothing)
+            | (
+                ProgramRequest::Command(Command::Delete { .. }),
+                ProgramAnswer::Outcome(Outcome::Done { .. }, _),
+            ) => Ok(()),
             (
-                Ask::Command(Command::Put { key, value, lease, .. }),
-                Told::Outcome(Outcome::Done { version }, _),
+                ProgramRequest::Command(Command::Put { key, value, lease, .. }),
+                ProgramAnswer::Outcome(Outcome::Done { version }, _),
             ) => {
                 checkers.tenures.lives(lease, sent, "a key was attached to it").map_err(of_keys)?;
                 checkers.watches.acknowledged(Change { version, key, value: Some(value) })
             }
             (
-                Ask::Command(Command::Put { lease: lease @ 1.., .. }),
-                Told::Outcome(Outcome::Refused(_), generation),
+                ProgramRequest::Command(Command::Put { lease: lease @ 1.., .. }),
+                ProgramAnswer::Outcome(Outcome::Refused(_), generation),
             ) => {
                 if is_from_before_recovery(lease, generation) {
                     return Ok(());
                 }
                 checkers.tenures.ended(lease, now, "a key was refused").map_err(of_keys)
             }
-            (_, Told::Answer(Answer::Keys { version, keys, more: false })) => {
+            (_, ProgramAnswer::Answer(Answer::Keys { version, keys, more: false })) => {
                 checkers.attached.listed(version, &keys, &checkers.tenures, sent)
             }
-            (_, Told::Answer(Answer::Leases { leases, more: false })) => {
+            (_, ProgramAnswer::Answer(Answer::Leases { leases, more: false })) => {
                 let leases: Vec<u64> = leases.iter().map(|view| view.lease).collect();
                 checkers.tenures.listed(&leases, sent, now)
             }

@@ -1,6 +1,6 @@
 //! A program's watch of the key space. It goes on at any node, and now and then begins again at an earlier version.
 
-use super::{Ask, Told};
+use super::{ProgramAnswer, ProgramRequest};
 use crate::checkers::{Checkers, OWNED, Verdict, broken};
 use tidelog_metadata::{Answer, Query};
 use tidelog_sim::Random;
@@ -29,19 +29,19 @@ impl Watcher {
         self.behind
     }
 
-    pub(super) fn ask(&mut self, random: &mut Random) -> Ask {
+    pub(super) fn ask(&mut self, random: &mut Random) -> ProgramRequest {
         if !std::mem::take(&mut self.behind) && random.below(if self.whole { 40 } else { 12 }) == 0 {
             let back = if random.below(4) == 0 { self.from } else { random.below(60) };
             self.from = self.from.saturating_sub(back).max(1);
             self.prefix = random.pick(&PREFIXES).filter(|_| !self.whole).copied().unwrap_or("");
         }
-        Ask::Await(Query::Changes { prefix: self.prefix.into(), from: self.from })
+        ProgramRequest::Await(Query::Changes { prefix: self.prefix.into(), from: self.from })
     }
 
-    pub(super) fn hear(&mut self, told: Told, checkers: &mut Checkers) -> Verdict {
+    pub(super) fn hear(&mut self, told: ProgramAnswer, checkers: &mut Checkers) -> Verdict {
         match told {
-            Told::Nothing => {}
-            Told::Answer(Answer::Changes { changes, next }) => {
+            ProgramAnswer::Nothing => {}
+            ProgramAnswer::Answer(Answer::Changes { changes, next }) => {
                 checkers.watches.told(self.prefix, self.from, &changes, next)?;
                 if self.prefix.is_empty() {
                     checkers.attached.follow(&changes, &mut checkers.tenures, checkers.history.now)?;
@@ -49,7 +49,7 @@ impl Watcher {
                 let bytes: usize = changes.iter().flat_map(|change| &change.value).map(Vec::len).sum();
                 (self.from, self.behind) = (next, bytes >= LARGE_BYTES);
             }
-            Told::Answer(Answer::Compacted { first }) => {
+            ProgramAnswer::Answer(Answer::Compacted { first }) => {
                 checkers.watches.compacted(self.from, first)?;
                 (self.from, self.behind) = (first, true);
             }

@@ -101,7 +101,7 @@ impl Run {
             self.cluster.statements.rename(&self.world, id);
         }
         self.boot(id)?;
-        self.let_it_in(id)?;
+        self.admit_replacement(id)?;
         *self.dealt.entry("members: a node id joined again").or_insert(0) += 1;
         self.settle_statements()?;
         self.progress()

@@ -19,7 +19,7 @@ const CRASH_WITHIN_NS: u64 = 3_000_000;
 
 /// A state that an ambush waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Prey {
+pub(super) enum AmbushTrigger {
     /// A follower has a joint configuration. The fault hits its leader.
     Joint,
     /// A leader has an uncommitted configuration. The fault hits that leader.
@@ -36,26 +36,26 @@ pub(super) enum Prey {
     Deletion,
 }
 
-impl Prey {
-    const ALL: [Prey; 7] = [
-        Prey::Joint,
-        Prey::Change,
-        Prey::Transfer,
-        Prey::NewLeader,
-        Prey::Creation,
-        Prey::Control,
-        Prey::Deletion,
+impl AmbushTrigger {
+    const ALL: [AmbushTrigger; 7] = [
+        AmbushTrigger::Joint,
+        AmbushTrigger::Change,
+        AmbushTrigger::Transfer,
+        AmbushTrigger::NewLeader,
+        AmbushTrigger::Creation,
+        AmbushTrigger::Control,
+        AmbushTrigger::Deletion,
     ];
 
     const fn name(self) -> &'static str {
         match self {
-            Prey::Joint => "ambush: a joint configuration",
-            Prey::Change => "ambush: an uncommitted configuration",
-            Prey::Transfer => "ambush: a transfer",
-            Prey::NewLeader => "ambush: a new leader",
-            Prey::Creation => "ambush: a creation",
-            Prey::Control => "ambush: an uncommitted change of a log's state",
-            Prey::Deletion => "ambush: a deletion",
+            AmbushTrigger::Joint => "ambush: a joint configuration",
+            AmbushTrigger::Change => "ambush: an uncommitted configuration",
+            AmbushTrigger::Transfer => "ambush: a transfer",
+            AmbushTrigger::NewLeader => "ambush: a new leader",
+            AmbushTrigger::Creation => "ambush: a creation",
+            AmbushTrigger::Control => "ambush: an uncommitted change of a log's state",
+            AmbushTrigger::Deletion => "ambush: a deletion",
         }
     }
 
@@ -66,20 +66,20 @@ impl Prey {
             (Some(replica.member().node.0), replica.state(), replica.log().newest_state());
         let is_there = match self {
             // Each turn is a chance, so that the fault falls into any step.
-            Prey::Creation => {
+            AmbushTrigger::Creation => {
                 return own.filter(|_| {
                     is_created(partition) && state.settings_version().is_none() && random.below(8) == 0
                 });
             }
-            Prey::Deletion => return own.filter(|_| newest.is_deleted() && random.below(8) == 0),
-            Prey::Control => leads && is_created(partition) && newest != state,
-            Prey::Joint => !leads && replica.configuration().is_joint(),
-            Prey::Change => leads && replica.log().configured_at().index > committed(),
-            Prey::Transfer => match replica.status().transferring_to {
+            AmbushTrigger::Deletion => return own.filter(|_| newest.is_deleted() && random.below(8) == 0),
+            AmbushTrigger::Control => leads && is_created(partition) && newest != state,
+            AmbushTrigger::Joint => !leads && replica.configuration().is_joint(),
+            AmbushTrigger::Change => leads && replica.log().configured_at().index > committed(),
+            AmbushTrigger::Transfer => match replica.status().transferring_to {
                 Some(target) if random.coin() => return Some(target.0),
                 target => target.is_some(),
             },
-            Prey::NewLeader => {
+            AmbushTrigger::NewLeader => {
                 leads && replica.log().generation_at(committed()) != Some(replica.generation())
             }
         };
@@ -91,16 +91,16 @@ impl Prey {
 #[derive(Default)]
 pub(super) struct Ambush {
     /// The awaited states, each with its number of remaining faults.
-    waits: Vec<(Prey, u64)>,
+    waits: Vec<(AmbushTrigger, u64)>,
     rests_until: u64,
-    struck: [u64; Prey::ALL.len()],
+    struck: [u64; AmbushTrigger::ALL.len()],
 }
 
 impl Ambush {
     /// Waits for a subset of the states, and for `certain` in any case.
-    pub(super) fn draw(certain: Option<Prey>, seconds: u64, random: &mut Random) -> Ambush {
+    pub(super) fn draw(certain: Option<AmbushTrigger>, seconds: u64, random: &mut Random) -> Ambush {
         let mut waits = Vec::new();
-        for prey in Prey::ALL {
+        for prey in AmbushTrigger::ALL {
             if certain == Some(prey) {
                 waits.push((prey, 2 + seconds / 5));
             } else if random.below(3) == 0 {
@@ -112,7 +112,7 @@ impl Ambush {
 
     /// Returns the number of injected faults, by the name of the state.
     pub(super) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        Prey::ALL.map(Prey::name).into_iter().zip(self.struck)
+        AmbushTrigger::ALL.map(AmbushTrigger::name).into_iter().zip(self.struck)
     }
 
     /// Inspects a node after its turn, and may inject a fault.

@@ -48,7 +48,7 @@ impl Run {
         let limit = self.world.now() + patience;
         let led = self.until(limit, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
         match self.checkers.led(self.cluster.nodes.values()) {
-            Err(_) if !led && self.cluster.waits_rightly(self.checkers.partitions()) => {
+            Err(_) if !led && self.cluster.is_unable_to_elect(self.checkers.partitions()) => {
                 self.undecided = true;
                 Ok(())
             }
@@ -101,7 +101,7 @@ impl Run {
                 return broken(
                     18,
                     format!(
-                        "(node, partition, damaged entries) {known:?} are known and not repaired; {} entries lie in bad places: {lacking:?}; \
+                        "(node, partition, damaged entries) {known:?} are known and not repaired; {} entries lie in damaged ranges: {lacking:?}; \
                          bad checkpoints (node, position) {checkpoints:?} are still named; {as_they_were:?} are not written again",
                         hidden.len()
                     ),

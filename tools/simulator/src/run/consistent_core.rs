@@ -1,9 +1,9 @@
 //! The consistent core in the calm. Once operator commands stop, partitions settle where the map says.
 
 use super::{Run, SECOND};
-use crate::checkers::{Maps, Verdict, broken, ensure};
+use crate::checkers::{MapChecker, Verdict, broken, ensure};
 use std::collections::BTreeMap;
-use tidelog_metadata::{Command, Map, Order};
+use tidelog_metadata::{Command, Order, PartitionMap};
 use tidelog_types::{NodeId, PartitionId};
 
 /// The time limit for partitions to settle.
@@ -72,11 +72,11 @@ impl Run {
     }
 
     /// The map of the node that leads the core.
-    pub(super) fn leading_map(&self) -> Option<Map> {
+    pub(super) fn leading_map(&self) -> Option<PartitionMap> {
         let core = PartitionId::CORE;
         let leads = |id: &&u64| self.cluster.replica(**id, core).is_some_and(|replica| replica.is_leader());
         let leader = self.profile.nodes.iter().find(leads)?;
-        Maps::of(self.cluster.nodes.get(leader)?).cloned()
+        MapChecker::of(self.cluster.nodes.get(leader)?).cloned()
     }
 
     /// Checks that all partitions have settled, and reverts any remaining operator commands.

@@ -4,8 +4,8 @@
 //! A seed first draws a focus, and then draws profiles until one suits it. All other choices stay random, so the feature
 //! still meets the other features and all faults.
 
-use super::ambush::Prey;
-use crate::faults::{Blow, Schedule};
+use super::ambush::AmbushTrigger;
+use crate::faults::{InjectedFault, Schedule};
 use crate::profile::Profile;
 use crate::program::Programs;
 use tidelog_sim::Random;
@@ -87,18 +87,18 @@ impl Focus {
     /// Adds the faults that the run is certain to have.
     pub(super) fn arrange(self, schedule: &mut Schedule, seconds: u64, random: &mut Random) {
         match self {
-            Focus::Damage => schedule.add_early(&[Blow::Damage; 3], seconds, random),
+            Focus::Damage => schedule.add_early(&[InjectedFault::Damage; 3], seconds, random),
             Focus::LoneTail => schedule.begin_with_tail(),
             _ => {}
         }
     }
 
     /// The state that an ambush is certain to wait for.
-    pub(super) const fn prey(self) -> Option<Prey> {
+    pub(super) const fn prey(self) -> Option<AmbushTrigger> {
         match self {
-            Focus::Members => Some(Prey::Joint),
-            Focus::Transfers => Some(Prey::Transfer),
-            Focus::Logs => Some(Prey::Deletion),
+            Focus::Members => Some(AmbushTrigger::Joint),
+            Focus::Transfers => Some(AmbushTrigger::Transfer),
+            Focus::Logs => Some(AmbushTrigger::Deletion),
             _ => None,
         }
     }

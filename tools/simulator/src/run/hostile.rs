@@ -15,7 +15,7 @@
 
 use super::{BOOT, Run, SECOND, identity};
 use crate::checkers::{Verdict, ensure};
-use crate::hostile::{Habits, Hostile, Told};
+use crate::hostile::{Behaviours, HostileCounters, HostileMember};
 use std::path::Path;
 use tidelog_sim::Random;
 use tidelog_types::PartitionId;
@@ -29,8 +29,8 @@ const RESTARTS_MAX: u64 = 3;
 
 /// The counters of the hostile phase.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Outlived {
-    told: Told,
+pub(super) struct HostilePhaseCounters {
+    told: HostileCounters,
     /// The number of runs that had a hostile member.
     pub(super) runs: u64,
     /// Partitions that acknowledged appends again.
@@ -46,7 +46,7 @@ pub(super) struct Outlived {
     compared: u64,
 }
 
-impl Outlived {
+impl HostilePhaseCounters {
     pub(super) fn counts(&self) -> [(&'static str, u64); 8] {
         [
             ("liar: a member lies", self.runs),
@@ -62,7 +62,7 @@ impl Outlived {
 }
 
 impl Run {
-    pub(super) fn outlive_a_liar(&mut self) -> Verdict {
+    pub(super) fn run_hostile_phase(&mut self) -> Verdict {
         if !self.profile.liar || !self.lost.is_empty() {
             return Ok(());
         }
@@ -74,25 +74,31 @@ impl Run {
         let hello = self.cluster.hello(liar);
         let Some(hello) = hello.filter(|hello| hello.bootstrapped.is_some()) else { return Ok(()) };
         self.world.kill(liar);
-        self.cluster.bury(liar);
-        self.checkers.history_is_there()?;
+        self.cluster.reap_process(liar);
+        self.checkers.check_acked_committed()?;
         self.checkers.alone(liar);
         let others = self.profile.addresses(&self.world).into_iter();
         let others = others.filter(|(node, _)| node.0 != liar).map(|(node, at)| (node.0, at)).collect();
         let mut random = Random::new(self.random.bits());
-        let habits = self.habits.take().unwrap_or_else(|| Habits::draw(&mut random));
+        let habits = self.habits.take().unwrap_or_else(|| Behaviours::draw(&mut random));
         self.outlived.runs = 1;
-        self.hostile =
-            Some(Hostile::new(&self.world, liar, (hello, self.profile.partitions), others, habits, random));
+        self.hostile = Some(HostileMember::new(
+            &self.world,
+            liar,
+            (hello, self.profile.partitions),
+            others,
+            habits,
+            random,
+        ));
         let began = self.world.now();
-        self.let_it_act(liar)?;
+        self.run_hostile_member(liar)?;
         let acted = self.world.now() - began;
-        self.end_it(liar)?;
+        self.stop_hostile_member(liar)?;
         self.go_on(acted)
     }
 
     /// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
-    fn let_it_act(&mut self, liar: u64) -> Verdict {
+    fn run_hostile_member(&mut self, liar: u64) -> Verdict {
         let until = self.world.now() + self.random.between(ACTS_NS);
         let restarts = self.random.below(RESTARTS_MAX + 1);
         for _ in 0..restarts {
@@ -112,7 +118,7 @@ impl Run {
     }
 
     /// Ends the hostile member. Its place stays vacant or goes to a node with an empty disk.
-    fn end_it(&mut self, liar: u64) -> Verdict {
+    fn stop_hostile_member(&mut self, liar: u64) -> Verdict {
         if let Some(hostile) = self.hostile.take() {
             self.outlived.told = hostile.told;
         }
@@ -127,7 +133,7 @@ impl Run {
             }
             self.outlived.excluded += 1;
             self.world.kill(id);
-            self.cluster.bury(id);
+            self.cluster.reap_process(id);
             self.checkers.read_disk(id)?;
             let mut io = self.world.node(id);
             let lifted = tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), true, true);
@@ -230,7 +236,7 @@ mod tests {
         let (mut channels, mut frames, mut again) = (0, 0, 0);
         for seed in 41..44 {
             let mut run = Run::calmed(seed, |profile| profile.liar = true);
-            run.outlive_a_liar().unwrap();
+            run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
             run.checkers.finish(&run.lost).unwrap();
             assert!(run.outlived.compared > 0);
@@ -247,8 +253,8 @@ mod tests {
         let (mut to_leaders, mut to_followers) = (0, 0);
         for seed in 51..53 {
             let mut run = Run::calmed(seed, |profile| profile.liar = true);
-            run.habits = Some(Habits::repairs());
-            run.outlive_a_liar().unwrap();
+            run.habits = Some(Behaviours::repairs());
+            run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
             run.checkers.finish(&run.lost).unwrap();
             assert!(run.outlived.compared > 0);
@@ -269,7 +275,7 @@ mod tests {
         // Each node in turn is down for as long as it takes, and holds the first replica of some partition.
         for down in 1..=5 {
             run.world.kill(down);
-            run.cluster.bury(down);
+            run.cluster.reap_process(down);
             run.until(run.world.now() + SECOND, |_| false).unwrap();
             run.progress().unwrap();
             run.boot(down).unwrap();

@@ -6,15 +6,15 @@
 
 use super::{BOOT, Run, SECOND};
 use crate::checkers::{Verdict, broken, ensure};
-use crate::cluster::End;
-use crate::faults::Blow;
+use crate::cluster::ProcessExit;
+use crate::faults::InjectedFault;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::internal::Shard;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::transport::PeerBody;
-use tidelog_consensus::{Asserting, Message};
-use tidelog_sim::{DiskImage, Moment};
+use tidelog_consensus::{AssertingMessage, Message};
+use tidelog_sim::{CrashPoint, DiskImage};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, NodeId, PartitionId};
 
@@ -56,14 +56,14 @@ impl Run {
             let crash = (self.random.below(4) == 0).then(|| {
                 let moment = *self
                     .random
-                    .pick(&[Moment::Before, Moment::Inside, Moment::After])
-                    .unwrap_or(&Moment::Inside);
+                    .pick(&[CrashPoint::Before, CrashPoint::Inside, CrashPoint::After])
+                    .unwrap_or(&CrashPoint::Inside);
                 (self.random.below(BOOTSTRAP_OPERATIONS), moment)
             });
             match crash {
                 None => self.boot(id)?,
                 Some(crash) => {
-                    self.deal(Blow::CrashInBootstrap);
+                    self.count_fault(InjectedFault::CrashInBootstrap);
                     let end = self.start_process(id, Some(crash));
                     self.check(id)?;
                     end.map_or(Ok(()), |end| self.ended(id, end))?;
@@ -78,7 +78,7 @@ impl Run {
         Ok(())
     }
 
-    fn deal(&mut self, blow: Blow) {
+    fn count_fault(&mut self, blow: InjectedFault) {
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
     }
 
@@ -95,7 +95,7 @@ impl Run {
         if self.is_bootstrapped() {
             return Ok(());
         }
-        self.deal(Blow::WipeInitialMember);
+        self.count_fault(InjectedFault::WipeInitialMember);
         let own = self.world.disk_image(id);
         if self.world.is_up(id) {
             self.end(id, true);
@@ -108,13 +108,13 @@ impl Run {
     }
 
     /// Copies, duplicates or wipes a node's directory. The node must then be refused or unable to act.
-    pub(super) fn spoil_directory(&mut self, blow: Blow, id: u64) -> Verdict {
+    pub(super) fn spoil_directory(&mut self, blow: InjectedFault, id: u64) -> Verdict {
         let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
         // While no other node has bootstrapped, none knows the old incarnation of an emptied node. It would be an
         // initial member of another cluster.
         let bootstrapped =
             |other: &u64| identity(self, *other).is_some_and(|identity| identity.bootstrapped.is_some());
-        let alone = blow == Blow::WipeDirectory
+        let alone = blow == InjectedFault::WipeDirectory
             && !self.profile.nodes.iter().any(|other| *other != id && bootstrapped(other));
         if !settled
             || alone
@@ -123,23 +123,23 @@ impl Run {
         {
             return Ok(());
         }
-        self.deal(blow);
+        self.count_fault(blow);
         let own = self.world.disk_image(id);
         match blow {
-            Blow::DoubleDirectory => {
+            InjectedFault::DoubleDirectory => {
                 let double = DOUBLE + id;
                 self.world.wipe(double);
                 self.world.put_copy(double, &own);
                 let end = self.cluster.boot_double(id, double);
                 refused(id, &end)
             }
-            Blow::CopyDirectory => {
+            InjectedFault::CopyDirectory => {
                 self.end(id, false);
                 self.checkers.read_disk(id)?;
                 let own = self.world.disk_image(id);
                 self.world.put_copy(id, &own);
                 let end = self.start_process(id, None);
-                self.cluster.bury(id);
+                self.cluster.reap_process(id);
                 self.world.kill(id);
                 drop(self.world.take_durable(id));
                 self.world.put_back(id, &own);
@@ -167,7 +167,7 @@ impl Run {
         if self.world.is_up(id) {
             self.world.crash(id);
         }
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         // Discard the durable ranges of the other disk.
         drop(self.world.take_durable(id));
         self.world.put_back(id, impostor.own());
@@ -237,12 +237,15 @@ impl Run {
             }
             Impostor::RolledBack(_) => sent.iter().try_for_each(|(to, message)| {
                 let (says, what) = match &message.message {
-                    PeerBody::Raft(Message::Asserting(Asserting::VoteReply { granted, .. })) => {
+                    PeerBody::Raft(Message::Asserting(AssertingMessage::VoteReply { granted, .. })) => {
                         (*granted, "its vote")
                     }
-                    PeerBody::Raft(Message::Asserting(Asserting::Vote { .. })) => (true, "a vote request"),
+                    PeerBody::Raft(Message::Asserting(AssertingMessage::Vote { .. })) => {
+                        (true, "a vote request")
+                    }
                     PeerBody::Raft(Message::Asserting(
-                        Asserting::AppendReply { matched, .. } | Asserting::HeartbeatReply { matched, .. },
+                        AssertingMessage::AppendReply { matched, .. }
+                        | AssertingMessage::HeartbeatReply { matched, .. },
                     )) => (*matched > Index::ZERO, "a confirmation"),
                     _ => (false, ""),
                 };
@@ -296,7 +299,7 @@ impl Run {
             return Ok(());
         };
         self.world.crash(id);
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         self.checkers.read_disk(id)?;
         let older = self.world.disk_image(id);
         self.boot(id)?;
@@ -313,21 +316,21 @@ impl Run {
             return Ok(()); // The node has acknowledged nothing since.
         }
         self.world.crash(id);
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         self.checkers.read_disk(id)?;
         let own = self.world.disk_image(id);
         if self.random.below(2) == 0 {
             let others = self.profile.nodes.clone().into_iter().filter(|other| *other != id);
             for other in others.filter(|other| self.world.is_up(*other)).collect::<Vec<_>>() {
                 self.world.crash(other);
-                self.cluster.bury(other);
+                self.cluster.reap_process(other);
                 self.checkers.read_disk(other)?;
                 self.boot(other)?;
             }
         }
         self.world.put_back(id, &older);
         self.impostors.insert(id, Impostor::RolledBack(own));
-        self.deal(Blow::RollBackDisk);
+        self.count_fault(InjectedFault::RollBackDisk);
         let end = self.start_process(id, None);
         ensure(20, end.is_none(), || {
             format!("node {id} does not start on an older disk of its own: {end:?}")
@@ -345,7 +348,7 @@ impl Run {
         }
         let limit = self.world.now() + u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
         let led = self.until(limit, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
-        if !led && self.cluster.waits_rightly(self.checkers.partitions()) {
+        if !led && self.cluster.is_unable_to_elect(self.checkers.partitions()) {
             self.undecided = true;
             return Ok(());
         }
@@ -359,8 +362,8 @@ impl Run {
 }
 
 /// Checks that a copy of a directory was refused, or failed before that.
-fn refused(id: u64, end: &Option<End>) -> Verdict {
-    ensure(23, !matches!(end, Some(End::Misjudged(_))), || {
+fn refused(id: u64, end: &Option<ProcessExit>) -> Verdict {
+    ensure(23, !matches!(end, Some(ProcessExit::Misjudged(_))), || {
         format!("a copy of node {id}'s directory: {end:?}")
     })?;
     ensure(20, end.is_some(), || format!("a copy of node {id}'s directory was opened"))

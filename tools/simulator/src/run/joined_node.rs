@@ -11,7 +11,7 @@ impl Run {
         self.cluster.joined.insert(id);
         self.profile.nodes.push(id);
         self.boot(id)?;
-        self.let_it_in(id)?;
+        self.admit_replacement(id)?;
         *self.dealt.entry("members: a node joined").or_insert(0) += 1;
         self.progress()
     }

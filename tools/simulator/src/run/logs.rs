@@ -68,7 +68,7 @@ impl Run {
                     replicas: Some(replicas),
                     settings: log.settings,
                 };
-                self.checkers.catalog.dooms(log.id, false);
+                self.checkers.catalog.note_deletion_request(log.id, false);
                 let command = match self.random.coin() {
                     true => Command::alter_log(log.id, None, spec),
                     false => Command::DeleteLog { log: log.id, force: false },

@@ -3,10 +3,10 @@
 
 use super::{Run, TAIL};
 use crate::checkers::Verdict;
-use crate::faults::Blow;
+use crate::faults::InjectedFault;
 use crate::rot;
-use crate::tail::{self, Tail};
-use tidelog_sim::Moment;
+use crate::tail::{self, LoneTailFault};
+use tidelog_sim::CrashPoint;
 
 impl Run {
     /// Begins a lone tail if all voters of the partition are up and follow the leader, and none is in progress. Returns
@@ -20,9 +20,14 @@ impl Run {
         if voters.len() < 3 || !voters.iter().all(follows) {
             return false;
         }
-        *self.dealt.entry(Blow::LoneTail.name()).or_insert(0) += 1;
-        let tail =
-            Tail::draw(&mut self.random, self.world.now(), &voters, leader, self.profile.election_timeout);
+        *self.dealt.entry(InjectedFault::LoneTail.name()).or_insert(0) += 1;
+        let tail = LoneTailFault::draw(
+            &mut self.random,
+            self.world.now(),
+            &voters,
+            leader,
+            self.profile.election_timeout,
+        );
         for (one, other) in tail.cuts() {
             // Otherwise the data in transit would reach the other nodes when the link heals.
             self.world.break_connections(one, other);
@@ -41,7 +46,7 @@ impl Run {
         disk.and_then(|disk| disk.places().get(disk.tail()?)).is_some_and(|place| place.plain)
     }
 
-    pub(super) fn go_on_with_tail(&mut self, step: tail::TailStage) -> Verdict {
+    pub(super) fn advance_lone_tail(&mut self, step: tail::TailStage) -> Verdict {
         let Some(tail) = self.tail.clone() else { return Ok(()) };
         let leader = tail.leader;
         match step {
@@ -52,7 +57,7 @@ impl Run {
                     self.world.alarm(self.world.now() + tail::LOOK_NS, TAIL);
                 }
                 Some(ahead) => {
-                    self.world.crash_at(leader, self.world.disk_ops(leader) + ahead, Moment::Inside)
+                    self.world.crash_at(leader, self.world.disk_ops(leader) + ahead, CrashPoint::Inside)
                 }
                 None => {
                     self.end(leader, true);

@@ -68,7 +68,7 @@ impl Run {
         let Some(id) = self.random.pick(&spares).copied() else { return Ok(()) };
 
         self.lose_disk(id)?;
-        self.let_it_in(id)?;
+        self.admit_replacement(id)?;
         *self.dealt.entry("members: a disk replaced for good").or_insert(0) += 1;
         self.use_logs_again()?;
         self.progress()
@@ -76,7 +76,7 @@ impl Run {
 
     /// An operator admits a node that waits on a new disk, and waits until it has its replicas. Now and then the
     /// node crashes meanwhile, or loses its disk.
-    pub(super) fn let_it_in(&mut self, id: u64) -> Verdict {
+    pub(super) fn admit_replacement(&mut self, id: u64) -> Verdict {
         let mut interruptions = self.random.below(3);
         let mut next = self.world.now() + self.random.between(INTERRUPTED_NS);
         let mut catch_up = CatchUpDeadline::new(self);
@@ -92,7 +92,7 @@ impl Run {
                     self.lose_disk(id)?;
                 } else {
                     self.world.crash(id);
-                    self.cluster.bury(id);
+                    self.cluster.reap_process(id);
                     self.boot(id)?;
                 }
             }
@@ -110,7 +110,7 @@ impl Run {
     /// Crashes the node and wipes its disk. At its next start it asks to join.
     pub(super) fn take_disk(&mut self, id: u64) -> Verdict {
         self.world.crash(id);
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         self.checkers.read_disk(id)?;
         self.world.wipe(id);
         drop(self.world.take_durable(id));

@@ -28,7 +28,7 @@ mod time;
 mod transfer;
 
 use super::{Run, rounds};
-use crate::checkers::{Maps, Verdict};
+use crate::checkers::{MapChecker, Verdict};
 use crate::faults::Schedule;
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
 use client::{Client, Load, Program};
@@ -39,7 +39,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog_metadata::Map;
+use tidelog_metadata::PartitionMap;
 use tidelog_net::client::wire::{AdminReply, Reply};
 use tidelog_net::client::{NodeStatus, Offset, RequestError, TransferReason};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
@@ -392,13 +392,13 @@ impl Scenario {
     }
 
     /// Whether the core has a leader, and its map meets a condition.
-    fn map(&self, condition: impl FnOnce(&Map) -> bool) -> bool {
+    fn map(&self, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
         self.leading(CORE).is_some_and(|leader| self.map_of(leader, condition))
     }
 
     /// Whether a node has a copy of the map that meets a condition.
-    fn map_of(&self, node: u64, condition: impl FnOnce(&Map) -> bool) -> bool {
-        self.run.borrow().cluster.nodes.get(&node).and_then(Maps::of).is_some_and(condition)
+    fn map_of(&self, node: u64, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
+        self.run.borrow().cluster.nodes.get(&node).and_then(MapChecker::of).is_some_and(condition)
     }
 
     /// Waits until all replicas are the same, on disk and in their marks. Every node must run.

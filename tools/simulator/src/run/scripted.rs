@@ -6,7 +6,7 @@ use crate::platter::{self, Item, kind};
 use std::num::NonZeroU64;
 use tidelog::internal::feature_level::SPOKEN;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
-use tidelog_consensus::Repair;
+use tidelog_consensus::RepairMessage;
 use tidelog_metadata::{Command, LogSpec};
 use tidelog_types::{Generation, Index, LogSettings, PartitionId};
 
@@ -22,42 +22,42 @@ const PARTITION: PartitionId = PartitionId(0);
 
 /// A repair message, with its sender, its recipient and the turn in which it was sent.
 #[derive(Clone, Debug)]
-struct Said {
+struct SentRepair {
     turn: u64,
     from: u64,
     to: u64,
-    repair: Repair,
+    repair: RepairMessage,
 }
 
-struct Stage {
+struct ScriptedRun {
     run: Run,
     turns: u64,
-    said: Vec<Said>,
+    said: Vec<SentRepair>,
     /// Requests for pieces of snapshots, as (requesting node, bytes that it already had).
     fetches: Vec<(u64, u64)>,
 }
 
-impl Stage {
+impl ScriptedRun {
     /// Creates a cluster of three with its clients, and runs it for a while.
-    fn new(seed: u64) -> Stage {
-        Stage::with(seed, |_| {})
+    fn new(seed: u64) -> ScriptedRun {
+        ScriptedRun::with(seed, |_| {})
     }
 
     /// Like `new`, with a profile adjusted by `change`.
-    fn with(seed: u64, change: impl FnOnce(&mut Profile)) -> Stage {
+    fn with(seed: u64, change: impl FnOnce(&mut Profile)) -> ScriptedRun {
         let mut random = Random::new(seed);
         let mut profile = Profile::plain(&mut random);
         change(&mut profile);
-        Stage::begin(Run::new(World::new(seed), profile, Schedule::none(), random))
+        ScriptedRun::begin(Run::new(World::new(seed), profile, Schedule::none(), random))
     }
 
-    fn begin(mut run: Run) -> Stage {
+    fn begin(mut run: Run) -> ScriptedRun {
         for id in [1, 2, 3] {
             run.world.set_capacity(id, run.profile.disk_bytes);
             run.boot(id).unwrap();
         }
         run.workload.start();
-        let mut stage = Stage { run, turns: 0, said: Vec::new(), fetches: Vec::new() };
+        let mut stage = ScriptedRun { run, turns: 0, said: Vec::new(), fetches: Vec::new() };
         stage.run_for(4000);
         stage
     }
@@ -65,9 +65,9 @@ impl Stage {
     /// Returns the first cluster among `seeds` whose clients happen to do what a script needs.
     fn such_that<T>(
         seeds: std::ops::Range<u64>,
-        mut fits: impl FnMut(&mut Stage) -> Option<T>,
-    ) -> (Stage, T) {
-        let mut stages = seeds.map(Stage::new);
+        mut fits: impl FnMut(&mut ScriptedRun) -> Option<T>,
+    ) -> (ScriptedRun, T) {
+        let mut stages = seeds.map(ScriptedRun::new);
         let fit = stages.find_map(|mut stage| fits(&mut stage).map(|found| (stage, found)));
         fit.expect("one of these clusters does what the script needs")
     }
@@ -83,7 +83,7 @@ impl Stage {
     }
 
     /// Runs for `ms` milliseconds, or until `done`. Returns whether `done` ended it.
-    fn until(&mut self, ms: u64, mut done: impl FnMut(&Stage) -> bool) -> bool {
+    fn until(&mut self, ms: u64, mut done: impl FnMut(&ScriptedRun) -> bool) -> bool {
         let limit = self.run.world.now() + ms * MILLI;
         while let Some(step) = self.run.world.step_until(limit) {
             if let SimEvent::Node(id) = step
@@ -95,7 +95,7 @@ impl Stage {
                 for (to, message) in self.run.cluster.nodes[&id].sent() {
                     match message.message {
                         PeerBody::Repair(repair) => {
-                            self.said.push(Said { turn: self.turns, from: id, to: to.0, repair });
+                            self.said.push(SentRepair { turn: self.turns, from: id, to: to.0, repair });
                         }
                         PeerBody::Snapshot(SnapshotMessage::Fetch { at, .. }) => self.fetches.push((id, at)),
                         PeerBody::Snapshot(_)
@@ -219,7 +219,7 @@ fn followers(leader: u64) -> (u64, u64) {
 
 #[test]
 fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
-    let (mut stage, (timeout, before, old, one, other, lost)) = Stage::such_that(11..31, |stage| {
+    let (mut stage, (timeout, before, old, one, other, lost)) = ScriptedRun::such_that(11..31, |stage| {
         let timeout = u64::try_from(stage.run.profile.election_timeout.as_millis()).unwrap();
         let old = stage.leader();
         let (one, other) = followers(old);
@@ -245,9 +245,9 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     stage.heal(&[(old, one)]);
     assert!(stage.until(8 * timeout, |stage| stage.replica(old).status().deciding), "it is elected");
     stage.run_for(8 * timeout);
-    let alone = |said: &&Said| {
+    let alone = |said: &&SentRepair| {
         said.from == one
-            && matches!(said.repair, Repair::Missing { damaged: false, promised, .. } if promised > before)
+            && matches!(said.repair, RepairMessage::Missing { damaged: false, promised, .. } if promised > before)
     };
     assert!(stage.said.iter().any(|said| alone(&said)), "{:?}", stage.said);
     assert!(stage.replica(old).log().damaged_entries() > 0 && !stage.replica(old).is_leader());
@@ -267,7 +267,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     let asked: Vec<(u64, u64)> = stage
         .said
         .iter()
-        .filter(|said| said.from == old && matches!(said.repair, Repair::Fetch { .. }))
+        .filter(|said| said.from == old && matches!(said.repair, RepairMessage::Fetch { .. }))
         .map(|said| (said.turn, said.to))
         .collect();
     let last = asked.last().expect("it has asked").0;
@@ -276,7 +276,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     assert_eq!(together, [one, other], "{asked:?}");
     let denies = |by: u64| {
         stage.said.iter().any(|said| {
-            said.from == by && matches!(said.repair, Repair::Missing { damaged: false, promised, .. } if promised == generation)
+            said.from == by && matches!(said.repair, RepairMessage::Missing { damaged: false, promised, .. } if promised == generation)
         })
     };
     assert!(denies(one) && denies(other), "{:?}", stage.said);
@@ -286,7 +286,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
 
 #[test]
 fn a_committed_tail_waits_for_whoever_has_it() {
-    let (mut stage, (timeout, old, with, without, lost)) = Stage::such_that(12..32, |stage| {
+    let (mut stage, (timeout, old, with, without, lost)) = ScriptedRun::such_that(12..32, |stage| {
         let timeout = u64::try_from(stage.run.profile.election_timeout.as_millis()).unwrap();
         let old = stage.leader();
         let (without, with) = followers(old);
@@ -305,12 +305,15 @@ fn a_committed_tail_waits_for_whoever_has_it() {
     stage.heal(&[(old, without)]);
     assert!(stage.until(8 * timeout, |stage| stage.replica(old).status().deciding), "it is elected");
     stage.run_for(20 * timeout);
-    assert!(stage.said.iter().any(|said| said.from == without && matches!(said.repair, Repair::Missing { damaged: false, .. })));
+    assert!(
+        stage.said.iter().any(|said| said.from == without
+            && matches!(said.repair, RepairMessage::Missing { damaged: false, .. }))
+    );
     assert_eq!((stage.replica(old).log().last(), stage.replica(old).is_leader()), (lost, false));
 
     stage.run.boot(with).unwrap();
     stage.heal(&[(old, with)]);
-    let whole = |stage: &Stage| stage.replica(old).log().damaged_entries() == 0;
+    let whole = |stage: &ScriptedRun| stage.replica(old).log().damaged_entries() == 0;
     assert!(stage.until(20 * timeout, whole), "{:?}", stage.said);
     assert_eq!(stage.replica(old).log().generation_at(lost.index), Some(lost.generation));
     assert_eq!(stage.run.checkers.decided().0, 0, "nothing was truncated");
@@ -321,7 +324,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
 #[test]
 fn what_nobody_keeps_holds_up_no_other_range() {
     // One entry is corrupted on every node, and two later ones on one node only.
-    let (mut stage, (committed, gone)) = Stage::such_that(13..33, |stage| {
+    let (mut stage, (committed, gone)) = ScriptedRun::such_that(13..33, |stage| {
         let committed = stage.run.checkers.commits();
         let mut indexes = (committed / 4..committed / 2).filter(|_| committed > 300);
         let gone = indexes.find(|index| [1, 2, 3].iter().all(|id| stage.is_plain(*id, *index)));
@@ -334,10 +337,10 @@ fn what_nobody_keeps_holds_up_no_other_range() {
     }
     stage.strike(1, committed / 2);
     stage.strike(1, committed * 3 / 4);
-    let lost = |stage: &Stage, index| {
+    let lost = |stage: &ScriptedRun, index| {
         [1, 2, 3].iter().all(|id| stage.replica(*id).log().damaged_from(Index(index)) == Some(Index(index)))
     };
-    let found = |stage: &Stage| lost(stage, gone);
+    let found = |stage: &ScriptedRun| lost(stage, gone);
     assert!(stage.until(60_000, found), "scrubbing finds it on every node");
     stage.run_for(60_000);
     let left = stage.run.cluster.every_damaged();
@@ -345,7 +348,9 @@ fn what_nobody_keeps_holds_up_no_other_range() {
         left.iter().all(|(_, _, index)| lost(&stage, *index)),
         "{gone} is lost, and of {left:?} others have some"
     );
-    assert!(stage.said.iter().any(|said| said.to == 1 && matches!(said.repair, Repair::Fetched { .. })));
+    assert!(
+        stage.said.iter().any(|said| said.to == 1 && matches!(said.repair, RepairMessage::Fetched { .. }))
+    );
     stage.end();
 }
 
@@ -353,11 +358,12 @@ fn what_nobody_keeps_holds_up_no_other_range() {
 /// leader, whose clock may be behind, could accept the refused append.
 #[test]
 fn a_session_that_expires_while_nothing_is_appended_is_proven_expired() {
-    let mut stage = Stage::with(14, |profile| {
+    let mut stage = ScriptedRun::with(14, |profile| {
         profile.session_expiry = std::time::Duration::from_millis(400);
         profile.rivals = false;
     });
-    let counts = |stage: &Stage| (stage.run.workload.used_after_lulls(), stage.run.workload.refusals()[0]);
+    let counts =
+        |stage: &ScriptedRun| (stage.run.workload.used_after_lulls(), stage.run.workload.refusals()[0]);
     let seen = stage.until(60_000, |stage| counts(stage).0 >= 5 && counts(stage).1 >= 5);
     assert!(seen, "sessions used first after a lull, told that they expired: {:?}", counts(&stage));
     stage.end();
@@ -367,7 +373,7 @@ fn a_session_that_expires_while_nothing_is_appended_is_proven_expired() {
 /// base, and forms a quorum with the leader alone.
 #[test]
 fn a_replica_that_was_left_behind_catches_up() {
-    let mut stage = Stage::with(7, Profile::leave_behind);
+    let mut stage = ScriptedRun::with(7, Profile::leave_behind);
     let (_, _, other) = stage.leave_one_behind();
     assert_eq!(stage.run.checkers.based(), 0);
     stage.run.progress().unwrap();
@@ -384,14 +390,15 @@ fn a_replica_that_was_left_behind_catches_up() {
 /// The nodes are updated one after the other, to a program with a level that only this test knows.
 #[test]
 fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
-    let mut stage = Stage::new(7);
-    let levels =
-        |stage: &Stage| [1, 2, 3].map(|id| stage.run.cluster.status(id).map(|status| status.feature_level));
+    let mut stage = ScriptedRun::new(7);
+    let levels = |stage: &ScriptedRun| {
+        [1, 2, 3].map(|id| stage.run.cluster.status(id).map(|status| status.feature_level))
+    };
     for id in [1, 2, 3] {
         stage.crash(id);
         stage.run.cluster.updated.insert(id);
         stage.run.boot(id).unwrap();
-        let opened = |stage: &Stage| stage.run.cluster.replica(id, PARTITION).is_some();
+        let opened = |stage: &ScriptedRun| stage.run.cluster.replica(id, PARTITION).is_some();
         assert!(stage.until(10_000, opened), "it opens its WAL");
         stage.run_for(2_000);
         if id < 3 {
@@ -417,7 +424,7 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
     stage.crash(3);
     stage.run.cluster.updated.remove(&3);
     let end = stage.run.start_process(3, None);
-    assert!(matches!(&end, Some(End::Failed(why)) if why.contains("is too old")), "{end:?}");
+    assert!(matches!(&end, Some(ProcessExit::Failed(why)) if why.contains("is too old")), "{end:?}");
     stage.crash(3);
     stage.run.cluster.updated.insert(3);
     stage.run.boot(3).unwrap();
@@ -427,7 +434,7 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
 /// The power fails repeatedly while a follower installs a base. Afterwards it has either the old log or the new one.
 #[test]
 fn a_log_begins_behind_a_base_in_one_step() {
-    let mut stage = Stage::with(7, Profile::leave_behind);
+    let mut stage = ScriptedRun::with(7, Profile::leave_behind);
     let leader = stage.leader();
     let (behind, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let links = [(behind, leader), (behind, other)];
@@ -450,7 +457,7 @@ fn a_log_begins_behind_a_base_in_one_step() {
         stage.run_for(stage.turns % 2);
         stage.crash(behind);
         stage.run.boot(behind).unwrap();
-        let opened = |stage: &Stage| stage.run.cluster.replica(behind, PARTITION).is_some();
+        let opened = |stage: &ScriptedRun| stage.run.cluster.replica(behind, PARTITION).is_some();
         assert!(stage.until(10_000, opened), "it opens its WAL");
         *(if stage.replica(behind).marks().low_water > last.next() { &mut new } else { &mut old }) += 1;
     }
@@ -466,9 +473,9 @@ fn a_log_begins_behind_a_base_in_one_step() {
 fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
     // A killed process resumes its download, so the snapshot must come in several pieces.
     let has_a_part =
-        |stage: &Stage, behind: u64| stage.fetches.iter().any(|(id, at)| *id == behind && *at > 0);
+        |stage: &ScriptedRun, behind: u64| stage.fetches.iter().any(|(id, at)| *id == behind && *at > 0);
     let left_behind = |seed| {
-        let mut stage = Stage::with(seed, |profile| {
+        let mut stage = ScriptedRun::with(seed, |profile| {
             profile.machines = true;
             profile.leave_behind();
         });
@@ -512,7 +519,7 @@ fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
 /// for is enough for ever.
 #[test]
 fn entries_for_followers_give_way_on_a_small_disk() {
-    let mut stage = Stage::with(7, Profile::use_small_disks);
+    let mut stage = ScriptedRun::with(7, Profile::use_small_disks);
     let disk = stage.run.profile.disk_bytes.unwrap();
     for _ in 0..6 {
         let written = [1, 2, 3].map(|id| stage.run.world.disk_written(id));
@@ -530,17 +537,17 @@ fn entries_for_followers_give_way_on_a_small_disk() {
 /// more entries than one message carries.
 #[test]
 fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
-    let mut stage = Stage::with(7, |profile| profile.payload_min = 16 << 10);
+    let mut stage = ScriptedRun::with(7, |profile| profile.payload_min = 16 << 10);
     let leader = stage.leader();
     let full = leader % 3 + 1;
-    let long = |stage: &Stage| stage.replica(full).log().bytes_from(Index(1)) > 8 << 20;
+    let long = |stage: &ScriptedRun| stage.replica(full).log().bytes_from(Index(1)) > 8 << 20;
     assert!(stage.until(120_000, long), "its log grows");
     stage.run.world.set_capacity(full, Some(stage.run.world.disk_used(full)));
-    let is_full = |stage: &Stage| {
+    let is_full = |stage: &ScriptedRun| {
         let process = stage.run.cluster.nodes[&full].process.as_ref();
         process.is_some_and(|process| process.node().status().disk_trouble.contains("full"))
     };
-    let lag = |stage: &Stage| {
+    let lag = |stage: &ScriptedRun| {
         stage.replica(leader).marks().high_water.0.saturating_sub(stage.replica(full).marks().last.0)
     };
     assert!(stage.until(120_000, |stage| is_full(stage) && lag(stage) > 30), "it fills up");
@@ -574,11 +581,13 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
 /// Whichever segment a node misses when it starts: the start is refused, or the damage is named.
 #[test]
 fn a_segment_that_is_gone_or_cut_short_is_missed() {
-    let (mut stage, mut refusals) = (Stage::new(9), 0);
-    for (round, blow) in (0..8).flat_map(|round| [(round, Blow::LoseSegment), (round, Blow::CutSegment)]) {
+    let (mut stage, mut refusals) = (ScriptedRun::new(9), 0);
+    for (round, blow) in
+        (0..8).flat_map(|round| [(round, InjectedFault::LoseSegment), (round, InjectedFault::CutSegment)])
+    {
         let [refused, unharmed, _] = stage.run.segments.counts();
         stage.run.take_segment(blow, round % 3 + 1).unwrap();
-        if blow == Blow::LoseSegment {
+        if blow == InjectedFault::LoseSegment {
             // A start without a segment is refused, unless the opening needs nothing of it.
             let now = stage.run.segments.counts();
             assert!(now[0] > refused || now[1] > unharmed, "{:?}", stage.run.segments);

@@ -13,8 +13,8 @@
 use super::Run;
 use super::identity::identity;
 use crate::checkers::{Verdict, broken, ensure};
-use crate::cluster::End;
-use crate::faults::Blow;
+use crate::cluster::ProcessExit;
+use crate::faults::InjectedFault;
 use crate::platter;
 use std::ops::Range;
 use tidelog_types::{Index, PartitionId};
@@ -43,7 +43,7 @@ impl Segments {
 
 impl Run {
     /// Ends a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
-    pub(super) fn take_segment(&mut self, blow: Blow, id: u64) -> Verdict {
+    pub(super) fn take_segment(&mut self, blow: InjectedFault, id: u64) -> Verdict {
         let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
         let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
         if !settled || !runs || self.impostors.contains_key(&id) {
@@ -57,14 +57,14 @@ impl Run {
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
         let end = self.start_process(id, None);
         let verdict = match end {
-            Some(End::Misjudged(why)) => broken(23, why),
+            Some(ProcessExit::Misjudged(why)) => broken(23, why),
             Some(_) => {
                 self.segments.refused += 1;
                 Ok(())
             }
             None => self.judge_opened(id, &missing),
         };
-        self.cluster.bury(id);
+        self.cluster.reap_process(id);
         self.world.kill(id);
         // Discard the ranges that this opening made durable. They do not belong to the node's own disk.
         drop(self.world.take_durable(id));
@@ -73,11 +73,11 @@ impl Run {
     }
 
     /// Removes or truncates a segment's file. Returns the LSNs that are gone.
-    fn spoil_segment(&mut self, blow: Blow, id: u64) -> Option<Range<u64>> {
+    fn spoil_segment(&mut self, blow: InjectedFault, id: u64) -> Option<Range<u64>> {
         let of = |(path, bytes): (String, u64)| Some((platter::segment_base(&path)?, path, bytes));
         let mut files: Vec<_> = platter::files_of(&self.world, id, 0).into_iter().filter_map(of).collect();
         files.sort_unstable();
-        if blow == Blow::LoseSegment {
+        if blow == InjectedFault::LoseSegment {
             files.pop();
         }
         // Half of the time, pick a segment with live entries.
@@ -88,7 +88,7 @@ impl Run {
         let full: Vec<_> = files.iter().filter(|(base, _, bytes)| holds(*base, *bytes)).cloned().collect();
         let from = if self.random.coin() && !full.is_empty() { &full } else { &files };
         let (base, path, bytes) = self.random.pick(from).cloned()?;
-        if blow == Blow::LoseSegment {
+        if blow == InjectedFault::LoseSegment {
             self.world.remove(id, &path).then_some(base..base + bytes)
         } else {
             let left = self.random.below(bytes);

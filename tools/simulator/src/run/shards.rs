@@ -5,7 +5,7 @@ use tidelog_sim::DiskFault;
 
 /// Returns the epochs of node 1's WALs.
 fn epochs(run: &Run) -> Vec<u64> {
-    (0..2).map(|shard| run.cluster.nodes[&1].life_of(shard).1).collect()
+    (0..2).map(|shard| run.cluster.nodes[&1].run_id_of(shard).1).collect()
 }
 
 /// A failed write fails one shard. The other shard's WAL stays open, and the process keeps running.

@@ -63,7 +63,7 @@ impl Run {
         let long = Schedule::hang(&mut self.random);
         let crawls = self.random.below(4) == 0;
         if crawls {
-            self.world.slow_disk(node, Schedule::crawl(&mut self.random));
+            self.world.slow_disk(node, Schedule::draw_slowdown(&mut self.random));
         } else {
             self.world.hang_disk(node, long);
         }
@@ -122,7 +122,7 @@ mod tests {
                 profile.machines = true;
                 profile.draw_states(&mut tidelog_sim::Random::new(seed));
             });
-            let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::crawl(&mut run.random));
+            let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.random));
             run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
             run.world.slow_disk(node, factor);
             let violation = run.keeps_acknowledging(2 * run.gap_max(), node, true).err()?;

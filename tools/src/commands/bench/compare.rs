@@ -35,7 +35,7 @@ const WORKLOADS: [&str; 6] = ["append", "read", "tail", "mixed", "failover", "re
 pub(crate) struct Args {
     /// The reference: a result file, or a subject if a workload follows
     a: String,
-    /// The result file or subject that is judged against A
+    /// The result file or subject that is compared with A
     b: String,
     /// With a workload: number of rounds of each side. Four times as many show half the difference
     #[arg(long, value_name = "N", default_value_t = 40, requires = "workload", value_parser = clap::value_parser!(u32).range(i64::from(PAIRS_MIN)..=i64::from(PAIRS_MAX)))]

@@ -18,7 +18,7 @@ use tidelog_types::{Address, NodeId};
 /// The flags that say which nodes are measured.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Nodes")]
-pub(super) struct PlaceArgs {
+pub(super) struct DeploymentArgs {
     /// Start nodes with their data in a new directory below this one. With --cluster: a directory on the disk of the
     /// nodes, to measure the bare disk as well
     #[arg(long, value_name = "DIR")]
@@ -41,29 +41,33 @@ pub(super) struct PlaceArgs {
 }
 
 /// The nodes of a command. An interruption removes the command's files and its log.
-pub(super) struct Place<'a> {
-    args: &'a PlaceArgs,
-    nodes: Where,
+pub(super) struct Deployment<'a> {
+    args: &'a DeploymentArgs,
+    nodes: DeploymentKind,
     _undo: Vec<Undo>,
 }
 
-enum Where {
+enum DeploymentKind {
     Own { config: Box<Config>, processes: Option<u32> },
     Cluster(Box<OwnLog>),
 }
 
-impl PlaceArgs {
+impl DeploymentArgs {
     /// Checks the flags, and connects to the cluster if there is one. `processes` is the number of nodes by default, for
     /// a workload that kills them.
-    pub(super) fn open(&self, processes: Option<u32>) -> Result<Place<'_>, Failure> {
-        let mut undo = Vec::from_iter(self.dir.clone().map(interrupted::leave_nothing_while).transpose()?);
+    pub(super) fn open(&self, processes: Option<u32>) -> Result<Deployment<'_>, Failure> {
+        let mut undo = Vec::from_iter(self.dir.clone().map(interrupted::clean_up_guard).transpose()?);
         if let (Some(dir), []) = (&self.dir, &self.cluster[..]) {
             let (config, processes) = (Box::new(self.node.config(dir, 1)?), self.nodes.or(processes));
             if processes.is_some() && !config.node.cores.is_empty() {
                 return Err(Failure::usage("node.cores is for a node inside this process")
                     .advise("add --set node.cores=any"));
             }
-            return Ok(Place { args: self, nodes: Where::Own { config, processes }, _undo: undo });
+            return Ok(Deployment {
+                args: self,
+                nodes: DeploymentKind::Own { config, processes },
+                _undo: undo,
+            });
         }
         if processes.is_some() {
             return Err(Failure::usage("this workload kills nodes, so it runs only nodes of its own")
@@ -81,7 +85,7 @@ impl PlaceArgs {
                 logging::say(&format!("  next: {}", delete_by_hand(&shared)));
             }
         })?);
-        Ok(Place { args: self, nodes: Where::Cluster(Box::new(log)), _undo: undo })
+        Ok(Deployment { args: self, nodes: DeploymentKind::Cluster(Box::new(log)), _undo: undo })
     }
 
     /// The variable counts only without --dir, so that a measurement of a disk never loads a cluster by accident.
@@ -107,14 +111,14 @@ fn delete_by_hand(log: &OwnLog) -> String {
     )
 }
 
-impl Place<'_> {
+impl Deployment<'_> {
     pub(super) fn site(&self) -> Site<'_> {
         match &self.nodes {
-            Where::Own { config, processes: None } => Site::Embedded(config),
-            Where::Own { config, processes: Some(nodes) } => {
+            DeploymentKind::Own { config, processes: None } => Site::Embedded(config),
+            DeploymentKind::Own { config, processes: Some(nodes) } => {
                 Site::Processes { config, nodes: *nodes, launcher: &ThisProgram }
             }
-            Where::Cluster(log) => {
+            DeploymentKind::Cluster(log) => {
                 Site::Cluster { log, servers: &self.args.servers, dir: self.args.dir.as_deref() }
             }
         }
@@ -122,7 +126,7 @@ impl Place<'_> {
 
     /// Deletes the log on a running cluster.
     pub(super) fn close(self) -> Result<(), Failure> {
-        let Where::Cluster(log) = &self.nodes else { return Ok(()) };
+        let DeploymentKind::Cluster(log) = &self.nodes else { return Ok(()) };
         log.close().map_err(|error| Failure::failed(error).advise(delete_by_hand(log)))
     }
 }
@@ -130,7 +134,7 @@ impl Place<'_> {
 /// Starts nodes as processes of this program.
 struct ThisProgram;
 
-struct Started {
+struct StartedCluster {
     cluster: RefCell<LocalCluster>,
     _undo: Undo,
 }
@@ -152,7 +156,7 @@ impl Launcher for ThisProgram {
         let undo = undo.map_err(|_| BenchError::Target("cannot listen for signals".into()))?;
         let mut cluster = LocalCluster::prepare(&config.node.data_dir, shape).map_err(failed)?;
         cluster.start_stopped().map_err(failed)?;
-        Ok(Box::new(Started { cluster: RefCell::new(cluster), _undo: undo }))
+        Ok(Box::new(StartedCluster { cluster: RefCell::new(cluster), _undo: undo }))
     }
 }
 
@@ -164,7 +168,7 @@ fn failed(error: ClusterError) -> BenchError {
     })
 }
 
-impl Processes for Started {
+impl Processes for StartedCluster {
     fn addresses(&self) -> Vec<Address> {
         let cluster = self.cluster.borrow();
         cluster.nodes().map(|node| cluster.address(node).into()).collect()

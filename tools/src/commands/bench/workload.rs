@@ -1,13 +1,13 @@
 //! The workloads of `tidelog bench`: their flags, and their output.
 
-use super::place::PlaceArgs;
+use super::place::DeploymentArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::Bar;
 use crate::{flag, interrupted};
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_bench::workload::append::{Append, Way};
+use tidelog_bench::workload::append::{Append, AppendPath};
 use tidelog_bench::workload::read::{Freshness, Read};
 use tidelog_bench::workload::{failover::Failover, mixed::Mixed, recovery::Recovery, tail::Tail};
 use tidelog_bench::{Baseline, BenchError, Pace, Progress, Report, Results, Run, Silent, sweep};
@@ -96,7 +96,7 @@ the records are acknowledged in time, and the median latency is at most five tim
 
 /// The flags of every workload.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Common {
+pub(crate) struct WorkloadArgs {
     /// Size of each record's payload
     #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
     payload: u64,
@@ -128,7 +128,7 @@ pub(crate) struct Common {
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DeploymentArgs,
 }
 
 /// The baselines: other ways to write the same batches.
@@ -146,7 +146,7 @@ enum BaselineName {
 
 /// The flags that say how records are appended.
 #[derive(Debug, clap::Args)]
-struct WayArgs {
+struct AppendPathArgs {
     /// Send through an ordered writer for each partition, which packs records
     #[arg(long, group = "way")]
     writer: bool,
@@ -176,7 +176,7 @@ struct WayArgs {
     keep: u64,
 }
 
-impl WayArgs {
+impl AppendPathArgs {
     fn append(&self, pace: Pace, payload_bytes: usize) -> Append {
         let baseline = self.baseline.map(|name| match name {
             BaselineName::Raw => Baseline::Raw,
@@ -185,12 +185,12 @@ impl WayArgs {
             BaselineName::TokioUring => Baseline::TokioUring,
         });
         let way = match baseline {
-            Some(which) => Way::Baseline { which, depth: self.depth },
-            None if self.writer => Way::Writer,
-            None if self.queue => Way::Queue,
-            None if self.threads => Way::Threads,
-            None if self.inline => Way::Inline,
-            None => Way::Appends,
+            Some(which) => AppendPath::Baseline { which, depth: self.depth },
+            None if self.writer => AppendPath::Writer,
+            None if self.queue => AppendPath::Queue,
+            None if self.threads => AppendPath::Threads,
+            None if self.inline => AppendPath::Inline,
+            None => AppendPath::Appends,
         };
         Append {
             way,
@@ -216,9 +216,9 @@ pub(crate) struct AppendArgs {
     #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pipelined: Option<u32>,
     #[command(flatten)]
-    way: WayArgs,
+    way: AppendPathArgs,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -230,9 +230,9 @@ pub(crate) struct SweepArgs {
     #[arg(long, value_name = "R", default_value_t = 10_000_000)]
     to: u32,
     #[command(flatten)]
-    way: WayArgs,
+    way: AppendPathArgs,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 /// How fresh the reads are.
@@ -267,7 +267,7 @@ pub(crate) struct ReadArgs {
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node: Option<u64>,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -282,7 +282,7 @@ pub(crate) struct TailArgs {
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node: Option<u64>,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -297,7 +297,7 @@ pub(crate) struct MixedArgs {
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = flag::bytes)]
     scan: u64,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -310,7 +310,7 @@ pub(crate) struct FailoverArgs {
     #[arg(long, value_name = "R", default_value_t = 5000)]
     rate: u32,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -322,11 +322,11 @@ pub(crate) struct RecoveryArgs {
     #[arg(long, value_name = "R", default_value_t = 10_000)]
     rate: u32,
     #[command(flatten)]
-    common: Common,
+    common: WorkloadArgs,
 }
 
 impl Workload {
-    fn common(&self) -> &Common {
+    fn common(&self) -> &WorkloadArgs {
         match self {
             Workload::Append(AppendArgs { common, .. })
             | Workload::Read(ReadArgs { common, .. })

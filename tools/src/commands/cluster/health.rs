@@ -27,10 +27,10 @@ const LOOK: Duration = Duration::from_millis(250);
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Say whether this node can be stopped now, as in a rolling restart
+    /// Show whether this node can be stopped now, as in a rolling restart
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     can_stop: Option<u64>,
-    /// Ask again for this long until the answer is yes. The default outlasts an election
+    /// Retry for this long until the answer is yes. The default outlasts an election
     #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
     wait: Duration,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct HealthOutput {
     #[serde(flatten)]
     cluster: ClusterName,
     #[serde(flatten)]
@@ -59,14 +59,14 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let (health, can_stop) = (Health::of(&lines), args.can_stop.map(|_| obstacle.is_none()));
         let is_yes = can_stop.unwrap_or(health.healthy);
         if is_yes || clock::now() >= until {
-            print(args, &Answer { cluster: ClusterName::of(&lines), health, can_stop, obstacle })?;
+            print(args, &HealthOutput { cluster: ClusterName::of(&lines), health, can_stop, obstacle })?;
             return Ok(if is_yes { Exit::Done } else { Exit::Failed });
         }
         std::thread::park_timeout(LOOK);
     }
 }
 
-fn print(args: &Args, answer: &Answer) -> std::io::Result<()> {
+fn print(args: &Args, answer: &HealthOutput) -> std::io::Result<()> {
     let mut out = Printer::new();
     if args.output.output == Output::Json {
         out.object(answer)?;

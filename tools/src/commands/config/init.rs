@@ -46,11 +46,11 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-/// The positions of a builder's complaints are in a text that the user never sees.
+/// The positions of a builder's diagnostics are in a text that the user never sees.
 fn of_flags(mut error: ConfigError) -> ConfigError {
-    if let ConfigError::Invalid { origin, complaints } = &mut error {
+    if let ConfigError::Invalid { origin, diagnostics } = &mut error {
         *origin = "the command line".into();
-        complaints.iter_mut().for_each(|complaint| complaint.at = None);
+        diagnostics.iter_mut().for_each(|diagnostic| diagnostic.at = None);
     }
     error
 }

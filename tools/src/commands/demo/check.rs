@@ -1,7 +1,7 @@
 //! Reading replicas back: from each node's own log, and from the files after the nodes have stopped.
 
 use super::{ProgressPrinter, pause};
-use crate::commands::read::{Reading, read_all};
+use crate::commands::read::{ReadParameters, read_all};
 use crate::failure::Failure;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,17 +19,17 @@ const SETTLE_MAX: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The records of one replica, each with its offset.
-pub(super) type Kept<T> = Vec<(u64, T)>;
+pub(super) type ReplicaRecords<T> = Vec<(u64, T)>;
 
 /// The demo's log, and the client that reaches it. Partitions are named by their numbers in the log.
-pub(super) struct Subject {
+pub(super) struct DemoLog {
     pub(super) client: Client,
     pub(super) log: Log,
     /// Shards of each node.
     pub(super) shards: u32,
 }
 
-impl Subject {
+impl DemoLog {
     pub(super) fn partitions(&self) -> u64 {
         self.log.partition_count().into()
     }
@@ -84,7 +84,7 @@ impl Subject {
         partition: u64,
         mut each: impl FnMut(Record),
     ) -> Result<(), Failure> {
-        let reading = Reading {
+        let reading = ReadParameters {
             partition: self.log.partition(partition as u32).id(),
             from: Start::First,
             to: None,
@@ -106,9 +106,9 @@ impl Subject {
         node: u64,
         talk: &ProgressPrinter,
         mut keep: impl FnMut(&[u8]) -> T,
-    ) -> Result<BTreeMap<u64, Kept<T>>, Failure> {
+    ) -> Result<BTreeMap<u64, ReplicaRecords<T>>, Failure> {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
-        let mut logs: BTreeMap<u64, BTreeMap<Index, Kept<T>>> = BTreeMap::new();
+        let mut logs: BTreeMap<u64, BTreeMap<Index, ReplicaRecords<T>>> = BTreeMap::new();
         for shard in (0..self.shards).map(ShardId) {
             let dir = tidelog::internal::DataDir::new(cluster.data_dir(node)).wal(shard);
             let report = inspect::walk(&mut *io, &dir, inspect::InspectOptions::default(), &mut |item| {

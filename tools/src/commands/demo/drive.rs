@@ -1,8 +1,8 @@
 //! The demo under open-loop load.
 
-use super::check::Subject;
+use super::check::DemoLog;
 use super::ledger::{Findings, Ledger, Outcome as Ending, number_of, payload};
-use super::report::{Copy, Kill, Outcome};
+use super::report::{Kill, Outcome, ReplicaCopy};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_bench::Mark;
 use tidelog_bench::clock::{self, Moment};
-use tidelog_bench::load::Measured;
+use tidelog_bench::load::Measurements;
 use tidelog_launcher::LocalCluster;
 
 /// The most records in flight. Records beyond that are not sent, and count as refused.
@@ -29,14 +29,14 @@ pub(super) struct Load {
     /// When each record in flight was due.
     due: BTreeMap<u64, Duration>,
     pub(super) ledger: Ledger,
-    pub(super) measured: Measured,
+    pub(super) measured: Measurements,
     pub(super) marks: Vec<Mark>,
-    second: Second,
+    second: SecondCounts,
 }
 
 /// The counts for one second's progress line.
 #[derive(Default)]
-struct Second {
+struct SecondCounts {
     number: u64,
     acked: u64,
     unknown: u64,
@@ -48,7 +48,7 @@ struct Second {
 pub(super) fn run(
     args: &Args,
     rate: u64,
-    subject: &Subject,
+    subject: &DemoLog,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
@@ -125,7 +125,7 @@ pub(super) fn run(
         for partition in 0..partitions {
             findings.add(&ledger.compare(partition, logs.remove(&partition).into_iter().flatten()));
         }
-        copies.push(Copy { node, source: "files", findings, sha256: None });
+        copies.push(ReplicaCopy { node, source: "files", findings, sha256: None });
     }
     Ok(Outcome {
         acked_outside_fail_over_percent: 100.0 * acked as f64 / sent.max(1) as f64,
@@ -139,12 +139,12 @@ pub(super) fn run(
 
 /// Reads the replicas of a node, and compares them with the acknowledged records.
 pub(super) fn read_back(
-    subject: &Subject,
+    subject: &DemoLog,
     cluster: &LocalCluster,
     node: u64,
     partitions: &[u64],
     ledger: &Ledger,
-) -> Result<Copy, Failure> {
+) -> Result<ReplicaCopy, Failure> {
     subject.wait_for(cluster, (node, partitions), "acknowledged records", |number, p| {
         p.end.get() >= ledger.acked_end(number)
     })?;
@@ -156,7 +156,7 @@ pub(super) fn read_back(
         })?;
         findings.add(&ledger.compare(partition, log.into_iter()));
     }
-    Ok(Copy { node, source: "node", findings, sha256: None })
+    Ok(ReplicaCopy { node, source: "node", findings, sha256: None })
 }
 
 fn millis(time: Duration) -> u64 {
@@ -167,7 +167,7 @@ impl Load {
     /// Starts a load of `rate` records a second. `run` is its expected duration.
     pub(super) fn begin(rate: u64, writers: Writers, payload_bytes: usize, run: Duration) -> Load {
         let begun = clock::now();
-        let mut measured = Measured::new(run);
+        let mut measured = Measurements::new(run);
         measured.latencies.begin(begun, clock::wall());
         Load {
             begun,
@@ -179,7 +179,7 @@ impl Load {
             ledger: Ledger::default(),
             measured,
             marks: Vec::new(),
-            second: Second::default(),
+            second: SecondCounts::default(),
         }
     }
 

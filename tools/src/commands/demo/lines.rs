@@ -1,8 +1,8 @@
 //! The demo with a file: its lines are appended through a writer, so that the kill neither loses nor duplicates any.
 
-use super::check::Subject;
+use super::check::DemoLog;
 use super::ledger::Findings;
-use super::report::{Copy, Kill, Outcome};
+use super::report::{Kill, Outcome, ReplicaCopy};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::commands::Framing;
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidelog::{Batch, Error};
 use tidelog_bench::clock;
-use tidelog_bench::load::Measured;
+use tidelog_bench::load::Measurements;
 use tidelog_launcher::LocalCluster;
 
 /// The most lines in flight.
@@ -25,7 +25,7 @@ pub(super) const IN_FLIGHT: usize = 1024;
 const LINES_PER_S: u64 = 20_000;
 
 /// The hashes of a file that is reassembled from records: one over its bytes, one over its records' hashes.
-struct Assembly {
+struct FileHashes {
     records: u64,
     ends_with_newline: bool,
     expected: u64,
@@ -35,10 +35,10 @@ struct Assembly {
 
 type Hash = [u8; 32];
 
-impl Assembly {
+impl FileHashes {
     /// Starts the assembly of a file with `expected` lines.
-    fn new(expected: u64, ends_with_newline: bool) -> Assembly {
-        Assembly {
+    fn new(expected: u64, ends_with_newline: bool) -> FileHashes {
+        FileHashes {
             records: 0,
             ends_with_newline,
             expected,
@@ -85,7 +85,7 @@ impl Source {
         if lines == 0 {
             return Err(Failure::usage(format!("{} has no lines to replicate", path.display())));
         }
-        let mut source = Assembly::new(lines, newline);
+        let mut source = FileHashes::new(lines, newline);
         let mut input = open(path).map_err(|e| unreadable(&e))?;
         while let Some(line) = input.next().map_err(|e| unreadable(&e))? {
             source.add(&line);
@@ -102,7 +102,7 @@ fn open(path: &Path) -> std::io::Result<Records<BufReader<File>>> {
 pub(super) fn run(
     args: &Args,
     source: &Source,
-    subject: &Subject,
+    subject: &DemoLog,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
@@ -114,7 +114,7 @@ pub(super) fn run(
     let mut writers = Writers::open(&subject.log)?;
 
     let begun = clock::now();
-    let mut measured = Measured::new(Duration::from_secs(lines / LINES_PER_S));
+    let mut measured = Measurements::new(Duration::from_secs(lines / LINES_PER_S));
     measured.latencies.begin(begun, clock::wall());
     let mut input = open(path).map_err(|e| unreadable(&e))?;
     let mut sent_at = BTreeMap::new();
@@ -185,11 +185,16 @@ pub(super) fn run(
     let mut copies = Vec::new();
     for node in cluster.nodes() {
         subject.wait_for(cluster, (node, &[0]), "acknowledged records", |_, p| p.end.get() >= acked)?;
-        let mut copy = Assembly::new(lines, newline);
+        let mut copy = FileHashes::new(lines, newline);
         subject.read_node(node, 0, |record| copy.add(&record.payload))?;
         let records = copy.records;
         let (sha256, _) = copy.finish();
-        copies.push(Copy { node, source: "node", findings: found(records, lines), sha256: Some(sha256) });
+        copies.push(ReplicaCopy {
+            node,
+            source: "node",
+            findings: found(records, lines),
+            sha256: Some(sha256),
+        });
     }
     cluster.stop().map_err(Failure::failed)?;
     for node in cluster.nodes() {
@@ -200,7 +205,7 @@ pub(super) fn run(
         let same =
             hex(&hashes.finalize()) == *records_hash && log.iter().map(|(offset, _)| *offset).eq(0..lines);
         let sha256 = if same { file_hash.clone() } else { "of other records".into() };
-        copies.push(Copy {
+        copies.push(ReplicaCopy {
             node,
             source: "files",
             findings: found(log.len() as u64, lines),

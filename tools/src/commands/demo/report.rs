@@ -10,7 +10,7 @@ use std::path::Path;
 use tidelog::config::Config;
 use tidelog_bench::device::DeviceReport;
 use tidelog_bench::host::Host;
-use tidelog_bench::load::Measured;
+use tidelog_bench::load::Measurements;
 use tidelog_bench::page::Page;
 use tidelog_bench::results::write_whole;
 use tidelog_bench::{Mark, Report, Results, Round, Shape, Site, Workload};
@@ -32,7 +32,7 @@ pub(super) struct Kill {
 
 /// One replica's copy.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Copy {
+pub(super) struct ReplicaCopy {
     pub(super) node: u64,
     /// `node` if read from the running node without forwarding; `files` if read from its WAL after the stop.
     pub(super) source: &'static str,
@@ -48,11 +48,11 @@ pub(super) struct Outcome {
     /// The acknowledged share of the load outside the fail-over, in percent.
     pub(super) acked_outside_fail_over_percent: f64,
     pub(super) kill: Option<Kill>,
-    pub(super) copies: Vec<Copy>,
+    pub(super) copies: Vec<ReplicaCopy>,
     /// With `--input`: SHA-256 of the file.
     pub(super) input_sha256: Option<String>,
     #[serde(skip)]
-    pub(super) measured: Measured,
+    pub(super) measured: Measurements,
     /// The events of the timeline, but for `kill`.
     #[serde(skip)]
     pub(super) marks: Vec<Mark>,
@@ -106,7 +106,7 @@ impl Outcome {
             );
             ("fail-over", text)
         }));
-        let Measured { acked, errors, usage, .. } = &self.measured;
+        let Measurements { acked, errors, usage, .. } = &self.measured;
         let clients = format!(
             "{} offered: {acked} acknowledged, {} unknown, {} refused; {:.1} % acknowledged outside the fail-over; {:.0} records/s",
             acked + errors.total(),
@@ -125,7 +125,7 @@ impl Outcome {
             "node,read from,records,missing,changed,doubled,out of order,refused but there,unknown and there";
         let mut rows = vec![Vec::from_iter(header.split(',').map(str::to_owned))];
         rows[0].extend(self.input_sha256.iter().map(|_| "sha256".to_owned()));
-        for Copy { node, source, findings: f, sha256 } in &self.copies {
+        for ReplicaCopy { node, source, findings: f, sha256 } in &self.copies {
             let counts = [
                 f.records,
                 f.missing,

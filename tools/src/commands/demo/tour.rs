@@ -4,10 +4,10 @@
 //! partition all the time. In the end, the clients' own list is compared with the tails and with every replica.
 
 use super::certificates;
-use super::check::Subject;
+use super::check::DemoLog;
 use super::drive::{Load, read_back};
 use super::ledger::{Findings, number_of};
-use super::report::{Copy, Outcome};
+use super::report::{Outcome, ReplicaCopy};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
@@ -99,7 +99,7 @@ pub(super) fn run(
     args: &Args,
     rate: u64,
     tls: Option<tidelog_tls::Files>,
-    subject: &Subject,
+    subject: &DemoLog,
     cluster: &mut LocalCluster,
     talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
@@ -128,7 +128,7 @@ pub(super) fn run(
     let Tour { load, .. } = tour;
 
     talk.say("\nreading every replica back");
-    let mut copies = vec![Copy { node: 0, source: "tail", findings: tailed, sha256: None }];
+    let mut copies = vec![ReplicaCopy { node: 0, source: "tail", findings: tailed, sha256: None }];
     for node in cluster.nodes() {
         let held = views.iter().filter(|view| view.members.voters.iter().any(|voter| voter.get() == node));
         let held: Vec<u64> = held.filter_map(|view| subject.number_of(view.partition)).collect();

@@ -14,7 +14,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES: usize = 256 << 20;
 
 /// The caller's number of a record, and its offset or the reason why it has none.
-pub(super) type Ended = (u64, Result<Offset, Error>);
+pub(super) type RecordOutcome = (u64, Result<Offset, Error>);
 
 /// A writer, and its records in flight in the order of their sending.
 struct Lane {
@@ -54,7 +54,7 @@ impl Writers {
     }
 
     /// Returns the records that have ended. Waits up to `time` for the first one.
-    pub(super) fn wait(&mut self, time: Duration) -> Vec<Ended> {
+    pub(super) fn wait(&mut self, time: Duration) -> Vec<RecordOutcome> {
         let mut ended = Vec::new();
         tidelog_io::wait_on_this_thread(Some(time), |cx| {
             for Lane { sent, .. } in &mut self.0 {

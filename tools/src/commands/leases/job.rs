@@ -1,4 +1,4 @@
-//! [`Job`]: a process group that does not outlive a deadline.
+//! [`ChildCommand`]: a process group that does not outlive a deadline.
 //!
 //! The process that renews the lease can be killed or suspended. So a second process, the [`guard`], reads each
 //! deadline from a pipe. It kills the group when the last deadline has passed, or when the pipe is closed.
@@ -22,15 +22,15 @@ pub(super) fn now() -> Duration {
 }
 
 /// A running command. Dropping it kills the command's process group.
-pub(super) struct Job {
+pub(super) struct ChildCommand {
     command: Child,
     guard: Child,
     pipe: PipeWriter,
     deadline: Duration,
 }
 
-impl Job {
-    pub(super) fn start(command: &mut Command, deadline: Duration) -> io::Result<Job> {
+impl ChildCommand {
+    pub(super) fn start(command: &mut Command, deadline: Duration) -> io::Result<ChildCommand> {
         // In a group of its own, the guard gets no signals from the terminal. The path also works after an update.
         let mut guard = Command::new("/proc/self/exe");
         guard.arg0("tidelog").args(["lease", "guard"]).process_group(0);
@@ -39,7 +39,7 @@ impl Job {
         send(&mut pipe, deadline)?;
         // This process can be killed or suspended as soon as the command runs, so the command names itself to the guard.
         tidelog_io::signals::announce(command, pipe.try_clone()?);
-        Ok(Job { command: command.process_group(0).spawn()?, guard, pipe, deadline })
+        Ok(ChildCommand { command: command.process_group(0).spawn()?, guard, pipe, deadline })
     }
 
     /// Moves the deadline, if the new one is noticeably later.
@@ -66,7 +66,7 @@ impl Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for ChildCommand {
     fn drop(&mut self) {
         self.signal(Signal::SIGKILL);
         let _ = self.guard.kill();

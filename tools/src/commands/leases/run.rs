@@ -1,6 +1,6 @@
 //! `tidelog lease run`: runs a command for no longer than a lease is held.
 
-use super::job::{Job, TICK, now};
+use super::job::{ChildCommand, TICK, now};
 use super::{failed, name, taken, ttl};
 use crate::commands::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure};
@@ -96,7 +96,7 @@ fn supervise(args: &Args, lease: &Lease) -> Result<Option<ExitStatus>, Failure> 
         .advise("give a longer --ttl"));
     }
     let cannot = |error| Failure::failed(format!("cannot run {}: {error}", args.command[0].display()));
-    let mut job = Job::start(&mut command(args, lease.token()), deadline()).map_err(cannot)?;
+    let mut job = ChildCommand::start(&mut command(args, lease.token()), deadline()).map_err(cannot)?;
     let mut is_lost = false;
     loop {
         let ended = job.ended().map_err(cannot)?;

@@ -1,24 +1,24 @@
 //! `--dry-run` of the commands after which the consistent core moves partitions.
 
 use super::partitions::full_nodes;
-use super::{Cluster, Members};
+use super::{Members, MembersClient};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
-use tidelog_metadata::{Command, Forecast, Site};
+use tidelog_metadata::{Command, Forecast, PlacementNode};
 use tidelog_types::NodeId;
 
 /// The `--dry-run` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct DryRunArgs {
-    /// Say which partitions would move, and change nothing
+    /// Show which partitions would move, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
 
 /// A partition that would move.
 #[derive(Serialize)]
-struct Line {
+struct ForecastLine {
     partition: u64,
     #[serde(flatten)]
     now: Members,
@@ -27,7 +27,7 @@ struct Line {
 
 /// The summary line.
 #[derive(Serialize)]
-struct Sum {
+struct ForecastSummary {
     event: &'static str,
     partitions_moved: u64,
     replicas_copied: u64,
@@ -35,7 +35,7 @@ struct Sum {
 
 /// Prints the partitions that would move after a command. `joins` is a node that would be a member by then.
 pub(crate) fn show(
-    cluster: &Cluster<'_>,
+    cluster: &MembersClient<'_>,
     output: &OutputArgs,
     command: Command,
     joins: Option<u64>,
@@ -48,16 +48,17 @@ pub(crate) fn show(
         nodes: core.nodes().wait().map_err(Failure::failed)?,
         full: full_nodes(cluster)?.into_iter().map(NodeId).collect(),
         frozen: !core.is_balancing().wait().map_err(Failure::failed)?,
-        sites: sites.map(|node| (NodeId(node), Site { is_up: is_up(node) })).collect(),
+        sites: sites.map(|node| (NodeId(node), PlacementNode { is_up: is_up(node) })).collect(),
     };
     let moves = forecast.after([command]).map_err(Failure::failed)?;
-    let mut sum = Sum { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
+    let mut sum =
+        ForecastSummary { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
     let mut out = Printer::new();
     for moved in &moves {
         let (from, to) = (&moved.from, &moved.to);
         let is_new = |node: &NodeId| !from.has(*node) || from.directory(*node) != to.directory(*node);
         sum.replicas_copied += to.all().filter(is_new).count() as u64;
-        let line = Line {
+        let line = ForecastLine {
             partition: moved.partition.get(),
             now: Members::of(&moved.from),
             next: Members::of(&moved.to),

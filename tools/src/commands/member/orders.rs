@@ -3,19 +3,19 @@
 //! [`Admin`] gives the orders and watches them. This file adds the flags, the dry runs and the advice.
 
 use super::partitions::said;
-use super::{Cluster, HowArgs, LOOK, forecast, nodes_of};
+use super::{HowArgs, LOOK, MembersClient, forecast, nodes_of};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::count;
-use crate::progress::Wait;
+use crate::progress::WaitIndicator;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tidelog::internal::request::{NodeStatus, RequestError};
 use tidelog_bench::clock;
-use tidelog_metadata::{Command, Stated, Statement};
+use tidelog_metadata::{Command, DirectoryStatement, Statement};
 use tidelog_net::Error;
 use tidelog_net::client::Admin;
-use tidelog_net::client::admin::{Removal, Waiting};
+use tidelog_net::client::admin::{ChangeProgress, Removal};
 use tidelog_types::{Address, Incarnation, NodeId};
 
 #[derive(clap::Args, Debug)]
@@ -52,20 +52,20 @@ pub(crate) struct RemoveArgs {
 }
 
 /// The requests of one command, which share its `--timeout`.
-pub(crate) struct Watch<'a> {
-    cluster: &'a Cluster<'a>,
+pub(crate) struct OrderWatch<'a> {
+    cluster: &'a MembersClient<'a>,
     until: clock::Moment,
 }
 
-impl<'a> Watch<'a> {
-    pub(crate) fn new(cluster: &'a Cluster<'a>, timeout: Duration) -> Watch<'a> {
-        Watch { cluster, until: clock::now().after(timeout) }
+impl<'a> OrderWatch<'a> {
+    pub(crate) fn new(cluster: &'a MembersClient<'a>, timeout: Duration) -> OrderWatch<'a> {
+        OrderWatch { cluster, until: clock::now().after(timeout) }
     }
 
     /// Returns an `Admin` for the rest of the time. Until it is dropped, it shows what it waits for, and passes that
     /// to `heard`.
-    pub(crate) fn admin(&self, heard: impl Fn(&Waiting) + Send + Sync + 'static) -> Admin {
-        let wait = Mutex::new(Wait::new());
+    pub(crate) fn admin(&self, heard: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
+        let wait = Mutex::new(WaitIndicator::new());
         Admin::new(self.cluster.client.clone()).within(self.until.since(clock::now())).reporting(
             move |waiting| {
                 heard(waiting);
@@ -118,8 +118,8 @@ pub(crate) fn failure(error: Error) -> Failure {
 
 /// Lets a node join the cluster; as a `replacement`, in place of a data directory that it has lost.
 pub(super) fn admit(args: &AdmitArgs, replacement: Option<&ReplaceArgs>) -> Result<Exit, Failure> {
-    let (cluster, node) = (Cluster::connect(&args.how.cluster)?, args.node);
-    let watch = Watch::new(&cluster, args.how.timeout);
+    let (cluster, node) = (MembersClient::connect(&args.how.cluster)?, args.node);
+    let watch = OrderWatch::new(&cluster, args.how.timeout);
     let nodes = watch.nodes()?;
     let waits = nodes.iter().find(|it| it.node.get() == node && it.cluster.is_empty());
     let address = args.address.clone().or_else(|| waits?.address.parse().ok());
@@ -145,7 +145,12 @@ pub(super) fn admit(args: &AdmitArgs, replacement: Option<&ReplaceArgs>) -> Resu
             .map(|it| it.zone.clone())
             .unwrap_or_default();
         let statement = Statement { number: 1, address, zone, key: None };
-        let stated = Stated { node: NodeId(node), incarnation: Incarnation(1), joined: replace, statement };
+        let stated = DirectoryStatement {
+            node: NodeId(node),
+            incarnation: Incarnation(1),
+            joined: replace,
+            statement,
+        };
         let command = Command::Admit { stated, replaces: None };
         return forecast::show(&cluster, &args.how.output, command, Some(node));
     }
@@ -162,8 +167,8 @@ pub(super) fn admit(args: &AdmitArgs, replacement: Option<&ReplaceArgs>) -> Resu
 
 /// Lets a node leave the cluster.
 pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
-    let (cluster, node, output) = (Cluster::connect(&args.how.cluster)?, args.node, &args.how.output);
-    let watch = Watch::new(&cluster, args.how.timeout);
+    let (cluster, node, output) = (MembersClient::connect(&args.how.cluster)?, args.node, &args.how.output);
+    let watch = OrderWatch::new(&cluster, args.how.timeout);
     watch.nodes()?;
     let removal = watch.admin(|_| {}).removal(NodeId(node)).wait().map_err(failure)?;
     if let Removal::NoMember(version) = removal {

@@ -1,19 +1,21 @@
 //! `tidelog partition`: the placement and the moves of partitions, and emergency changes of their members.
 
 use super::forecast::{self, DryRunArgs};
-use super::{Cluster, ClusterArgs, HowArgs, LEADER, LOOK, Members, Nodes, REQUEST, names, orders, reach};
+use super::{
+    ClusterArgs, HowArgs, LEADER, LOOK, Members, MembersClient, Nodes, REQUEST, names, orders, reach,
+};
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::output::{Output, OutputArgs, Printer, count};
-use crate::progress::Wait;
+use crate::progress::WaitIndicator;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::internal::request::{Reply, RequestError};
 use tidelog_bench::clock;
-use tidelog_metadata::{Command as CoreCommand, Ring};
+use tidelog_metadata::{Command as CoreCommand, HashRing};
 use tidelog_net::client::{Members as Held, NodeView, PartitionView};
 use tidelog_net::{ClientRequest, Error, Target};
 use tidelog_types::limits::PARTITIONS_MAX;
@@ -235,14 +237,14 @@ pub(crate) struct ForgetArgs {
 
 /// The output of `partition forget`.
 #[derive(Serialize)]
-struct Forgotten {
+struct ForgetOutput {
     partition: u64,
     node: u64,
 }
 
 /// The placement of a partition, according to the consistent core.
 #[derive(Serialize)]
-struct Line {
+struct PlacementLine {
     partition: u64,
     /// The name of the partition's log, or its id if the name is not known.
     log: String,
@@ -273,16 +275,16 @@ struct Move {
     waits_for_space: Nodes,
 }
 
-impl Line {
+impl PlacementLine {
     /// Builds the line for a partition. `full` has the nodes whose disks are full.
-    fn of(view: &PartitionView, logs: &LogNames, full: &Nodes) -> Line {
+    fn of(view: &PartitionView, logs: &LogNames, full: &Nodes) -> PlacementLine {
         let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
         let moves = view.order.as_ref().map(|order| Move {
             voters: set(&order.to.voters),
             reason: order.reason.to_string(),
             waits_for_space: &set(&order.moved().0) & full,
         });
-        Line {
+        PlacementLine {
             partition: view.partition.get(),
             log: match logs.get(&view.log) {
                 Some(name) => name.clone(),
@@ -333,7 +335,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 /// Nodes whose disks are full. They get no new replicas.
-pub(super) fn full_nodes(cluster: &Cluster<'_>) -> Result<Nodes, Failure> {
+pub(super) fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
     let full = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
     Ok(full.into_iter().map(NodeId::get).collect())
 }
@@ -341,13 +343,13 @@ pub(super) fn full_nodes(cluster: &Cluster<'_>) -> Result<Nodes, Failure> {
 type LogNames = BTreeMap<LogId, String>;
 
 /// Returns the names of the logs. They are only for the reader, so the command goes on without them.
-fn log_names(cluster: &Cluster<'_>) -> LogNames {
+fn log_names(cluster: &MembersClient<'_>) -> LogNames {
     let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
     logs.into_iter().map(|log| (log.id, log.name)).collect()
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
     let only = args.log.open(&cluster.client)?.map(|log| log.id());
     let (mut views, logs) = match core.partitions().wait() {
@@ -364,7 +366,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let full = if moving { full_nodes(&cluster)? } else { Nodes::new() };
     let mut out = Printer::new();
     for view in views.iter().filter(|view| !args.moving || view.order.is_some()) {
-        let line = Line::of(view, &logs, &full);
+        let line = PlacementLine::of(view, &logs, &full);
         match args.output.output {
             Output::Json => out.object(&line)?,
             Output::Text => out.line(line.text())?,
@@ -375,7 +377,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
 }
 
 /// Returns the core's current view of a partition.
-fn view_of(cluster: &Cluster<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
+fn view_of(cluster: &MembersClient<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
     let views = cluster.client.consistent_core().partitions().wait().map_err(Failure::failed)?;
     Ok(views.into_iter().find(|view| view.partition.get() == partition))
 }
@@ -397,7 +399,7 @@ fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
 }
 
 fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
     if let Some(text) = view_of(&cluster, partition)?.and_then(|view| is_moved(&view, from, to)) {
         return match args.wait {
@@ -432,7 +434,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 }
 
 /// Waits for the end of a move. The progress is the number of entries that the new replica lacks.
-fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
+fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
     let (from, to, until) = (args.from, args.to, clock::now().after(args.timeout));
     let status = |node: NodeId| {
         let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
@@ -456,7 +458,7 @@ fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<
                 .map_or(0, |p| p.high_water.get()),
         )
     };
-    let mut wait = Wait::new();
+    let mut wait = WaitIndicator::new();
     while let Some(view) = view_of(cluster, partition)?.filter(|view| is_moved(view, from, to).is_some()) {
         if view.order.is_none() {
             drop(wait);
@@ -485,7 +487,7 @@ fn watch_move(cluster: &Cluster<'_>, partition: u64, args: &MoveArgs) -> Result<
 }
 
 fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
     if args.plan.dry_run {
         return forecast::show(&cluster, &args.output, CoreCommand::Cancel(PartitionId(partition)), None);
@@ -513,7 +515,7 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
 }
 
 fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
     if args.plan.dry_run {
         return forecast::show(&cluster, &args.output, CoreCommand::ForgetState(partition), None);
@@ -524,7 +526,7 @@ fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
 }
 
 fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let on = args.switch == Switch::On;
     if args.plan.dry_run {
         return forecast::show(&cluster, &args.output, CoreCommand::Freeze(!on), None);
@@ -540,13 +542,13 @@ fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
 
 /// The answer to a command of the consistent core.
 #[derive(Serialize)]
-struct Done {
+struct CommandOutput {
     map_version: u64,
 }
 
 /// Says that the consistent core has carried out a command.
 pub(crate) fn said(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
-    output.print(&Done { map_version }, text)?;
+    output.print(&CommandOutput { map_version }, text)?;
     Ok(Exit::Done)
 }
 
@@ -580,9 +582,9 @@ impl Candidate {
 }
 
 #[derive(Serialize)]
-struct Explained {
+struct PlacementExplanation {
     #[serde(flatten)]
-    line: Line,
+    line: PlacementLine,
     /// The number of replicas that the partition lacks.
     missing: usize,
     nodes: Vec<Candidate>,
@@ -601,7 +603,7 @@ fn candidates(
     let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
     views.iter().flat_map(voters).for_each(|node| *loads.entry(node).or_default() += 1);
     let view = views.iter().find(|view| view.partition == partition);
-    let ring = Ring::new(nodes.iter().copied().map(NodeId));
+    let ring = HashRing::new(nodes.iter().copied().map(NodeId));
     let candidate = |(at, node): (usize, NodeId)| {
         let marks = marks.iter().find(|marks| marks.node == node);
         Candidate {
@@ -622,7 +624,7 @@ fn candidates(
 }
 
 fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
     let views = core.partitions().wait().map_err(Failure::failed)?;
     let partition = match (&args.key, args.partition) {
@@ -640,10 +642,10 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let marks = core.nodes().wait().map_err(Failure::failed)?;
     let full = full_nodes(&cluster)?;
     let nodes = candidates(partition, &views, &marks, &cluster.members()?, &full);
-    let (line, mut out) = (Line::of(view, &log_names(&cluster), &full), Printer::new());
+    let (line, mut out) = (PlacementLine::of(view, &log_names(&cluster), &full), Printer::new());
     let missing = (view.replicas as usize).saturating_sub(line.voters.len());
     match args.output.output {
-        Output::Json => out.object(&Explained { line, missing, nodes })?,
+        Output::Json => out.object(&PlacementExplanation { line, missing, nodes })?,
         Output::Text => {
             out.line(line.text())?;
             for node in &nodes {
@@ -678,19 +680,19 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         voters: args.voters.iter().copied().collect(),
         learners: args.learners.iter().copied().collect(),
     };
-    let cluster = Cluster::connect(&args.how.cluster)?;
+    let cluster = MembersClient::connect(&args.how.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
     reach(&cluster, &args.how, &[partition], args.expect, args.force, |_| wanted.clone())
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
+    let cluster = MembersClient::connect(&args.cluster)?;
     let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
     let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
     match args.output.output {
-        Output::Json => out.object(&Forgotten { partition, node })?,
+        Output::Json => out.object(&ForgetOutput { partition, node })?,
         Output::Text => out.line(format!("node {node} gives up its replica of partition {partition}"))?,
     }
     out.flush()?;
@@ -733,10 +735,10 @@ mod tests {
         let of = |node| found.iter().find(|found| found.node == node).unwrap();
         assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
         let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other nodes hold fewer partitions";
-        assert_eq!(Line::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
+        assert_eq!(PlacementLine::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
         // The target of the move has no disk space.
         assert_eq!(
-            Line::of(&views[1], &LogNames::new(), &[4].into()).text(),
+            PlacementLine::of(&views[1], &LogNames::new(), &[4].into()).text(),
             format!("{moves}; waits for space on node 4")
         );
     }

@@ -8,7 +8,7 @@ use crate::commands::log::{LogArgs, named, settings_words};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
-use crate::progress::Wait;
+use crate::progress::WaitIndicator;
 use crate::roll_call::ask_all;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -125,7 +125,7 @@ pub(crate) struct NameArgs {
 
 /// A line of the JSON output.
 #[derive(Serialize)]
-struct Line<'a> {
+struct RecoveryLine<'a> {
     #[serde(flatten)]
     partition: &'a PartitionPlan,
     plan: &'a str,
@@ -159,7 +159,7 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     describe(&mut out, args, (&plan, &found), plan.partitions.iter())?;
     plan.check_complete().map_err(refused)?;
-    if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::goes_on_alone) {
+    if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::continues_alone) {
         let lost = Some(names(&plan.silent())).filter(|lost| !lost.is_empty());
         let lost = lost.map_or(String::new(), |lost| format!(" --lost {lost}"));
         let only = args.partition.and(plan.partitions.first());
@@ -172,7 +172,7 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
         ))?;
         out.flush()?;
     }
-    Ok(if plan.partitions.iter().all(PartitionPlan::is_well) { Exit::Done } else { Exit::Failed })
+    Ok(if plan.partitions.iter().all(PartitionPlan::is_healthy) { Exit::Done } else { Exit::Failed })
 }
 
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
@@ -182,10 +182,10 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
     let mut recovery = plan.accept(&consent).map_err(refused)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
-    let is_concerned =
+    let begins_in_damage =
         |p: &&PartitionPlan| changed.contains(&p.partition) || p.is_beyond_recovery() || is_orphan(&plan, p);
-    describe(&mut out, &args.of, (&plan, &found), plan.partitions.iter().filter(is_concerned))?;
-    let mut wait = Wait::new();
+    describe(&mut out, &args.of, (&plan, &found), plan.partitions.iter().filter(begins_in_damage))?;
+    let mut wait = WaitIndicator::new();
     while !args.dry_run
         && let Some(step) = recovery
             .next(&admin.statuses(recovery.nodes()).wait().map_err(Failure::failed)?)
@@ -252,7 +252,7 @@ fn name(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> R
 
 /// Finds the nodes, and makes the plan.
 fn survey(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, Names), Failure> {
-    let client = super::Cluster::connect(&args.cluster)?.client;
+    let client = super::MembersClient::connect(&args.cluster)?.client;
     let lines = ask_all(&client, &args.cluster.cluster)?;
     let only = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
     let replicas = lines.iter().flat_map(|line| line.partitions()).filter(|p| !p.log.is_empty());
@@ -307,7 +307,7 @@ fn describe<'a>(
         let may_omit = !shows_all && !is_orphan(plan, p);
         let is_counted = may_omit && is_usual(p) && p.partition != PartitionId::CORE.get();
         usual += u64::from(is_counted);
-        if !(may_omit && p.is_well() || is_counted && usual > USUAL_MAX) {
+        if !(may_omit && p.is_healthy() || is_counted && usual > USUAL_MAX) {
             say(out, args, (plan, found), p)?;
         }
     }
@@ -322,8 +322,8 @@ fn describe<'a>(
 
 fn total(partitions: &[PartitionPlan]) -> String {
     let number = |is: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| is(p)).count();
-    let (well, recoverable) = (number(PartitionPlan::is_well), number(PartitionPlan::goes_on_alone));
-    let losing = number(|p| p.goes_on_alone() && p.kept_to < p.committed_to);
+    let (well, recoverable) = (number(PartitionPlan::is_healthy), number(PartitionPlan::continues_alone));
+    let losing = number(|p| p.continues_alone() && p.kept_to < p.committed_to);
     format!(
         "{}: {well} working, {recoverable} to recover ({losing} with entries that are surely lost), {} with other problems",
         count(partitions.len() as u64, "partition"),
@@ -340,7 +340,7 @@ fn say(
     let (id, orphan) = (partition.partition, is_orphan(plan, partition));
     let name = found.get(&id);
     match args.output.output {
-        Output::Json => out.object(&Line { partition, plan: &plan.id, name, orphan })?,
+        Output::Json => out.object(&RecoveryLine { partition, plan: &plan.id, name, orphan })?,
         Output::Text => {
             let (log, number) = name.map_or(("", 0), |name| (&name.log, name.number));
             out.line(format!("{}: {}", named(id, log, number), text(partition)))?;

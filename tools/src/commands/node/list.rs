@@ -4,7 +4,7 @@ use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::health::age;
 use crate::output::{Output, OutputArgs, Printer, about};
-use crate::roll_call::{self, Line};
+use crate::roll_call::{self, NodeLine};
 use serde::Serialize;
 use tidelog::ReplicaRole;
 use tidelog_net::Client;
@@ -29,11 +29,11 @@ struct Row<'a> {
     address: &'a str,
     state: &'static str,
     #[serde(flatten)]
-    answer: Option<Answer<'a>>,
+    answer: Option<NodeDetails<'a>>,
 }
 
 #[derive(Serialize)]
-struct Answer<'a> {
+struct NodeDetails<'a> {
     zone: &'a str,
     version: &'a str,
     uptime_ms: u64,
@@ -44,7 +44,7 @@ struct Answer<'a> {
     disk_free_bytes: Option<u64>,
 }
 
-fn row(Line { reachable, status, .. }: &Line) -> Row<'_> {
+fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
     let states = [
         (!reachable, "down"),
         (!status.waiting.is_empty(), "waiting"),
@@ -55,7 +55,7 @@ fn row(Line { reachable, status, .. }: &Line) -> Row<'_> {
         node: Some(status.node.get()).filter(|node| *node > 0),
         address: &status.address,
         state: states.into_iter().find(|(holds, _)| *holds).map_or("up", |(_, state)| state),
-        answer: reachable.then(|| Answer {
+        answer: reachable.then(|| NodeDetails {
             zone: &status.zone,
             version: &status.version,
             uptime_ms: status.uptime_ms,
@@ -69,7 +69,7 @@ fn row(Line { reachable, status, .. }: &Line) -> Row<'_> {
 }
 
 /// Prints the table of the nodes.
-pub(crate) fn print(out: &mut Printer, lines: &[Line]) -> std::io::Result<()> {
+pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()> {
     let head =
         ["node", "address", "state", "zone", "version", "up", "shards", "replicas", "leads", "WAL", "free"];
     let mut rows = Vec::from_iter(lines.iter().map(row));
@@ -77,7 +77,7 @@ pub(crate) fn print(out: &mut Printer, lines: &[Line]) -> std::io::Result<()> {
     let cells = |Row { node, address, state, answer }| {
         let mut cells =
             vec![node.map_or("?".into(), |node| node.to_string()), address.to_owned(), state.to_owned()];
-        cells.extend(answer.into_iter().flat_map(|it: Answer<'_>| {
+        cells.extend(answer.into_iter().flat_map(|it: NodeDetails<'_>| {
             let (zone, free) = (
                 if it.zone.is_empty() { "-" } else { it.zone },
                 it.disk_free_bytes.map_or("-".into(), about),

@@ -1,7 +1,7 @@
 //! The figures of `top`: the differences between two statuses of each node.
 
 use crate::health::Health;
-use crate::roll_call::{ClusterName, Line};
+use crate::roll_call::{ClusterName, NodeLine};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::internal::transport::owner;
@@ -57,12 +57,12 @@ pub(super) struct LogRow {
 /// The last statuses, and their time.
 #[derive(Default)]
 pub(super) struct Sampler {
-    before: Vec<Line>,
+    before: Vec<NodeLine>,
     at: Option<Moment>,
 }
 
 impl Sampler {
-    pub(super) fn next(&mut self, now: Moment, mut lines: Vec<Line>) -> Sample {
+    pub(super) fn next(&mut self, now: Moment, mut lines: Vec<NodeLine>) -> Sample {
         lines.sort_by_key(|line| line.status.node);
         let seconds = self.at.replace(now).map_or(1.0, |then| now.since(then).as_secs_f64());
         let sample = Sample {
@@ -79,7 +79,7 @@ impl Sampler {
         sample
     }
 
-    fn node(&self, Line { status, reachable, .. }: &Line, all: &[Line]) -> NodeRow {
+    fn node(&self, NodeLine { status, reachable, .. }: &NodeLine, all: &[NodeLine]) -> NodeRow {
         let before = self
             .before
             .iter()
@@ -101,7 +101,7 @@ impl Sampler {
         }
     }
 
-    fn logs(&self, lines: &[Line], seconds: f64) -> Vec<LogRow> {
+    fn logs(&self, lines: &[NodeLine], seconds: f64) -> Vec<LogRow> {
         let (before, mut logs) = (furthest(&self.before), BTreeMap::new());
         for (id, now) in furthest(lines) {
             let row =
@@ -122,16 +122,16 @@ impl Sampler {
 }
 
 /// The replica of each partition of a log that knows of the most records.
-fn furthest(lines: &[Line]) -> BTreeMap<PartitionId, &PartitionStatus> {
+fn furthest(lines: &[NodeLine]) -> BTreeMap<PartitionId, &PartitionStatus> {
     let mut replicas =
-        Vec::from_iter(lines.iter().flat_map(Line::partitions).filter(|replica| !replica.log.is_empty()));
+        Vec::from_iter(lines.iter().flat_map(NodeLine::partitions).filter(|replica| !replica.log.is_empty()));
     replicas.sort_by_key(|replica| replica.end);
     replicas.into_iter().map(|replica| (replica.partition, replica)).collect()
 }
 
-fn lag_by_shard(node: &NodeStatus, all: &[Line]) -> BTreeMap<u32, u64> {
+fn lag_by_shard(node: &NodeStatus, all: &[NodeLine]) -> BTreeMap<u32, u64> {
     let mut lag = BTreeMap::new();
-    for leader in all.iter().flat_map(Line::partitions) {
+    for leader in all.iter().flat_map(NodeLine::partitions) {
         if let Some(follower) = leader.followers.iter().find(|follower| follower.node == node.node) {
             *lag.entry(owner(leader.partition, node.shards.max(1)).get()).or_default() +=
                 follower.entries_behind;

@@ -32,12 +32,12 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
     let a = Side::read(io.as_mut(), &args.a)?;
     let b = Side::read(io.as_mut(), &args.b)?;
     let partitions: BTreeSet<_> = a.logs.keys().chain(b.logs.keys()).copied().collect();
-    let partitions: Vec<Partition> = partitions
+    let partitions: Vec<PartitionDiff> = partitions
         .into_iter()
         .filter(|partition| args.partitions.is_empty() || args.partitions.contains(&partition.get()))
         .map(|partition| {
             let (a, b) = (a.logs.get(&partition), b.logs.get(&partition));
-            Partition::compare(
+            PartitionDiff::compare(
                 partition.get(),
                 a.unwrap_or(&Entries::default()),
                 b.unwrap_or(&Entries::default()),
@@ -51,7 +51,7 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
         () if partitions.iter().any(|p| p.outcome == "parted") => "parted",
         () => "same",
     };
-    let answer = Answer {
+    let answer = DiffOutput {
         outcome,
         a: args.a.display().to_string(),
         b: args.b.display().to_string(),
@@ -140,7 +140,7 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct DiffOutput {
     /// The overall result:
     /// - `same`: one log is a prefix of the other.
     /// - `parted`: the logs differ where they may.
@@ -151,18 +151,18 @@ struct Answer {
     b: String,
     a_damaged: Option<String>,
     b_damaged: Option<String>,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionDiff>,
 }
 
 /// How the two logs of a partition relate.
 #[derive(Serialize)]
-struct Partition {
+struct PartitionDiff {
     partition: u64,
-    /// `same`, `parted` or `contradiction` as in `Answer`, or `one_sided` if only one node has entries.
+    /// `same`, `parted` or `contradiction` as in `DiffOutput`, or `one_sided` if only one node has entries.
     outcome: &'static str,
     /// Entries that both have, and that are the same.
     same_entries: u64,
-    first_differing: Option<Differing>,
+    first_differing: Option<FirstDifference>,
     /// The reason for a contradiction.
     why: Option<&'static str>,
     a: Marks,
@@ -171,7 +171,7 @@ struct Partition {
 
 /// The first entry that is not the same.
 #[derive(Serialize)]
-struct Differing {
+struct FirstDifference {
     index: u64,
     /// The offset from which on the records may differ.
     offset: u64,
@@ -220,8 +220,8 @@ impl Marks {
     }
 }
 
-impl Partition {
-    fn compare(partition: u64, a: &Entries, b: &Entries) -> Partition {
+impl PartitionDiff {
+    fn compare(partition: u64, a: &Entries, b: &Entries) -> PartitionDiff {
         let (mut same_entries, mut first_differing) = (0, None);
         let (mut rewritten, mut committed, mut met_again) = (false, false, false);
         for (index, ours) in a.iter() {
@@ -239,7 +239,7 @@ impl Partition {
                 (false, false) => "neither",
             };
             committed |= committed_in == "both";
-            first_differing.get_or_insert(Differing {
+            first_differing.get_or_insert(FirstDifference {
                 index: index.get(),
                 offset: ours.offset.min(theirs.offset).get(),
                 a_generation: ours.generation.get(),
@@ -266,7 +266,7 @@ impl Partition {
             (None, None) if empty(a) != empty(b) => "one_sided",
             (None, None) => "same",
         };
-        Partition {
+        PartitionDiff {
             partition,
             outcome,
             same_entries,
@@ -278,7 +278,7 @@ impl Partition {
     }
 }
 
-impl Answer {
+impl DiffOutput {
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("{}: a = {}, b = {}", self.outcome, self.a, self.b)];
         for (name, damaged) in [("a", &self.a_damaged), ("b", &self.b_damaged)] {

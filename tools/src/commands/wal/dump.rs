@@ -4,7 +4,7 @@
 //! that were moved. The command does not verify the WAL. It fails at a position beyond which it cannot read.
 
 use super::selection::Selection;
-use super::verify::Found;
+use super::verify::BadBatch;
 use super::{DumpArgs, kind_name, logs, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
@@ -68,7 +68,7 @@ struct Dump {
     /// The encoding of payloads. `None` means a preview in text, and base64 in JSON.
     payload: Option<Encoding>,
     /// The lines of the current segment and batch, held until their first selected record.
-    pending: Vec<(Level, Line)>,
+    pending: Vec<(Level, DumpLine)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
@@ -80,7 +80,7 @@ enum Level {
 /// The output line for one item.
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-enum Line {
+enum DumpLine {
     Segment {
         file: String,
         shard: u32,
@@ -135,7 +135,7 @@ enum Line {
         #[serde(skip)]
         preview: String,
     },
-    Bad(Found),
+    Bad(BadBatch),
 }
 
 /// The content of a control record, with descriptive field names.
@@ -284,7 +284,7 @@ impl Dump {
         match item {
             Item::Segment { file, header } => {
                 self.pending.clear();
-                let line = Line::Segment {
+                let line = DumpLine::Segment {
                     file: name(file),
                     shard: header.shard.get(),
                     node: header.node.get(),
@@ -299,7 +299,7 @@ impl Dump {
             Item::Batch { file, offset, header, footer } => {
                 self.pending.retain(|(level, _)| *level < Level::Batch);
                 let flags = [(FLAG_OPEN, "open"), (FLAG_DONE, "done"), (FLAG_MARKER, "marker")];
-                let line = Line::Batch {
+                let line = DumpLine::Batch {
                     file: name(file),
                     offset: *offset,
                     lsn: header.lsn.get(),
@@ -325,12 +325,12 @@ impl Dump {
                 let line = self.record(file, *offset, lsn.get(), header, payload);
                 self.print(&line)
             }
-            Item::Bad(finding) => self.print(&Line::Bad(Found::from(*finding))),
+            Item::Bad(finding) => self.print(&DumpLine::Bad(BadBatch::from(*finding))),
         }
     }
 
     /// Prints a line now, or holds it until the first selected record if there is a filter.
-    fn later(&mut self, level: Level, line: Line) -> std::io::Result<()> {
+    fn later(&mut self, level: Level, line: DumpLine) -> std::io::Result<()> {
         if self.selection.is_all() {
             return self.print(&line);
         }
@@ -338,14 +338,14 @@ impl Dump {
         Ok(())
     }
 
-    fn print(&mut self, line: &Line) -> std::io::Result<()> {
+    fn print(&mut self, line: &DumpLine) -> std::io::Result<()> {
         match self.output {
             Output::Json => self.printer.object(line),
             Output::Text => self.printer.line(line),
         }
     }
 
-    fn record(&self, file: &Path, offset: u64, lsn: u64, header: &RecordHeader, payload: &[u8]) -> Line {
+    fn record(&self, file: &Path, offset: u64, lsn: u64, header: &RecordHeader, payload: &[u8]) -> DumpLine {
         let session = header.session();
         let whole = match (self.payload, self.output) {
             (Some(Encoding::Base64), _) | (None, Output::Json) => Some(STANDARD.encode(payload)),
@@ -360,7 +360,7 @@ impl Dump {
             }
             (Output::Text, _, None) => preview(payload),
         };
-        Line::Record {
+        DumpLine::Record {
             file: name(file),
             offset,
             lsn,
@@ -401,15 +401,15 @@ fn name(path: &Path) -> String {
     path.display().to_string()
 }
 
-impl std::fmt::Display for Line {
+impl std::fmt::Display for DumpLine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Line::Segment { file, shard, node, store, segment_seq, base_lsn, bytes, epoch } => write!(
+            DumpLine::Segment { file, shard, node, store, segment_seq, base_lsn, bytes, epoch } => write!(
                 f,
                 "segment {segment_seq} {file}: node {node}, shard {shard}, store {store}, epoch {epoch}, lsn {base_lsn}, {}",
                 size_text(*bytes)
             ),
-            Line::Batch { offset, lsn, batch_seq, flags, bytes, records, footer, .. } => {
+            DumpLine::Batch { offset, lsn, batch_seq, flags, bytes, records, footer, .. } => {
                 let flags: String = flags.iter().map(|flag| format!(", {flag}")).collect();
                 let footer = if *footer { "" } else { ", footer not valid" };
                 let size = size_text(u64::from(*bytes));
@@ -418,7 +418,7 @@ impl std::fmt::Display for Line {
                     "  batch {batch_seq} at {offset}: lsn {lsn}, {size}, records {records}{flags}{footer}"
                 )
             }
-            Line::Record {
+            DumpLine::Record {
                 offset,
                 kind,
                 partition,
@@ -459,7 +459,7 @@ impl std::fmt::Display for Line {
                     (bytes, preview) => write!(f, ", {bytes} bytes {preview}"),
                 }
             }
-            Line::Bad(found) => write!(f, "  {found}"),
+            DumpLine::Bad(found) => write!(f, "  {found}"),
         }
     }
 }

@@ -14,7 +14,7 @@ const CHUNK: usize = 1024;
 
 /// The fingerprint of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Known {
+pub(super) struct EntryFingerprint {
     pub(super) generation: Generation,
     /// The offset of its first record, and the number of its records.
     pub(super) offset: Offset,
@@ -26,7 +26,7 @@ pub(super) struct Known {
 /// One partition of one node.
 #[derive(Default)]
 pub(super) struct Entries {
-    chunks: BTreeMap<u64, Box<[Option<Known>; CHUNK]>>,
+    chunks: BTreeMap<u64, Box<[Option<EntryFingerprint>; CHUNK]>>,
     pub(super) last: Index,
     /// The first index that is kept, according to the WAL; 0 if all are kept.
     pub(super) low_water: Index,
@@ -79,7 +79,7 @@ impl Entries {
         let mut bytes = [0; 2 * HEADER_BYTES];
         header.encode(&mut bytes);
         let crc = bytes.first_chunk().map_or(0, |crc| u32::from_le_bytes(*crc));
-        let known = Known {
+        let known = EntryFingerprint {
             generation: header.generation,
             offset: header.offset,
             count: header.batch.count,
@@ -113,13 +113,13 @@ impl Entries {
         self.high_water = self.high_water.min(end.high_water);
     }
 
-    pub(super) fn get(&self, index: Index) -> Option<Known> {
+    pub(super) fn get(&self, index: Index) -> Option<EntryFingerprint> {
         let (chunk, at) = place(index);
         *self.chunks.get(&chunk)?.get(at)?
     }
 
     /// All entries that are kept, by index.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Index, Known)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Index, EntryFingerprint)> {
         let first = self.low_water;
         let all = self.chunks.iter().flat_map(|(chunk, slots)| {
             let base = chunk * CHUNK as u64;

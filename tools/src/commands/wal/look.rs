@@ -15,7 +15,7 @@ use tidelog_wal::{Finding, OpenError, Verdict};
 const LOOKS_MAX: usize = 6;
 
 /// The result of the final pass over a WAL.
-pub(super) struct Looked {
+pub(super) struct Inspection {
     pub(super) report: Report,
     /// The error that kept the WAL from being walked, if any.
     pub(super) error: Option<OpenError>,
@@ -25,7 +25,7 @@ pub(super) struct Looked {
     ends: BTreeMap<PartitionId, (Position, Offset)>,
 }
 
-impl Looked {
+impl Inspection {
     /// Returns the offset after a partition's last entry, if that entry was read.
     pub(super) fn end_offset(&self, partition: PartitionId) -> Option<Offset> {
         let (position, end) = self.ends.get(&partition)?;
@@ -78,11 +78,11 @@ pub(super) fn is_damage(finding: &Finding) -> bool {
 }
 
 /// Walks the WAL of a shard repeatedly, until a pass finds no damage or two passes agree.
-pub(super) fn look(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
+pub(super) fn look(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Inspection {
     look_with(&mut || once(io, dir, eyes))
 }
 
-fn look_with(once: &mut dyn FnMut() -> Looked) -> Looked {
+fn look_with(once: &mut dyn FnMut() -> Inspection) -> Inspection {
     let mut last = once();
     for _ in 1..LOOKS_MAX {
         if !last.is_damaged() && last.unread().is_none() {
@@ -98,7 +98,7 @@ fn look_with(once: &mut dyn FnMut() -> Looked) -> Looked {
     last
 }
 
-fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
+fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Inspection {
     let (mut footers_bad, mut ends) = (0, BTreeMap::new());
     let result = walk(io, dir, eyes, &mut |item| {
         footers_bad += u64::from(matches!(item, Item::Batch { footer: None, .. }));
@@ -111,8 +111,8 @@ fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
         }
     });
     match result {
-        Ok(report) => Looked { report, error: None, footers_bad, ends },
-        Err(error) => Looked { report: Report::default(), error: Some(error), footers_bad, ends },
+        Ok(report) => Inspection { report, error: None, footers_bad, ends },
+        Err(error) => Inspection { report: Report::default(), error: Some(error), footers_bad, ends },
     }
 }
 
@@ -136,12 +136,12 @@ mod tests {
         }
     }
 
-    fn looks(damage: &[&[u64]]) -> (usize, Looked) {
+    fn looks(damage: &[&[u64]]) -> (usize, Inspection) {
         let mut left = damage.iter();
         let looked = look_with(&mut || {
             let findings =
                 left.next().expect("no more looks than that").iter().map(|at| finding(*at)).collect();
-            Looked {
+            Inspection {
                 report: Report { findings, ..Report::default() },
                 error: None,
                 footers_bad: 0,

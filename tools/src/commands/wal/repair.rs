@@ -13,14 +13,14 @@
 
 use super::backup::{Backup, list};
 use super::headers::{BadCopy, bad_copies, rewrite};
-use super::look::{Looked, is_damage, look};
-use super::{RepairArgs, cannot_read, damaged_copy, eyes, identity, logs, open_io};
+use super::look::{Inspection, is_damage, look};
+use super::{RepairArgs, cannot_read, damaged_copy, identity, inspect_options, logs, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use tidelog::internal::identity::Found;
+use tidelog::internal::identity::IdentityFile;
 use tidelog_io::{Foreground, Io, IoError, Op};
 use tidelog_wal::Verdict;
 use tidelog_wal::inspect::InspectOptions;
@@ -41,7 +41,7 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut backup = None;
     let (mut printer, mut exit) = (Printer::new(), Exit::Done);
     for dir in dirs {
-        let mut plan = Plan::make(io, &dir, identity.as_ref())?;
+        let mut plan = RepairPlan::make(io, &dir, identity.as_ref())?;
         if args.apply && !plan.steps.is_empty() {
             let parent = args.backup.as_deref().unwrap_or(&data_dir);
             let kept = match &mut backup {
@@ -81,14 +81,14 @@ fn nothing_changed(error: IoError) -> Failure {
 
 /// The repair plan for one shard's WAL.
 #[derive(Serialize)]
-struct Plan {
+struct RepairPlan {
     dir: String,
     /// `sound` if there is nothing to do, `planned` or `applied` for the steps, and `damaged` if something is left that
     /// this command cannot repair.
     outcome: &'static str,
     steps: Vec<RepairStep>,
     /// The problems that are not repaired.
-    left: Vec<Left>,
+    left: Vec<UnrepairedProblem>,
     /// The backup directory with the original files, or null if nothing was changed.
     backup: Option<String>,
 }
@@ -105,7 +105,7 @@ enum RepairStep {
 
 /// A problem that this command does not repair.
 #[derive(Serialize)]
-struct Left {
+struct UnrepairedProblem {
     verdict: String,
     what: String,
     next: &'static str,
@@ -116,14 +116,18 @@ const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node mu
 const IDENTITY: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
 const IDENTITY_COPY: &str = "start the node: it uses the good copy, and writes both again";
 
-impl Plan {
-    fn make(io: &mut dyn Io, dir: &Path, identity: Option<&Result<Found, String>>) -> Result<Plan, Failure> {
-        let eyes = eyes(io, dir, identity.and_then(|found| found.as_ref().ok()));
+impl RepairPlan {
+    fn make(
+        io: &mut dyn Io,
+        dir: &Path,
+        identity: Option<&Result<IdentityFile, String>>,
+    ) -> Result<RepairPlan, Failure> {
+        let eyes = inspect_options(io, dir, identity.and_then(|found| found.as_ref().ok()));
         let looked = look(io, dir, eyes);
         if let Some(error) = looked.unread() {
             return Err(cannot_read(error));
         }
-        let mut plan = Plan {
+        let mut plan = RepairPlan {
             dir: dir.display().to_string(),
             outcome: "sound",
             steps: Vec::new(),
@@ -164,7 +168,7 @@ impl Plan {
     }
 
     /// Adds the steps for a WAL that is sound except for the remains of a crash.
-    fn sound(&mut self, io: &mut dyn Io, dir: &Path, looked: &Looked) -> Result<(), Failure> {
+    fn sound(&mut self, io: &mut dyn Io, dir: &Path, looked: &Inspection) -> Result<(), Failure> {
         for file in &looked.report.left_over {
             let why = "a segment left by an interrupted start, or behind the end of the WAL";
             self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), why });
@@ -178,7 +182,7 @@ impl Plan {
     }
 
     fn leave(&mut self, verdict: &str, what: String, next: &'static str) {
-        self.left.push(Left { verdict: verdict.to_owned(), what, next });
+        self.left.push(UnrepairedProblem { verdict: verdict.to_owned(), what, next });
     }
 
     /// Applies the plan. The caller holds the directory's lock.

@@ -6,12 +6,13 @@
 //! copy of a header). On a running node, a fault counts as damage only after two passes have found it.
 
 use super::headers::{BadCopy, bad_copies};
-use super::look::{Looked, look};
+use super::look::{Inspection, look};
 use super::{
-    NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, eyes, identity, is_below, kind_name, logs, open_io,
+    NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, identity, inspect_options, is_below, kind_name, logs,
+    open_io,
 };
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, Printer, about, count, unless_gone};
+use crate::output::{Output, Printer, about, count, ignore_broken_pipe};
 use serde::Serialize;
 use std::path::Path;
 use tidelog_wal::{Finding, Verdict as WalVerdict};
@@ -25,7 +26,8 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
             Some(data) => identity(io.as_mut(), data)?,
             None => None,
         };
-        let eyes = eyes(io.as_mut(), &dir, identity.as_ref().and_then(|found| found.as_ref().ok()));
+        let eyes =
+            inspect_options(io.as_mut(), &dir, identity.as_ref().and_then(|found| found.as_ref().ok()));
         let looked = look(io.as_mut(), &dir, eyes);
         if let Some(error) = looked.unread() {
             return Err(cannot_read(error));
@@ -38,21 +40,21 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
             Some(Err(why)) => Some(why),
             None => is_below(&args.dirs, &dir).then(|| NO_IDENTITY.to_owned()),
         };
-        let verdict = Verdict::of(&dir, &looked, headers_bad, identity);
+        let verdict = VerifyOutput::of(&dir, &looked, headers_bad, identity);
         damaged |= verdict.outcome == "damaged";
         // Continue if the reader is gone, so that the exit code still covers all WALs.
         let written = match args.output.output {
             Output::Json => printer.object(&verdict),
             Output::Text => verdict.lines().into_iter().try_for_each(|line| printer.line(line)),
         };
-        unless_gone(written.and_then(|()| printer.flush()))?;
+        ignore_broken_pipe(written.and_then(|()| printer.flush()))?;
     }
     Ok(if damaged { Exit::Failed } else { Exit::Done })
 }
 
 /// The result of verifying one WAL.
 #[derive(Serialize)]
-struct Verdict {
+struct VerifyOutput {
     dir: String,
     /// `ok` or `damaged`.
     outcome: &'static str,
@@ -63,8 +65,8 @@ struct Verdict {
     bytes: u64,
     spares: usize,
     left_over: Vec<String>,
-    partitions: Vec<Partition>,
-    findings: Vec<Found>,
+    partitions: Vec<VerifiedPartition>,
+    findings: Vec<BadBatch>,
     /// Good batches whose footer is damaged.
     footers_bad: u64,
     /// Damaged copies of segment headers whose other copy is good.
@@ -78,7 +80,7 @@ struct Verdict {
 }
 
 #[derive(Serialize)]
-struct Partition {
+struct VerifiedPartition {
     partition: u64,
     /// The first index, or 0 if there is no entry.
     first: u64,
@@ -93,7 +95,7 @@ struct Partition {
 
 /// A batch that is not good.
 #[derive(Serialize)]
-pub(super) struct Found {
+pub(super) struct BadBatch {
     verdict: String,
     file: String,
     offset: u64,
@@ -116,8 +118,8 @@ struct Span {
     last: u64,
 }
 
-impl From<&Finding> for Found {
-    fn from(finding: &Finding) -> Found {
+impl From<&Finding> for BadBatch {
+    fn from(finding: &Finding) -> BadBatch {
         let spans = finding.spans.iter().map(|span| Span {
             partition: span.partition.get(),
             kind: if span.is_of_entries() { "entries" } else { kind_name(span.kind) },
@@ -125,7 +127,7 @@ impl From<&Finding> for Found {
             first: span.a.get(),
             last: span.last().get(),
         });
-        Found {
+        BadBatch {
             verdict: finding.verdict.to_string(),
             file: finding.file.display().to_string(),
             offset: finding.offset,
@@ -139,21 +141,26 @@ impl From<&Finding> for Found {
     }
 }
 
-impl std::fmt::Display for Found {
+impl std::fmt::Display for BadBatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl Verdict {
-    fn of(dir: &Path, looked: &Looked, headers_bad: Vec<BadCopy>, identity: Option<String>) -> Verdict {
+impl VerifyOutput {
+    fn of(
+        dir: &Path,
+        looked: &Inspection,
+        headers_bad: Vec<BadCopy>,
+        identity: Option<String>,
+    ) -> VerifyOutput {
         let damaged = looked.is_damaged() || identity.is_some();
         let stopped = looked.refusals().next().map(ToString::to_string);
         let earlier = looked.earlier_losses();
         let (report, footers_bad) = (&looked.report, looked.footers_bad);
         let covered = footers_bad > 0 || !headers_bad.is_empty();
         let notes = earlier.into_iter().chain(notes(&report.findings, damaged, covered)).collect();
-        Verdict {
+        VerifyOutput {
             dir: dir.display().to_string(),
             outcome: if damaged { "damaged" } else { "ok" },
             epoch: report.epoch,
@@ -166,7 +173,7 @@ impl Verdict {
             partitions: report
                 .partitions
                 .iter()
-                .map(|(partition, end)| Partition {
+                .map(|(partition, end)| VerifiedPartition {
                     partition: partition.get(),
                     first: end.first.get(),
                     last: end.last.index.get(),
@@ -177,7 +184,7 @@ impl Verdict {
                     high_water: end.high_water.get(),
                 })
                 .collect(),
-            findings: report.findings.iter().map(Found::from).collect(),
+            findings: report.findings.iter().map(BadBatch::from).collect(),
             footers_bad,
             headers_bad,
             stopped,

@@ -1,8 +1,8 @@
 //! The two ends of the network without their owners: a client without handles, and a transport without a shard.
 
-use tidelog::internal::transport::{Event, Transport};
+use tidelog::internal::transport::{Transport, TransportEvent};
 use tidelog_client::ClientOptions;
-use tidelog_client::wire::{ClientCore, ClientRequest, Done};
+use tidelog_client::wire::{ClientCore, ClientRequest, FinishedRequest};
 use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::Monotonic;
 
@@ -11,7 +11,7 @@ pub struct BareClient {
     pub io: Box<dyn Io>,
     pub core: ClientCore,
     /// The results that the caller has not taken yet.
-    pub done: Vec<Done>,
+    pub done: Vec<FinishedRequest>,
     completions: Vec<Completion>,
 }
 
@@ -45,7 +45,7 @@ impl BareClient {
 }
 
 /// Gives a transport its completions and the time. The caller handles the events, and then flushes the transport.
-pub fn poll_transport(net: &mut dyn Transport, io: &mut dyn Io, wait: Wait) -> Vec<Event> {
+pub fn poll_transport(net: &mut dyn Transport, io: &mut dyn Io, wait: Wait) -> Vec<TransportEvent> {
     let (mut completions, mut events) = (Vec::new(), Vec::new());
     io.poll(wait, &mut completions);
     for completion in completions {

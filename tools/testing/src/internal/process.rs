@@ -82,7 +82,7 @@ impl SimProcess {
 
     /// Whether a shard has got a message since its turn. Threads do not wake each other here.
     pub(super) fn has_mail(&self) -> bool {
-        self.shards.iter().any(|it| it.node.shard().mail() > it.mail)
+        self.shards.iter().any(|it| it.node.shard().pending_messages() > it.mail)
     }
 
     /// Gives each shard a turn. Returns the time of the next one, or `None` if all have stopped.
@@ -95,7 +95,7 @@ impl SimProcess {
                     Turn::Stopped => shard.has_stopped = true,
                 }
             }
-            shard.mail = shard.node.shard().mail();
+            shard.mail = shard.node.shard().pending_messages();
         }
         if self.shards.iter().all(|it| it.has_stopped) {
             return Ok(None);

@@ -218,7 +218,7 @@ fn a_place_that_a_recovery_has_lost_is_refused() {
     let (last, era) = (log.replica.log.last(), Generation::ERA);
     let first = crate::fixtures::entry(last.index.0 + 1, era, last.generation.0);
     log.replica.log.append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
-    let (rules, now) = (super::Rules(&log.replica.log), log.replica.log.newest_timestamp());
+    let (rules, now) = (super::AdmissionRules(&log.replica.log), log.replica.log.newest_timestamp());
     let (lost, diverged) = (At::new(Offset(10), Era(0)), Some(Refused::Diverged { end: Offset(9) }));
     assert_eq!(rules.append(None, Some(lost)).err(), diverged);
     assert_eq!(rules.trim(lost, Index::ZERO, Authority::None, now).err(), diverged);

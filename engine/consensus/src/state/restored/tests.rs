@@ -2,8 +2,8 @@ use super::*;
 use crate::fixtures::{entry, log_start, with};
 use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
 
-fn two_entries() -> Restored {
-    let mut r = Restored::new();
+fn two_entries() -> RestoredState {
+    let mut r = RestoredState::new();
     r.hard_state(Generation(1), Some(NodeId(3)));
     r.entry(&entry(1, 1, 0));
     r.entry(&entry(2, 1, 1));
@@ -94,7 +94,7 @@ fn lost_entries_that_do_not_follow_are_a_contradiction() {
 
 #[test]
 fn each_contradiction_is_named() {
-    let faulty = |f: &dyn Fn(&mut Restored)| {
+    let faulty = |f: &dyn Fn(&mut RestoredState)| {
         let mut r = two_entries();
         f(&mut r);
         let fault = r.check().unwrap_err();
@@ -117,7 +117,7 @@ fn each_contradiction_is_named() {
     let keep = |i, g| Position::new(Index(i), Generation(g));
     assert!(matches!(faulty(&|r| r.truncate(keep(3, 1))), RestoreFault::Truncate { .. }));
     assert!(matches!(faulty(&|r| r.truncate(keep(1, 2))), RestoreFault::Truncate { .. }));
-    let below_mark = |r: &mut Restored| {
+    let below_mark = |r: &mut RestoredState| {
         r.high_water(Index(2));
         r.truncate(keep(1, 1));
     };
@@ -137,7 +137,7 @@ fn a_log_begins_behind_what_is_not_kept() {
 
 #[test]
 fn a_low_water_mark_needs_a_snapshot_or_a_log_start() {
-    let faulty = |f: &dyn Fn(&mut Restored)| {
+    let faulty = |f: &dyn Fn(&mut RestoredState)| {
         let mut r = two_entries();
         f(&mut r);
         r.check().unwrap_err()
@@ -146,7 +146,7 @@ fn a_low_water_mark_needs_a_snapshot_or_a_log_start() {
     assert!(matches!(faulty(&|r| r.low_water(Index(2))), RestoreFault::LowWater { .. }));
     assert!(matches!(faulty(&|r| r.snapshot_mark(at(3, 1))), RestoreFault::Snapshot { .. }));
     assert!(matches!(faulty(&|r| r.snapshot_mark(at(2, 2))), RestoreFault::Snapshot { .. }));
-    let back = |r: &mut Restored| {
+    let back = |r: &mut RestoredState| {
         r.snapshot_mark(at(2, 1));
         r.low_water(Index(3));
         r.low_water(Index(2));

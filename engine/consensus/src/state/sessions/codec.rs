@@ -1,11 +1,11 @@
 //! The table as bytes, in snapshots and checkpoints; `docs/formats/snapshot.md` has the fields.
 
 use super::fences::Fences;
-use super::keys::Keys;
-use super::session::{Ending, Session, Summary};
-use super::times::Times;
-use super::{RETRIES_KEPT, Run, Sessions};
-use crate::codec::{DecodeError, Input, put};
+use super::keys::SessionKeys;
+use super::session::{RequestDigest, Session, SessionEnd};
+use super::times::TimestampIndex;
+use super::{RETRIES_KEPT, SequenceRun, Sessions};
+use crate::codec::{DecodeError, NumberReader, put};
 use crate::state::index_set::IndexSet;
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ pub(super) fn put_key(out: &mut Vec<u8>, key: SessionKey) {
     out.extend_from_slice(&key.0.to_le_bytes());
 }
 
-pub(super) fn take_key(input: &mut Input<'_>) -> Result<SessionKey, DecodeError> {
+pub(super) fn take_key(input: &mut NumberReader<'_>) -> Result<SessionKey, DecodeError> {
     Ok(SessionKey(u128::from(input.number()?) | u128::from(input.number()?) << 64))
 }
 
@@ -44,7 +44,7 @@ fn put_runs(out: &mut Vec<u8>, session: &Session) {
     runs.into_iter().flatten().for_each(|number| put(out, number));
 }
 
-fn put_times(out: &mut Vec<u8>, times: &Times) {
+fn put_times(out: &mut Vec<u8>, times: &TimestampIndex) {
     put(out, times.iter().len() as u64);
     for (index, timestamp) in times.iter() {
         put(out, index.0);
@@ -53,7 +53,7 @@ fn put_times(out: &mut Vec<u8>, times: &Times) {
 }
 
 /// Decodes the timestamps of entries `first ..= last`.
-fn times(input: &mut Input<'_>, first: u64, last: Index) -> Result<Times, DecodeError> {
+fn times(input: &mut NumberReader<'_>, first: u64, last: Index) -> Result<TimestampIndex, DecodeError> {
     let mut before: Option<(u64, u64)> = None;
     (0..input.count(16)?)
         .map(|_| {
@@ -110,7 +110,7 @@ impl Sessions {
     /// # Errors
     /// If the bytes are not such a table.
     pub(crate) fn decode(
-        input: &mut Input<'_>,
+        input: &mut NumberReader<'_>,
         last: Index,
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
@@ -134,7 +134,7 @@ impl Sessions {
                 if ended > 2 || index.0 <= id || index > last {
                     return Err(WRONG);
                 }
-                session.ending = Some(Ending { index, is_eviction: ended == 2 });
+                session.ending = Some(SessionEnd { index, is_eviction: ended == 2 });
             }
             session.used = times(input, id, last)?;
             session.forgotten = input.number()?;
@@ -154,7 +154,7 @@ impl Sessions {
             table.fences = Fences::decode(input, last)?.into();
         }
         if parts & 2 != 0 {
-            table.keys = Keys::decode(input)?.into();
+            table.keys = SessionKeys::decode(input)?.into();
         }
         table.find_keys();
         if table.contradicted_key().is_some() { Err(WRONG) } else { Ok(table) }
@@ -162,17 +162,17 @@ impl Sessions {
 
     fn runs(
         &self,
-        input: &mut Input<'_>,
+        input: &mut NumberReader<'_>,
         id: u64,
         forgotten: u64,
         last: Index,
-    ) -> Result<VecDeque<Run>, DecodeError> {
+    ) -> Result<VecDeque<SequenceRun>, DecodeError> {
         let strict = self.unknown.is_empty();
         let mut runs = VecDeque::new();
         // The sequence and the index that follow the previous run.
         let mut end = (forgotten.checked_add(1).ok_or(WRONG)?, id.checked_add(1).ok_or(WRONG)?);
         for _ in 0..input.count(16)? {
-            let run = Run { sequence: end.0, index: input.number()?, count: input.number()? };
+            let run = SequenceRun { sequence: end.0, index: input.number()?, count: input.number()? };
             let behind = (run.sequence.checked_add(run.count), run.index.checked_add(run.count));
             let (Some(sequence), Some(index)) = behind else { return Err(WRONG) };
             if run.index == 0 && !strict {
@@ -189,7 +189,7 @@ impl Sessions {
     }
 }
 
-fn sums(input: &mut Input<'_>, kept: u64) -> Result<VecDeque<Option<Summary>>, DecodeError> {
+fn sums(input: &mut NumberReader<'_>, kept: u64) -> Result<VecDeque<Option<RequestDigest>>, DecodeError> {
     let count = input.count(16)?;
     // Uncommitted requests may exceed the number that is kept in the end.
     if count as u64 > kept {
@@ -200,7 +200,9 @@ fn sums(input: &mut Input<'_>, kept: u64) -> Result<VecDeque<Option<Summary>>, D
             let [sum, offset] = input.numbers()?;
             let half = |half: u64| u32::try_from(half & u64::from(u32::MAX)).unwrap_or(0);
             match NonZeroU32::new(half(sum >> 32)) {
-                Some(count) => Ok(Some(Summary { payload_crc: half(sum), count, offset: Offset(offset) })),
+                Some(count) => {
+                    Ok(Some(RequestDigest { payload_crc: half(sum), count, offset: Offset(offset) }))
+                }
                 None if sum == 0 && offset == 0 => Ok(None),
                 None => Err(WRONG),
             }

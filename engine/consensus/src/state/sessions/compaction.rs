@@ -5,7 +5,7 @@
 
 use super::codec::{ANSWER_BYTES, SESSION_BYTES, TABLE_BYTES, TAKE_OVER_BYTES, TIME_BYTES};
 use super::fences::Fences;
-use super::keys::Keys;
+use super::keys::SessionKeys;
 use super::times::TOLD_APART_UNUSED;
 use super::{RETRIES_KEPT, SESSIONS_MAX, Sessions};
 use core::cmp::Reverse;
@@ -35,7 +35,7 @@ impl Sessions {
         + SESSIONS_MAX * SESSION_BYTES
         + TAKE_OVERS_KEPT * (SESSION_BYTES + TAKE_OVER_BYTES)
         + ANSWERS_MAX * ANSWER_BYTES
-        + Keys::BYTES_MAX
+        + SessionKeys::BYTES_MAX
         + Fences::BYTES_MAX;
 
     /// Returns the table as it is saved or sent: without its history up to `high_water`. The log no longer has the

@@ -13,10 +13,10 @@
 //! for a resource that is not here, the core must confirm that it is the newest one. So replicas need not evict the
 //! same resources.
 
-use super::Fault;
-use crate::codec::{DecodeError, Input, put};
+use super::SessionFault;
+use crate::codec::{DecodeError, NumberReader, put};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Fence, Index, ResourceId};
 
 /// The most fenced resources of one partition. Each takes 24 bytes in every base of the log, which is one record.
@@ -29,7 +29,7 @@ const WRONG: DecodeError = DecodeError::Contradiction("fences");
 
 /// An entry that raised the token of a resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Raise {
+struct FenceRaise {
     index: Index,
     resource: ResourceId,
     /// The previous token, or 0 if there was none.
@@ -41,12 +41,12 @@ struct Raise {
 pub(super) struct Fences {
     tokens: BTreeMap<ResourceId, u64>,
     /// The newest changes, in the order of the log.
-    raises: VecDeque<Raise>,
+    raises: VecDeque<FenceRaise>,
     /// The highest evicted token, or 0 if there is none.
     floor: u64,
 }
 
-impl Unused for Fences {
+impl ConstDefault for Fences {
     const UNUSED: &Fences = &Fences { tokens: BTreeMap::new(), raises: VecDeque::new(), floor: 0 };
 }
 
@@ -98,7 +98,7 @@ impl Fences {
         let before = self.newest(fence.resource);
         if fence.token > before {
             self.tokens.insert(fence.resource, fence.token);
-            self.raises.push_back(Raise { index, resource: fence.resource, before });
+            self.raises.push_back(FenceRaise { index, resource: fence.resource, before });
         }
     }
 
@@ -126,7 +126,7 @@ impl Fences {
     }
 
     /// Returns each recorded change with the token that it set.
-    fn changes(&self) -> Vec<(Raise, u64)> {
+    fn changes(&self) -> Vec<(FenceRaise, u64)> {
         let mut later = BTreeMap::new();
         let back = self.raises.iter().rev().map(|raise| {
             let after = later.insert(raise.resource, raise.before);
@@ -151,12 +151,12 @@ impl Fences {
     ///
     /// # Errors
     /// If the log has a higher token before the entry, or a lower one after it.
-    pub(super) fn judge(&self, index: Index, settled: Index, fence: Fence) -> Result<(), Fault> {
+    pub(super) fn judge(&self, index: Index, settled: Index, fence: Fence) -> Result<(), SessionFault> {
         let (next, then) = self.around(index, fence.resource);
         let after = next.map_or(u64::MAX, |(_, after)| after);
         if fence.token < then && index > settled || fence.token > after {
             let newest = if fence.token > after { after } else { then };
-            return Err(Fault::Fence { resource: fence.resource, newest, found: fence.token });
+            return Err(SessionFault::Fence { resource: fence.resource, newest, found: fence.token });
         }
         Ok(())
     }
@@ -180,13 +180,13 @@ impl Fences {
         }
         if index > settled {
             let at = self.raises.partition_point(|raise| raise.index < index);
-            self.raises.insert(at, Raise { index, resource, before: then });
+            self.raises.insert(at, FenceRaise { index, resource, before: then });
         }
     }
 
     /// Adds the changes after `end` from `later`, the fences of a longer log. Returns false if they contradict these
     /// fences.
-    pub(super) fn go_on(&mut self, later: &Fences, end: Index) -> bool {
+    pub(super) fn extend_from(&mut self, later: &Fences, end: Index) -> bool {
         let changes = later.changes();
         // The tokens of `later` before all its recorded changes.
         let mut settled = later.tokens.clone();
@@ -240,7 +240,7 @@ impl Fences {
     ///
     /// # Errors
     /// If the bytes are not valid.
-    pub(super) fn decode(input: &mut Input<'_>, last: Index) -> Result<Fences, DecodeError> {
+    pub(super) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<Fences, DecodeError> {
         let mut fences = Fences { floor: input.number()?, ..Fences::default() };
         let mut before = None;
         for _ in 0..input.count(24)? {
@@ -256,7 +256,7 @@ impl Fences {
             if index > last || fences.raises.back().is_some_and(|raise| raise.index >= index) {
                 return Err(WRONG);
             }
-            fences.raises.push_back(Raise { index, resource, before });
+            fences.raises.push_back(FenceRaise { index, resource, before });
         }
         let rise = fences.changes().iter().all(|(raise, after)| raise.before < *after);
         if rise { Ok(fences) } else { Err(WRONG) }
@@ -267,7 +267,7 @@ fn put_resource(out: &mut Vec<u8>, resource: ResourceId) {
     resource.halves().into_iter().for_each(|half| put(out, half));
 }
 
-fn take_resource(input: &mut Input<'_>) -> Result<ResourceId, DecodeError> {
+fn take_resource(input: &mut NumberReader<'_>) -> Result<ResourceId, DecodeError> {
     ResourceId::from_halves([input.number()?, input.number()?]).ok_or(WRONG)
 }
 

@@ -6,9 +6,9 @@
 
 use super::codec::{WRONG, put_key, take_key};
 use super::session::Session;
-use crate::codec::{DecodeError, Input, put};
+use crate::codec::{DecodeError, NumberReader, put};
 use std::collections::BTreeMap;
-use tidelog_types::memory::Unused;
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{ReplicatedMs, SessionId, SessionKey};
 
 /// The most retired keys of evicted sessions. The leader evicts no session whose key would exceed this.
@@ -17,23 +17,23 @@ pub(super) const EVICTED_KEYS_MAX: usize = 4096;
 pub(super) const TAKE_OVER_KEYS_MAX: usize = 8192;
 
 /// Keys, each with the time until which it is retired.
-type Retired = BTreeMap<SessionKey, ReplicatedMs>;
+type RetiredKeys = BTreeMap<SessionKey, ReplicatedMs>;
 
 /// The keys that a table knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct SessionKeys {
     /// The newest session of each key in the table.
     pub(super) newest: BTreeMap<SessionKey, SessionId>,
-    evicted: Retired,
-    take_overs: Retired,
+    evicted: RetiredKeys,
+    take_overs: RetiredKeys,
 }
 
-impl Unused for Keys {
-    const UNUSED: &Keys =
-        &Keys { newest: BTreeMap::new(), evicted: Retired::new(), take_overs: Retired::new() };
+impl ConstDefault for SessionKeys {
+    const UNUSED: &SessionKeys =
+        &SessionKeys { newest: BTreeMap::new(), evicted: RetiredKeys::new(), take_overs: RetiredKeys::new() };
 }
 
-impl Keys {
+impl SessionKeys {
     /// The most bytes that [`Self::encode`] appends after [`Self::release`].
     pub(super) const BYTES_MAX: usize = 8 * (2 + 3 * (EVICTED_KEYS_MAX + TAKE_OVER_KEYS_MAX));
 
@@ -59,7 +59,7 @@ impl Keys {
     }
 
     /// Adds the retired keys of another table of the same log.
-    pub(super) fn merge(&mut self, other: &Keys) {
+    pub(super) fn merge(&mut self, other: &SessionKeys) {
         for (own, other) in [(&mut self.evicted, &other.evicted), (&mut self.take_overs, &other.take_overs)] {
             other.iter().for_each(|(key, until)| prolong(own, *key, *until));
         }
@@ -91,8 +91,8 @@ impl Keys {
         }
     }
 
-    pub(super) fn decode(input: &mut Input<'_>) -> Result<Keys, DecodeError> {
-        let mut keys = Keys::default();
+    pub(super) fn decode(input: &mut NumberReader<'_>) -> Result<SessionKeys, DecodeError> {
+        let mut keys = SessionKeys::default();
         for retired in [&mut keys.evicted, &mut keys.take_overs] {
             for _ in 0..input.count(24)? {
                 let key = take_key(input)?;
@@ -106,7 +106,7 @@ impl Keys {
     }
 }
 
-fn prolong(retired: &mut Retired, key: SessionKey, until: ReplicatedMs) {
+fn prolong(retired: &mut RetiredKeys, key: SessionKey, until: ReplicatedMs) {
     let known = retired.entry(key).or_insert(until);
     *known = until.max(*known);
 }

@@ -16,7 +16,7 @@
 //! expired. A take-over ends the sessions of earlier take-overs, but these still answer retries for a while.
 //!
 //! [`Sessions::apply`] lets each (session, sequence) into a log at most once, in order, and never after the
-//! session expired. An entry that does not fit is refused with its [`Fault`] and changes nothing. The table
+//! session expired. An entry that does not fit is refused with its [`SessionFault`] and changes nothing. The table
 //! does not know clients, clocks, or which entries are durable. Snapshots keep a table as of the entry that
 //! they cover ([`crate::state::snapshot_meta`]).
 //!
@@ -35,15 +35,15 @@ mod unknown;
 use crate::state::index_set::IndexSet;
 use fences::Fences;
 pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
-use keys::Keys;
-pub(crate) use room::Room;
-use session::{Ending, Session, Summary};
-use tidelog_types::memory::Rare;
+use keys::SessionKeys;
+pub(crate) use room::SessionSlot;
+use session::{RequestDigest, Session, SessionEnd};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{
     Control, EntryMeta, Fence, FixedMap, Index, Offset, PrincipalId, ReplicatedMs, ResourceId, Sequence,
     SessionId, SessionKey, SessionRef,
 };
-use times::{TOLD_APART, Times};
+use times::{TOLD_APART, TimestampIndex};
 
 /// The most runs kept per session. A session that writes alone has one run. If it is interleaved with others, this is
 /// the number of its newest requests whose retries get their index.
@@ -60,13 +60,13 @@ const FORGET_EVERY: u64 = 4093;
 
 /// Consecutive sequences at consecutive indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Run {
+struct SequenceRun {
     sequence: u64,
     index: u64,
     count: u64,
 }
 
-impl Run {
+impl SequenceRun {
     fn last_index(&self) -> u64 {
         self.index + (self.count - 1)
     }
@@ -79,7 +79,7 @@ impl Run {
 
 /// The reason why an entry cannot follow the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Fault {
+pub enum SessionFault {
     /// No entry of the log opened the session, or it has expired.
     #[error("session {session} was never opened in this log, or has expired")]
     Unknown {
@@ -124,7 +124,7 @@ pub enum Fault {
 
 /// The status of a session's request relative to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum SequenceStatus {
     /// The next request, which may be appended.
     Next,
     /// The next request of a session that a later take-over has ended.
@@ -156,13 +156,13 @@ pub(crate) enum FenceRefusal {
 pub(crate) struct Sessions {
     /// The keys are indexes of the log, never what a client chose, so the fixed hasher cannot be attacked.
     sessions: FixedMap<SessionId, Session>,
-    keys: Rare<Keys>,
+    keys: LazyBox<SessionKeys>,
     /// The table cannot be reconstructed as of an earlier entry, because a request's index or a session was forgotten.
     /// In a log that began after a base, the entries up to here may not have arrived yet ([`Sessions::adopt`]).
     forgotten: Index,
     /// The log's timestamps.
-    time: Times,
-    fences: Rare<Fences>,
+    time: TimestampIndex,
+    fences: LazyBox<Fences>,
     /// Unknown entries: damaged before they were read.
     unknown: IndexSet,
 }
@@ -238,23 +238,28 @@ impl Sessions {
     }
 
     /// Returns the status of a request, for an entry with timestamp `at`. `writer` is the token of the last take-over.
-    pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs, writer: Option<u64>) -> Standing {
+    pub(crate) fn sequence_status(
+        &self,
+        request: SessionRef,
+        at: ReplicatedMs,
+        writer: Option<u64>,
+    ) -> SequenceStatus {
         let session = self.sessions.get(&request.session).filter(|session| session.is_open(at));
-        let Some(session) = session else { return Standing::Expired };
+        let Some(session) = session else { return SequenceStatus::Expired };
         let (sequence, next) = (request.sequence.0, session.next());
         if sequence == next {
             let is_superseded = session.take_over.is_some_and(|(token, _)| Some(token) < writer);
-            return if is_superseded { Standing::Superseded } else { Standing::Next };
+            return if is_superseded { SequenceStatus::Superseded } else { SequenceStatus::Next };
         }
         // Sequences begin at 1: nothing was ever appended under 0.
         if sequence > next || sequence == 0 {
-            return Standing::Gap { expected: Sequence(next) };
+            return SequenceStatus::Gap { expected: Sequence(next) };
         }
-        session.place(sequence).map_or(Standing::TooOld, Standing::At)
+        session.place(sequence).map_or(SequenceStatus::TooOld, SequenceStatus::At)
     }
 
     /// Returns the summary of a request that is in the log, if it is still kept.
-    pub(crate) fn summary(&self, request: SessionRef) -> Option<Summary> {
+    pub(crate) fn summary(&self, request: SessionRef) -> Option<RequestDigest> {
         self.sessions.get(&request.session)?.sum(request.sequence.0)
     }
 
@@ -273,7 +278,7 @@ impl Sessions {
     /// # Errors
     /// If the entry does not fit. Nothing has changed then.
     #[inline]
-    pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
+    pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         let (index, timestamp) = (entry.position.index, entry.timestamp);
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
@@ -288,11 +293,11 @@ impl Sessions {
 
     /// The part of [`Self::apply`] for the entry's session and fence.
     #[inline(never)]
-    fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
+    fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         if let Some(fence) = resource_fence(entry) {
             let (resource, newest) = (fence.resource, self.fences.newest(fence.resource));
             if fence.token < newest {
-                return Err(Fault::Fence { resource, newest, found: fence.token });
+                return Err(SessionFault::Fence { resource, newest, found: fence.token });
             }
         }
         match (entry.control.session(), entry.session) {
@@ -312,12 +317,12 @@ impl Sessions {
         opening: (SessionKey, u64),
         entry: &EntryMeta,
         high_water: Index,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SessionFault> {
         let key = opening.0;
         if let Some(session) =
             self.by_key(key, entry.timestamp).filter(|id| self.holds_key(*id, entry.position.index))
         {
-            return Err(Fault::KeyInUse { session });
+            return Err(SessionFault::KeyInUse { session });
         }
         if self.sessions.len().is_multiple_of(SWEEP_EVERY) {
             self.sweep(high_water);
@@ -344,33 +349,38 @@ impl Sessions {
         if let Some(id) = entry.control.ended_session().filter(|id| id.0 < index.0)
             && (self.sessions.contains_key(&id) || self.unknown.contains(Index(id.0)))
         {
-            self.sessions.entry(id).or_default().ending.get_or_insert(Ending { index, is_eviction });
+            self.sessions.entry(id).or_default().ending.get_or_insert(SessionEnd { index, is_eviction });
         }
     }
 
-    fn place(&mut self, request: SessionRef, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
+    fn place(
+        &mut self,
+        request: SessionRef,
+        entry: &EntryMeta,
+        high_water: Index,
+    ) -> Result<(), SessionFault> {
         let (index, SessionRef { session: id, sequence }) = (entry.position.index, request);
         let session = match self.sessions.get(&id) {
             Some(session) if session.ending.is_none() => session,
             // An unknown entry may have opened it.
             None if self.unknown.contains(Index(id.0)) => &Session::default(),
-            _ => return Err(Fault::Unknown { session: id }),
+            _ => return Err(SessionFault::Unknown { session: id }),
         };
         // Unknown entries after the last known one may have held the skipped sequences.
-        let (next, after) = (session.next(), session.runs.back().map_or(id.0, Run::last_index));
+        let (next, after) = (session.next(), session.runs.back().map_or(id.0, SequenceRun::last_index));
         let skipped = sequence.0.checked_sub(next);
         let fits = skipped == Some(0)
             || skipped.is_some_and(|n| n <= self.unknown.count_within(Index(after).next(), index));
         if !fits {
-            return Err(Fault::Sequence { session: id, expected: Sequence(next), found: sequence });
+            return Err(SessionFault::Sequence { session: id, expected: Sequence(next), found: sequence });
         }
         // Only an unknown entry with a skipped sequence can have kept the session alive.
         if skipped == Some(0) && session.is_expired(entry.timestamp) {
-            return Err(Fault::Unknown { session: id });
+            return Err(SessionFault::Unknown { session: id });
         }
         let runs_max = self.runs_max();
         let session = self.sessions.entry(id).or_default();
-        session.push(sequence.0, index.0, Summary::of(entry));
+        session.push(sequence.0, index.0, RequestDigest::of(entry));
         session.used.note(index, entry.timestamp);
         session.used.settle(high_water);
         let trimmed = session.trim(runs_max, high_water);
@@ -455,7 +465,7 @@ impl Sessions {
     }
 
     /// The last entry that the table is known to include, even if the log ends before it.
-    pub(crate) fn told_to(&self) -> Index {
+    pub(crate) fn covered_to(&self) -> Index {
         self.forgotten
     }
 }
@@ -470,7 +480,7 @@ fn resource_fence(entry: &EntryMeta) -> Option<Fence> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::Input;
+    use crate::codec::NumberReader;
     use proptest::prelude::*;
     use tidelog_types::{RecordKind, SessionTerms};
 
@@ -506,8 +516,8 @@ mod tests {
         SessionRef { session: SessionId(session), sequence: Sequence(sequence) }
     }
 
-    pub(super) fn at(sessions: &Sessions, session: u64, sequence: u64) -> Standing {
-        sessions.standing(request(session, sequence), ReplicatedMs(0), None)
+    pub(super) fn at(sessions: &Sessions, session: u64, sequence: u64) -> SequenceStatus {
+        sessions.sequence_status(request(session, sequence), ReplicatedMs(0), None)
     }
 
     pub(super) fn applied(entries: &[EntryMeta]) -> Sessions {
@@ -524,14 +534,14 @@ mod tests {
             applied(&[open(1, 7), data(2, 1, 1), data(3, 1, 2), entry(4, RecordKind::Noop), data(5, 1, 3)]);
         assert_eq!(sessions.by_key(SessionKey(7), ReplicatedMs(0)), Some(SessionId(1)));
         for (sequence, index) in [(1, 2), (2, 3), (3, 5)] {
-            assert_eq!(at(&sessions, 1, sequence), Standing::At(Index(index)));
+            assert_eq!(at(&sessions, 1, sequence), SequenceStatus::At(Index(index)));
         }
-        assert_eq!(at(&sessions, 1, 4), Standing::Next);
-        assert_eq!(at(&sessions, 1, 6), Standing::Gap { expected: Sequence(4) });
-        assert_eq!(at(&sessions, 2, 1), Standing::Expired);
+        assert_eq!(at(&sessions, 1, 4), SequenceStatus::Next);
+        assert_eq!(at(&sessions, 1, 6), SequenceStatus::Gap { expected: Sequence(4) });
+        assert_eq!(at(&sessions, 2, 1), SequenceStatus::Expired);
         assert_eq!(
             at(&sessions, 1, 0),
-            Standing::Gap { expected: Sequence(4) },
+            SequenceStatus::Gap { expected: Sequence(4) },
             "sequences begin at 1: this one is not in the log"
         );
     }
@@ -543,14 +553,17 @@ mod tests {
         let again = sessions.apply(&data(3, 1, 1), Index::ZERO);
         assert_eq!(
             again,
-            Err(Fault::Sequence { session: SessionId(1), expected: Sequence(2), found: Sequence(1) })
+            Err(SessionFault::Sequence { session: SessionId(1), expected: Sequence(2), found: Sequence(1) })
         );
         assert!(sessions.apply(&data(3, 1, 3), Index::ZERO).is_err());
         assert_eq!(
             sessions.apply(&data(3, 9, 1), Index::ZERO),
-            Err(Fault::Unknown { session: SessionId(9) })
+            Err(SessionFault::Unknown { session: SessionId(9) })
         );
-        assert_eq!(sessions.apply(&open(3, 7), Index::ZERO), Err(Fault::KeyInUse { session: SessionId(1) }));
+        assert_eq!(
+            sessions.apply(&open(3, 7), Index::ZERO),
+            Err(SessionFault::KeyInUse { session: SessionId(1) })
+        );
         assert_eq!(sessions, before);
     }
 
@@ -564,13 +577,13 @@ mod tests {
             }
         };
         interleaved(&mut sessions, 1, 3000, Index::ZERO);
-        assert_eq!(at(&sessions, 1, 1), Standing::At(Index(3)), "nothing is committed");
+        assert_eq!(at(&sessions, 1, 1), SequenceStatus::At(Index(3)), "nothing is committed");
         interleaved(&mut sessions, 3001, 3001, Index(6002));
-        assert_eq!(at(&sessions, 1, 1), Standing::TooOld);
-        assert_eq!(at(&sessions, 1, 3001), Standing::At(Index(6003)));
+        assert_eq!(at(&sessions, 1, 1), SequenceStatus::TooOld);
+        assert_eq!(at(&sessions, 1, 3001), SequenceStatus::At(Index(6003)));
         sessions.truncate(Index(6002));
-        assert_eq!(at(&sessions, 1, 3001), Standing::Next);
-        assert_eq!(at(&sessions, 1, 3000), Standing::At(Index(6001)));
+        assert_eq!(at(&sessions, 1, 3001), SequenceStatus::Next);
+        assert_eq!(at(&sessions, 1, 3000), SequenceStatus::At(Index(6001)));
     }
 
     #[test]
@@ -583,12 +596,15 @@ mod tests {
         let sum = |table: &Sessions, sequence| {
             table.summary(request(1, sequence)).map(|it| (it.payload_crc, it.offset.0))
         };
-        assert_eq!((at(&sessions, 1, 99), sum(&sessions, 99)), (Standing::TooOld, None));
-        assert_eq!((at(&sessions, 1, 101), sum(&sessions, 101)), (Standing::At(Index(102)), Some((5, 101))));
+        assert_eq!((at(&sessions, 1, 99), sum(&sessions, 99)), (SequenceStatus::TooOld, None));
+        assert_eq!(
+            (at(&sessions, 1, 101), sum(&sessions, 101)),
+            (SequenceStatus::At(Index(102)), Some((5, 101)))
+        );
         let mut cut = sessions.clone();
         cut.truncate(Index(last - 50));
-        assert_eq!(at(&cut, 1, last - 50), Standing::Next);
-        assert_eq!(at(&cut, 1, last - 51), Standing::At(Index(last - 50)));
+        assert_eq!(at(&cut, 1, last - 50), SequenceStatus::Next);
+        assert_eq!(at(&cut, 1, last - 51), SequenceStatus::At(Index(last - 50)));
         assert_eq!(sum(&cut, last - 51), Some((5, last - 51)));
     }
 
@@ -606,8 +622,8 @@ mod tests {
         }
         assert_eq!(sessions.as_of(Index(1900)), None, "runs behind it were forgotten");
         let table = sessions.as_of(Index(3000)).unwrap();
-        assert_eq!(at(&table, 1, 1499), Standing::At(Index(2999)));
-        assert_eq!(at(&table, 1, 1500), Standing::Next);
+        assert_eq!(at(&table, 1, 1499), SequenceStatus::At(Index(2999)));
+        assert_eq!(at(&table, 1, 1500), SequenceStatus::Next);
     }
 
     proptest! {
@@ -665,14 +681,14 @@ mod tests {
                     if let Some(request) = e.session {
                         let index = e.position.index;
                         let alive = sessions.sessions[&request.session].used.last().unwrap();
-                        prop_assert_eq!(sessions.standing(request, alive, None), Standing::At(index));
-                        prop_assert_eq!(sessions.summary(request), Some(Summary::of(e)));
+                        prop_assert_eq!(sessions.sequence_status(request, alive, None), SequenceStatus::At(index));
+                        prop_assert_eq!(sessions.summary(request), Some(RequestDigest::of(e)));
                     }
                 }
                 let mut bytes = Vec::new();
                 sessions.encode(&mut bytes);
                 let end = Index(log.len() as u64);
-                let read = Sessions::decode(&mut Input::new(&bytes), end, IndexSet::default());
+                let read = Sessions::decode(&mut NumberReader::new(&bytes), end, IndexSet::default());
                 prop_assert_eq!(read.as_ref(), Ok(&sessions));
             }
         }

@@ -15,14 +15,14 @@ const SCARCE_LIFE: Duration = Duration::from_secs(60);
 
 /// The place of a new session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct SessionSlot {
     /// The session that has to end.
     pub(crate) evicts: Option<SessionId>,
     /// The number of open sessions that can never be evicted.
     pinned: usize,
 }
 
-impl Room {
+impl SessionSlot {
     /// Finds the place of a session that is opened at time `at`. `has_writer` says whether the log was taken over.
     ///
     /// # Errors
@@ -32,9 +32,9 @@ impl Room {
         at: ReplicatedMs,
         high_water: Index,
         has_writer: bool,
-    ) -> Result<Room, Refused> {
+    ) -> Result<SessionSlot, Refused> {
         if table.len() <= SESSIONS_MAX / 2 {
-            return Ok(Room::default());
+            return Ok(SessionSlot::default());
         }
         let (mut named, mut unstated, mut random, mut retired) = (0, 0usize, 0, table.keys.evicted(at));
         for session in table.sessions.values().filter(|it| it.take_over.is_none() && !it.is_expired(at)) {
@@ -50,7 +50,7 @@ impl Room {
         let spare_keys = EVICTED_KEYS_MAX.saturating_sub(retired);
         let pinned = named + unstated.saturating_sub(spare_keys);
         if named + unstated + random < SESSIONS_MAX {
-            return Ok(Room { evicts: None, pinned });
+            return Ok(SessionSlot { evicts: None, pinned });
         }
         // A writer whose first session has expired goes on in an ordinary one. Nobody else can append.
         let of_writer =
@@ -65,7 +65,7 @@ impl Room {
             .filter(|(_, it)| may_go(it))
             .map(|(id, it)| (it.last_request().unwrap_or(Index(id.0)), *id));
         match last_uses.filter(|(used, _)| Some(*used) != of_writer).min() {
-            Some((used, id)) if used <= high_water => Ok(Room { evicts: Some(id), pinned }),
+            Some((used, id)) if used <= high_water => Ok(SessionSlot { evicts: Some(id), pinned }),
             // Its client still waits for an answer.
             Some(_) => Err(Refused::Busy),
             None => {

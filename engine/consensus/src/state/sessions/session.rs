@@ -1,23 +1,23 @@
 //! One session: its key, when it was used last, and where its sequences are.
 
-use super::times::Times;
-use super::{RETRIES_KEPT, Run};
+use super::times::TimestampIndex;
+use super::{RETRIES_KEPT, SequenceRun};
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
 use tidelog_types::{Control, EntryMeta, Index, KeyKind, Offset, ReplicatedMs, SessionKey, SessionTerms};
 
 /// The checksum and the offsets of a request, with which its retries are compared and answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Summary {
+pub(crate) struct RequestDigest {
     pub(crate) payload_crc: u32,
     pub(crate) count: NonZeroU32,
     pub(crate) offset: Offset,
 }
 
-impl Summary {
-    pub(super) fn of(entry: &EntryMeta) -> Summary {
+impl RequestDigest {
+    pub(super) fn of(entry: &EntryMeta) -> RequestDigest {
         let count = NonZeroU32::new(entry.batch.count).unwrap_or(NonZeroU32::MIN);
-        Summary { payload_crc: entry.payload_crc, count, offset: entry.offset }
+        RequestDigest { payload_crc: entry.payload_crc, count, offset: entry.offset }
     }
 }
 
@@ -26,7 +26,7 @@ const TAKE_OVER_KNOWN_MS: u64 = 3_600_000;
 
 /// The entry that has closed or evicted a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Ending {
+pub(super) struct SessionEnd {
     pub(super) index: Index,
     pub(super) is_eviction: bool,
 }
@@ -41,15 +41,15 @@ pub(super) struct Session {
     /// The token and the log's end at the take-over that opened the session, if one did.
     pub(super) take_over: Option<(u64, Offset)>,
     pub(super) terms: SessionTerms,
-    pub(super) ending: Option<Ending>,
+    pub(super) ending: Option<SessionEnd>,
     /// The entries that opened and used it.
-    pub(super) used: Times,
+    pub(super) used: TimestampIndex,
     /// The highest sequence whose index was forgotten.
     pub(super) forgotten: u64,
     /// Ascending by sequence and index. Sequences after `forgotten` have no gaps, except for unknown entries.
-    pub(super) runs: VecDeque<Run>,
+    pub(super) runs: VecDeque<SequenceRun>,
     /// The summaries of the newest sequences, where known. The last one belongs to the last sequence.
-    pub(super) sums: VecDeque<Option<Summary>>,
+    pub(super) sums: VecDeque<Option<RequestDigest>>,
 }
 
 impl Session {
@@ -68,7 +68,7 @@ impl Session {
 
     /// The sequence that is admitted next, as far as known.
     pub(super) fn next(&self) -> u64 {
-        self.runs.back().map_or(self.forgotten + 1, Run::end)
+        self.runs.back().map_or(self.forgotten + 1, SequenceRun::end)
     }
 
     /// Returns the time at which the session expires unless it is used again.
@@ -135,12 +135,12 @@ impl Session {
     }
 
     /// The summary of a sequence, if it is known.
-    pub(super) fn sum(&self, sequence: u64) -> Option<Summary> {
+    pub(super) fn sum(&self, sequence: u64) -> Option<RequestDigest> {
         self.sums.get(self.sum_at(sequence)?).copied().flatten()
     }
 
     /// Sets the summary of a sequence that is in the log.
-    pub(super) fn set_sum(&mut self, sequence: u64, sum: Summary) {
+    pub(super) fn set_sum(&mut self, sequence: u64, sum: RequestDigest) {
         if let Some(at) = self.sum_at(sequence)
             && let Some(known) = self.sums.get_mut(at)
         {
@@ -157,12 +157,12 @@ impl Session {
     }
 
     /// Appends `sequence` at `index`. It is the next sequence, or a later one if the log has unknown entries.
-    pub(super) fn push(&mut self, sequence: u64, index: u64, sum: Summary) {
+    pub(super) fn push(&mut self, sequence: u64, index: u64, sum: RequestDigest) {
         self.skip_sums(sequence - self.next());
         self.sums.push_back(Some(sum));
         match self.runs.back_mut() {
             Some(run) if run.last_index() + 1 == index && run.end() == sequence => run.count += 1,
-            _ => self.runs.push_back(Run { sequence, index, count: 1 }),
+            _ => self.runs.push_back(SequenceRun { sequence, index, count: 1 }),
         }
     }
 

@@ -5,9 +5,9 @@
 
 use super::Sessions;
 use super::fences::Fences;
-use super::keys::Keys;
+use super::keys::SessionKeys;
 use std::collections::VecDeque;
-use tidelog_types::memory::{Prefetch, Unused};
+use tidelog_types::memory::{ConstDefault, Prefetch};
 use tidelog_types::{Index, ReplicatedMs};
 
 /// The number of entries below the high-water mark whose timestamps are kept. The table can be reconstructed that far
@@ -19,9 +19,9 @@ pub(super) const TOLD_APART_UNUSED: u64 = 4;
 
 /// The entries at which the timestamp rose, with their timestamps. Both ascend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Times(VecDeque<(Index, ReplicatedMs)>);
+pub(super) struct TimestampIndex(VecDeque<(Index, ReplicatedMs)>);
 
-impl Times {
+impl TimestampIndex {
     pub(super) fn last(&self) -> Option<ReplicatedMs> {
         self.0.back().map(|(_, timestamp)| *timestamp)
     }
@@ -103,14 +103,14 @@ impl Sessions {
     pub(crate) fn shrink(&mut self, high_water: Index) {
         self.forget_answers(high_water, Index::ZERO);
         self.time.0.shrink_to_fit();
-        self.keys.shrink_if(|keys| keys == Keys::UNUSED);
+        self.keys.shrink_if(|keys| keys == SessionKeys::UNUSED);
         self.fences.shrink_if(|fences| fences == Fences::UNUSED);
     }
 }
 
-impl FromIterator<(Index, ReplicatedMs)> for Times {
-    fn from_iter<I: IntoIterator<Item = (Index, ReplicatedMs)>>(all: I) -> Times {
-        Times(all.into_iter().collect())
+impl FromIterator<(Index, ReplicatedMs)> for TimestampIndex {
+    fn from_iter<I: IntoIterator<Item = (Index, ReplicatedMs)>>(all: I) -> TimestampIndex {
+        TimestampIndex(all.into_iter().collect())
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
                 log.push((Index(i as u64 + 1), ReplicatedMs(timestamp), order));
             }
             let of = |log: &[(Index, ReplicatedMs, u64)]| {
-                let mut times = Times::default();
+                let mut times = TimestampIndex::default();
                 log.iter().for_each(|(index, timestamp, _)| times.note(*index, *timestamp));
                 times
             };
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn what_is_settled_is_thinned_out() {
-        let mut times: Times = (1..=3000).map(|i| (Index(i), ReplicatedMs(i))).collect();
+        let mut times: TimestampIndex = (1..=3000).map(|i| (Index(i), ReplicatedMs(i))).collect();
         times.settle(Index(2024));
         assert_eq!(times.first(), Some((Index(1000), ReplicatedMs(1000))));
         times.settle(Index(90_000));

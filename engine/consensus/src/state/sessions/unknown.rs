@@ -7,8 +7,8 @@
 //! table of that prefix. When the last entry is resolved, the table equals that of a log without unknown entries, and
 //! is strict again. No request is admitted against a table with unknown entries.
 
-use super::session::{Session, Summary};
-use super::{Fault, RUNS_MAX, Run, Sessions, resource_fence};
+use super::session::{RequestDigest, Session};
+use super::{RUNS_MAX, SequenceRun, SessionFault, Sessions, resource_fence};
 use crate::state::index_set::IndexSet;
 use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionRef};
 
@@ -50,7 +50,7 @@ impl Sessions {
     ///
     /// # Errors
     /// If the entry contradicts the table. Nothing has changed then.
-    pub(crate) fn patch(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
+    pub(crate) fn patch(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         let (at, timestamp) = (entry.position.index, entry.timestamp);
         if !self.unknown.contains(at) {
             return Ok(());
@@ -79,7 +79,7 @@ impl Sessions {
     }
 
     /// The part of [`Self::patch`] for the sessions. After an error, the caller undoes its changes.
-    fn patch_sessions(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+    fn patch_sessions(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
         let at = entry.position.index;
         self.unknown.remove(at, at);
         match (entry.control.session(), entry.session) {
@@ -89,22 +89,22 @@ impl Sessions {
             }
             // Another entry used a session with this id, so this entry must have opened it.
             _ if self.sessions.contains_key(&SessionId(at.0)) => {
-                return Err(Fault::Unknown { session: SessionId(at.0) });
+                return Err(SessionFault::Unknown { session: SessionId(at.0) });
             }
             (_, Some(SessionRef { session: id, sequence })) => {
                 let was_open = |session: &Session| session.ending.is_none_or(|ending| at < ending.index);
                 if !self.sessions.get(&id).map_or(self.unknown.contains(Index(id.0)), was_open) {
-                    return Err(Fault::Unknown { session: id });
+                    return Err(SessionFault::Unknown { session: id });
                 }
                 let session = self.sessions.entry(id).or_default();
                 let end = session.next();
-                session.patch(sequence.0, at.0, id.0).map_err(|expected| Fault::Sequence {
+                session.patch(sequence.0, at.0, id.0).map_err(|expected| SessionFault::Sequence {
                     session: id,
                     expected: Sequence(expected),
                     found: sequence,
                 })?;
                 session.skip_sums(session.next() - end);
-                session.set_sum(sequence.0, Summary::of(entry));
+                session.set_sum(sequence.0, RequestDigest::of(entry));
                 session.used.note(at, entry.timestamp);
             }
             _ => {}
@@ -115,14 +115,14 @@ impl Sessions {
         if (entry.control.session().is_some() || !has_neighbour)
             && let Some(session) = self.contradicted_key()
         {
-            return Err(Fault::KeyInUse { session });
+            return Err(SessionFault::KeyInUse { session });
         }
         // Once the whole log is known, all tolerated gaps must be filled.
         if self.unknown.is_empty()
             && let Some((id, wrong)) = self.sessions.iter().find(|(_, session)| !session.is_dense())
         {
             let next = Sequence(wrong.next());
-            return Err(Fault::Sequence { session: *id, expected: next, found: next });
+            return Err(SessionFault::Sequence { session: *id, expected: next, found: next });
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl Sessions {
                 continue;
             }
             let goes_on = match table.sessions.get_mut(id) {
-                Some(known) => known.go_on(session, end),
+                Some(known) => known.extend_from(session, end),
                 // The session must have been over by `end`.
                 None => session.last_request().is_none_or(|last| last <= end),
             };
@@ -165,7 +165,7 @@ impl Sessions {
                 return false;
             }
         }
-        if !table.fences.go_on(&self.fences, end) {
+        if !table.fences.extend_from(&self.fences, end) {
             return false;
         }
         table.find_keys();
@@ -196,7 +196,7 @@ impl Sessions {
 impl Session {
     /// Adds the part of `other` after `end`. `other` is the same session, with unknown entries up to `end`. Returns
     /// false if it does not continue this one.
-    fn go_on(&mut self, other: &Session, end: Index) -> bool {
+    fn extend_from(&mut self, other: &Session, end: Index) -> bool {
         if other.key.is_some_and(|key| Some(key) != self.key) {
             return false;
         }
@@ -221,7 +221,7 @@ impl Session {
             }
             match known.runs.back_mut() {
                 Some(last) if last.end() == sequence && last.last_index() + 1 == index => last.count += count,
-                _ => known.runs.push_back(Run { sequence, index, count }),
+                _ => known.runs.push_back(SequenceRun { sequence, index, count }),
             }
         }
         let oldest = if self.sums.is_empty() { other.first_sum() } else { self.first_sum() };
@@ -270,7 +270,7 @@ impl Session {
                     (run.sequence, run.index, run.count) = (sequence, index, run.count + 1);
                 }
             }
-            _ => self.runs.insert(after, Run { sequence, index, count: 1 }),
+            _ => self.runs.insert(after, SequenceRun { sequence, index, count: 1 }),
         }
         Ok(())
     }
@@ -280,7 +280,7 @@ impl Session {
 mod tests {
     use super::super::tests::{applied, data, entry, expiring, open};
     use super::*;
-    use crate::codec::Input;
+    use crate::codec::NumberReader;
     use proptest::prelude::*;
     use tidelog_types::{Control, Fence, RecordKind, ReplicatedMs, ResourceId};
 
@@ -303,19 +303,34 @@ mod tests {
         let log = [open(1, 7), data(2, 1, 1), data(3, 1, 2), data(4, 1, 3)];
         let sessions = without(&log[..3], &[1, 2]);
         let fails = |entry: EntryMeta| sessions.clone().apply(&entry, Index::ZERO).unwrap_err();
-        assert!(matches!(fails(data(4, 1, 4)), Fault::Sequence { .. }), "no unknown entry can have held 3");
-        assert!(matches!(fails(data(4, 1, 2)), Fault::Sequence { .. }));
-        assert!(matches!(fails(data(4, 3, 1)), Fault::Unknown { .. }), "3 is known, and opened nothing");
-        assert!(matches!(fails(data(4, 2, 2)), Fault::Sequence { .. }), "2 may be a session, but a new one");
+        assert!(
+            matches!(fails(data(4, 1, 4)), SessionFault::Sequence { .. }),
+            "no unknown entry can have held 3"
+        );
+        assert!(matches!(fails(data(4, 1, 2)), SessionFault::Sequence { .. }));
+        assert!(
+            matches!(fails(data(4, 3, 1)), SessionFault::Unknown { .. }),
+            "3 is known, and opened nothing"
+        );
+        assert!(
+            matches!(fails(data(4, 2, 2)), SessionFault::Sequence { .. }),
+            "2 may be a session, but a new one"
+        );
         assert!(sessions.clone().apply(&data(4, 2, 1), Index::ZERO).is_ok());
         let refuses = |entry: EntryMeta| sessions.clone().patch(&entry, Index::ZERO).unwrap_err();
-        assert!(matches!(refuses(data(2, 1, 2)), Fault::Sequence { .. }), "2 is at index 3");
-        assert!(matches!(refuses(entry(1, RecordKind::Noop)), Fault::Unknown { .. }), "1 opened a session");
+        assert!(matches!(refuses(data(2, 1, 2)), SessionFault::Sequence { .. }), "2 is at index 3");
+        assert!(
+            matches!(refuses(entry(1, RecordKind::Noop)), SessionFault::Unknown { .. }),
+            "1 opened a session"
+        );
         let mut sessions = sessions;
         sessions.patch(&log[0], Index::ZERO).unwrap();
         let before = sessions.clone();
         let gap = sessions.patch(&entry(2, RecordKind::Noop), Index::ZERO);
-        assert!(matches!(gap, Err(Fault::Sequence { .. })), "then sequence 1 would be missing: {gap:?}");
+        assert!(
+            matches!(gap, Err(SessionFault::Sequence { .. })),
+            "then sequence 1 would be missing: {gap:?}"
+        );
         assert_eq!(sessions, before);
         sessions.patch(&log[1], Index::ZERO).unwrap();
         sessions.apply(&log[3], Index::ZERO).unwrap();
@@ -479,7 +494,7 @@ mod tests {
             let mut bytes = Vec::new();
             table.encode(&mut bytes);
             let last = Index(log.len() as u64);
-            let read = Sessions::decode(&mut Input::new(&bytes), last, IndexSet::default()).unwrap();
+            let read = Sessions::decode(&mut NumberReader::new(&bytes), last, IndexSet::default()).unwrap();
             prop_assert_eq!(&read, &table);
             let keep = keep.max(high_water.0).min(last.0);
             log.truncate(keep as usize);
@@ -499,7 +514,7 @@ mod tests {
             let compacted = |table: Sessions, at: usize| table.compacted(Index(at as u64), Index::ZERO);
             let (mut table, mut bytes) = (compacted(without(&log, &lost), saved), Vec::new());
             table.encode(&mut bytes);
-            prop_assert_eq!(&Sessions::decode(&mut Input::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
+            prop_assert_eq!(&Sessions::decode(&mut NumberReader::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
             prop_assert!(table.recall(&compacted(applied(&log[..end]), end), Index(end as u64), Index::ZERO));
             log.iter().for_each(|entry| table.patch(entry, Index::ZERO).unwrap());
             let outcome = |table: Sessions| {

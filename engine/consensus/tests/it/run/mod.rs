@@ -12,7 +12,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{Admitted, Configuration, Proposal, Refused, quorum};
-use tidelog_consensus::{Asserting, Disk, Health, Message};
+use tidelog_consensus::{AssertingMessage, DiskHealth, DiskState, Message};
 use tidelog_types::{
     At, Era, Fence, Index, NodeId, Offset, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
@@ -43,7 +43,7 @@ struct Client {
 
 /// Whether the packet is an answer to a leader.
 fn is_answer(packet: &Packet) -> bool {
-    use Asserting::{AppendRefused, AppendReply, HeartbeatReply};
+    use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply};
     matches!(
         &packet.message,
         Body::Raft(Message::Asserting(AppendReply { .. } | AppendRefused { .. } | HeartbeatReply { .. }))
@@ -447,11 +447,11 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
         let health = &mut world.node_mut(node).health;
         let oldest_ms = if hung.contains_key(&node) { random.below(400) } else { 0 };
         *health = match health.health {
-            Health::Stalled | Health::Behind if oldest_ms < 200 && !random.one_in(100) => {
-                Disk { oldest_ms, health: Health::Behind }
+            DiskHealth::Stalled | DiskHealth::Behind if oldest_ms < 200 && !random.one_in(100) => {
+                DiskState { oldest_ms, health: DiskHealth::Behind }
             }
-            _ if oldest_ms >= 200 => Disk { oldest_ms, health: Health::Stalled },
-            _ => Disk { oldest_ms, health: Health::Steady },
+            _ if oldest_ms >= 200 => DiskState { oldest_ms, health: DiskHealth::Stalled },
+            _ => DiskState { oldest_ms, health: DiskHealth::Steady },
         };
         hung.retain(|_, until| *until > event);
         if random.one_in(8)
@@ -529,7 +529,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
 
     // After healing, all replicas must agree and make progress.
     for node in world.nodes.values_mut() {
-        node.health = Disk::default();
+        node.health = DiskState::default();
     }
     world.event = format!("voters {voters} + {spares} seed {seed} healed");
     let all: Vec<u64> = (1..=nodes).collect();

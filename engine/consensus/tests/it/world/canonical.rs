@@ -8,7 +8,7 @@ use core::hash::{Hash, Hasher};
 /// times decide when something happens, not whether.
 const TIMES: [&str; 3] = ["heard", "silent_until", "grace"];
 /// Randomly drawn fields, which only decide when a node needs a tick.
-const DRAWN: [&str; 3] = [" random:", " wait:", " life:"];
+const DRAWN: [&str; 3] = [" random:", " wait:", " run_id:"];
 
 /// Appends the debug form `text` without its irrelevant parts.
 fn put(out: &mut String, text: &str, now: u64, reported: u64) {

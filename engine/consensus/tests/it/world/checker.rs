@@ -4,13 +4,15 @@ use super::disk::{Disk, Stored};
 use super::partition::Models;
 use super::{Body, Packet, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_consensus::{Asserting, Configuration, Free, Member, Message, Refused, Repair, Replica};
+use tidelog_consensus::{
+    AssertingMessage, Configuration, FreeMessage, Member, Message, Refused, RepairMessage, Replica,
+};
 use tidelog_types::{
     Control, Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef,
 };
 
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct ObservedMarks {
     high_water: Index,
     generation: Generation,
     durable_hard_state: (Generation, Option<NodeId>),
@@ -40,7 +42,7 @@ pub struct Checker {
     /// Sessions of which a client was told that they have expired, and the last entry committed by then.
     expired: BTreeMap<SessionId, Index>,
     acked: BTreeMap<Index, Stored>,
-    seen: BTreeMap<u64, Seen>,
+    seen: BTreeMap<u64, ObservedMarks>,
     /// New configuration entries that are not checked yet.
     changes: Vec<Stored>,
     pub elections: u64,
@@ -66,7 +68,7 @@ impl Checker {
             fences: BTreeMap::new(),
             expired: BTreeMap::new(),
             acked: BTreeMap::new(),
-            seen: (1..=voters + spares).map(|id| (id, Seen::default())).collect(),
+            seen: (1..=voters + spares).map(|id| (id, ObservedMarks::default())).collect(),
             changes: Vec::new(),
             elections: 0,
             truncations: 0,
@@ -99,7 +101,11 @@ impl Checker {
     pub fn reset(&mut self, id: u64, disk: &Disk) {
         let seen = self.seen.get_mut(&id).unwrap();
         assert!(disk.hard_state == seen.durable_hard_state, "invariant 2: node {id} forgets its hard state");
-        *seen = Seen { durable_hard_state: seen.durable_hard_state, led: seen.led, ..Seen::default() };
+        *seen = ObservedMarks {
+            durable_hard_state: seen.durable_hard_state,
+            led: seen.led,
+            ..ObservedMarks::default()
+        };
     }
 
     /// The last committed configuration.
@@ -264,7 +270,8 @@ impl Checker {
     /// Records that a node's disk was rolled back. Its own history restarts; what other nodes were told stays.
     pub fn rolled_back(&mut self, id: u64, disk: &Disk) {
         self.rolled_back = true;
-        self.seen.insert(id, Seen { durable_hard_state: disk.hard_state, ..Seen::default() });
+        self.seen
+            .insert(id, ObservedMarks { durable_hard_state: disk.hard_state, ..ObservedMarks::default() });
     }
 
     pub fn life_ended(&mut self, id: u64) {
@@ -453,43 +460,47 @@ impl Checker {
         };
         let message = match &packet.message {
             Body::Raft(message) => message,
-            Body::Repair(Repair::Fetched { .. }) => {
+            Body::Repair(RepairMessage::Fetched { .. }) => {
                 let rotten = packet.entries.iter().any(|e| disk.is_damaged(e.meta.position.index));
                 return claim(!rotten, "nothing damaged is given away");
             }
             Body::Repair(_) => return,
         };
         match message {
-            Message::Free(Free::PreVote { .. } | Free::TransferRefused { .. } | Free::ReadIndex { .. }) => {}
-            Message::Free(Free::ReadIndexReply { generation, index, .. }) => {
+            Message::Free(
+                FreeMessage::PreVote { .. }
+                | FreeMessage::TransferRefused { .. }
+                | FreeMessage::ReadIndex { .. },
+            ) => {}
+            Message::Free(FreeMessage::ReadIndexReply { generation, index, .. }) => {
                 if *index > Index::ZERO {
                     speaks_as_leader(*generation);
                 }
             }
-            Message::Free(Free::PreVoteReply { generation, granted }) => {
+            Message::Free(FreeMessage::PreVoteReply { generation, granted }) => {
                 claim(*granted || promised >= *generation, "a refusal's generation is durable");
             }
-            Message::Free(Free::Append(append)) => {
+            Message::Free(FreeMessage::Append(append)) => {
                 speaks_as_leader(append.generation);
                 let leader = *self.leaders.get(&append.generation).unwrap_or(&from);
                 assert!(leader == from, "invariant 1, {event}: {from} and {leader} lead");
                 assert_eq!(packet.entries.len() as u64, append.count);
             }
-            Message::Free(Free::Base { generation, .. }) => {
+            Message::Free(FreeMessage::Base { generation, .. }) => {
                 speaks_as_leader(*generation);
                 assert!(
-                    packet.base.as_ref().is_none_or(|base| base.told_to().index <= mark),
+                    packet.base.as_ref().is_none_or(|base| base.covered_to().index <= mark),
                     "invariant 8, {event}: {from} tells what is not committed"
                 );
             }
             Message::Free(
-                Free::Heartbeat { generation, .. }
-                | Free::TransferLeadership { generation, .. }
-                | Free::Lost { generation, .. },
+                FreeMessage::Heartbeat { generation, .. }
+                | FreeMessage::TransferLeadership { generation, .. }
+                | FreeMessage::Lost { generation, .. },
             ) => {
                 speaks_as_leader(*generation);
             }
-            Message::Free(Free::Removed { by }) => {
+            Message::Free(FreeMessage::Removed { by }) => {
                 assert!(
                     self.committed[&by.index].0.meta.position == *by,
                     "invariant 15, {event}: {by:?} is not committed"
@@ -504,7 +515,7 @@ impl Checker {
             Message::Asserting(m) => {
                 claim(promised == m.generation(), "its generation is durable");
                 match m {
-                    Asserting::Vote { last, .. } => {
+                    AssertingMessage::Vote { last, .. } => {
                         claim(vote == Some(NodeId(from)), "the candidate's vote is durable");
                         let end = disk.durable.last().map_or(Position::ZERO, |e| e.meta.position);
                         // A candidate may have installed a committed base since it asked. It then has more than it
@@ -515,14 +526,18 @@ impl Checker {
                             "the log that it is asked for is durable",
                         );
                     }
-                    Asserting::VoteReply { granted, .. } => {
+                    AssertingMessage::VoteReply { granted, .. } => {
                         claim(!granted || vote == Some(NodeId(to)), "the vote is durable");
                     }
-                    Asserting::AppendReply { generation, matched, .. } => matches(*generation, *matched),
-                    Asserting::HeartbeatReply { generation, matched, .. } if *matched > Index::ZERO => {
+                    AssertingMessage::AppendReply { generation, matched, .. } => {
+                        matches(*generation, *matched)
+                    }
+                    AssertingMessage::HeartbeatReply { generation, matched, .. }
+                        if *matched > Index::ZERO =>
+                    {
                         matches(*generation, *matched);
                     }
-                    Asserting::AppendRefused { .. } | Asserting::HeartbeatReply { .. } => {}
+                    AssertingMessage::AppendRefused { .. } | AssertingMessage::HeartbeatReply { .. } => {}
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! One replica's log on a simulated disk, which reports durable steps and loses the others at a crash.
 
 use std::collections::{BTreeSet, VecDeque};
-use tidelog_consensus::{Configuration, DamagedRange, Reconfiguration, Restored, SnapshotMeta};
+use tidelog_consensus::{Configuration, DamagedRange, Reconfiguration, RestoredState, SnapshotMeta};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// An entry with its bytes.
@@ -331,7 +331,7 @@ impl Disk {
         self.high_water = Index::ZERO;
     }
 
-    fn replay(&self, restored: &mut Restored, step: usize, op: &DiskOp) {
+    fn replay(&self, restored: &mut RestoredState, step: usize, op: &DiskOp) {
         match op {
             DiskOp::Append(entries) => {
                 for (at, entry) in entries.iter().enumerate() {
@@ -383,12 +383,12 @@ impl Disk {
 
     /// Returns the state that a restart finds. It replays the whole log, or, with `from_base` and no damage, the newest
     /// snapshot's base and the later steps.
-    pub fn restored(&self, from_base: bool) -> Restored {
+    pub fn restored(&self, from_base: bool) -> RestoredState {
         let marks = self.log_size.iter().rposition(|op| matches!(op, DiskOp::SnapshotMark(..)));
         let begins = |op: &DiskOp| matches!(op, DiskOp::Begin(_) | DiskOp::Remove | DiskOp::Base { .. });
         let began = self.log_size.iter().rposition(begins);
         let Some(at) = marks.filter(|at| from_base && self.rotten.is_empty() && Some(*at) > began) else {
-            let mut restored = Restored::new();
+            let mut restored = RestoredState::new();
             self.log_size.iter().enumerate().for_each(|(step, op)| self.replay(&mut restored, step, op));
             return restored;
         };
@@ -406,7 +406,7 @@ impl Disk {
             }
         }
         assert!(low_water.prev() <= covered.index, "a snapshot is of what is kept");
-        let mut restored = Restored::behind(base, self.added);
+        let mut restored = RestoredState::behind(base, self.added);
         if let Some((generation, vote)) = hard_state {
             restored.hard_state(generation, vote);
         }

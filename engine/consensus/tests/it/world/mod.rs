@@ -28,8 +28,9 @@ use disk::{Disk, DiskOp, Stored};
 use show::show_no_transfer;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
-    Asserting, Config, Configuration, DamagedRange, Effects, Entries, Free, Input, LogOp, LogOpKind, Member,
-    Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Repair, Replica,
+    AssertingMessage, Config, Configuration, DamagedRange, Effects, Entries, FreeMessage, Input, LogOp,
+    LogOpKind, Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, RepairMessage,
+    Replica,
 };
 use tidelog_types::{
     At, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position,
@@ -46,7 +47,7 @@ pub struct Node {
     pub disk: Disk,
     /// Messages that wait for their ticket. As in a shard, only these are checked again before they are sent. A message
     /// that is sent in the step that created it must be correct without that check.
-    held: Vec<(Ticket, Outgoing<Asserting>)>,
+    held: Vec<(Ticket, Outgoing<AssertingMessage>)>,
     /// A saved copy of the disk.
     saved: Option<Disk>,
     waiters: Vec<Waiter>,
@@ -56,7 +57,7 @@ pub struct Node {
     /// The error of the node's wall clock.
     pub skew_ms: i64,
     /// The disk's state as the shard sees it.
-    pub health: tidelog_consensus::Disk,
+    pub health: tidelog_consensus::DiskState,
     /// Whether the node is an initial member.
     initial_member: bool,
     /// Whether the process runs. A node without a replica waits until a leader sends to one.
@@ -202,7 +203,7 @@ impl World {
                 lives: 0,
                 inquired: Generation::ZERO,
                 skew_ms: 0,
-                health: tidelog_consensus::Disk::default(),
+                health: tidelog_consensus::DiskState::default(),
                 initial_member: id <= voters,
                 runs: false,
             };
@@ -405,7 +406,7 @@ impl World {
         let own = node.replica().member().added;
         let mut asked_to_stand = Vec::new();
         for Outgoing { to, message } in effects.send_now {
-            if matches!(message, Free::TransferLeadership { transfer: 1.., .. }) {
+            if matches!(message, FreeMessage::TransferLeadership { transfer: 1.., .. }) {
                 asked_to_stand.push(to.node.0);
             }
             let message = Message::Free(message).into();
@@ -549,7 +550,7 @@ impl World {
                 let entries = (first..first + append.count)
                     .map(|i| node.disk.entry(Index(i)).unwrap().clone())
                     .collect();
-                let message = Message::Free(Free::Append(append)).into();
+                let message = Message::Free(FreeMessage::Append(append)).into();
                 let to = replica.configuration().member(peer).expect("a peer is a member");
                 let packet = packet(id, own, to, message, entries);
                 self.checker.sent(&packet, &node.disk, &self.event);
@@ -559,8 +560,8 @@ impl World {
         if self.inquires && replica.status().deciding && node.inquired < replica.generation() {
             node.inquired = replica.generation();
             if let Some(DamagedRange { first, last, generation }) = replica.repair_wanted(Index(1)) {
-                for to in replica.helpers() {
-                    let message = Body::Repair(Repair::Fetch { generation, first, last });
+                for to in replica.repair_sources() {
+                    let message = Body::Repair(RepairMessage::Fetch { generation, first, last });
                     self.wire.push(packet(id, own, to, message, Vec::new()));
                 }
             }
@@ -572,7 +573,7 @@ impl World {
                 left.push((ticket, outgoing));
             } else if replica.release(&outgoing.message) {
                 self.by_transfer +=
-                    u64::from(matches!(outgoing.message, Asserting::Vote { by_transfer: true, .. }));
+                    u64::from(matches!(outgoing.message, AssertingMessage::Vote { by_transfer: true, .. }));
                 let message = Message::Asserting(outgoing.message).into();
                 let packet = packet(id, own, outgoing.to, message, Vec::new());
                 self.checker.sent(&packet, &node.disk, &self.event);
@@ -586,7 +587,10 @@ impl World {
         let metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
         let Packet { from, to, numbers, message, entries, base } = packet;
         let node = self.node(to);
-        let leads = matches!(&message, Body::Raft(Message::Free(Free::Append(_) | Free::Heartbeat { .. })));
+        let leads = matches!(
+            &message,
+            Body::Raft(Message::Free(FreeMessage::Append(_) | FreeMessage::Heartbeat { .. }))
+        );
         if node.runs && leads && numbers.1 > node.disk.added {
             self.reset(to, Some(numbers.1));
         }

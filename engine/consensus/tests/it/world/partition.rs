@@ -20,7 +20,7 @@ struct Model {
 }
 
 impl Model {
-    fn is_that_of(&self, replica: &Replica) -> bool {
+    fn matches_replica(&self, replica: &Replica) -> bool {
         let state = replica.state();
         let cursors = state.cursors(self.time).map(|cursor| (cursor.name, cursor.offset));
         (state.start(), state.writer(), state.sealed()) == (self.start, self.writer, self.sealed)
@@ -91,7 +91,7 @@ impl Models {
         let is_exact = end == models[0].end || end < models[0].end && (may_be_ahead || !is_known);
         assert!(is_exact, "{event}: a replica ends at {end}, not as {:?}", models[0]);
         let candidates = if may_be_ahead { models } else { &models[..1] };
-        let fits = !is_known || candidates.iter().any(|model| model.is_that_of(replica));
+        let fits = !is_known || candidates.iter().any(|model| model.matches_replica(replica));
         assert!(fits, "{event}: a replica has {:?}, not {:?}", replica.state(), models[0]);
     }
 

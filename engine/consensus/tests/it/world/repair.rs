@@ -2,7 +2,7 @@
 
 use super::disk::Stored;
 use super::{Body, Packet, World, changes};
-use tidelog_consensus::{Base, DamagedRange, Entries, Input, LogOpKind, Member, Repair};
+use tidelog_consensus::{Base, DamagedRange, Entries, Input, LogOpKind, Member, RepairMessage};
 use tidelog_types::{EntryMeta, Index, NodeId, Position};
 
 impl World {
@@ -12,38 +12,38 @@ impl World {
         from: u64,
         to: u64,
         numbers: (Position, Position),
-        repair: Repair,
+        repair: RepairMessage,
         (entries, base): (&[Stored], Option<&Base>),
     ) {
         let back = (numbers.1, numbers.0);
         match repair {
-            Repair::FetchBase { removed } => {
+            RepairMessage::FetchBase { removed } => {
                 let base = self.node(to).replica.as_ref().and_then(|replica| replica.base(removed));
-                let message = Body::Repair(Repair::Base);
+                let message = Body::Repair(RepairMessage::Base);
                 if base.is_some() {
                     let packet =
                         Packet { from: to, to: from, numbers: back, message, entries: Vec::new(), base };
                     self.wire.push(packet);
                 }
             }
-            Repair::Base => {
+            RepairMessage::Base => {
                 let base = base.expect("it travels beside the message");
                 let taken = self.input(to, &[], |replica, clock, effects| {
                     replica.handle(clock, Input::Base(base), effects)
                 });
                 self.recovered += u64::from(taken == Some(true));
             }
-            Repair::Fetch { generation, first, last } => {
+            RepairMessage::Fetch { generation, first, last } => {
                 let Some(replica) = &self.node(to).replica else { return };
                 let mut start = first;
                 let message = match replica.intact_run(first, last, generation) {
                     Some((first, last)) => {
                         start = first;
-                        Repair::Fetched { generation, first, count: last.0 - first.0 + 1 }
+                        RepairMessage::Fetched { generation, first, count: last.0 - first.0 + 1 }
                     }
                     None => {
                         let damaged = !replica.log().denies(Position::new(first, generation));
-                        Repair::Missing {
+                        RepairMessage::Missing {
                             generation,
                             first,
                             damaged,
@@ -51,7 +51,7 @@ impl World {
                         }
                     }
                 };
-                let count = if let Repair::Fetched { count, .. } = message { count } else { 0 };
+                let count = if let RepairMessage::Fetched { count, .. } = message { count } else { 0 };
                 let disk = &self.node(to).disk;
                 let entries =
                     (start.0..start.0 + count).map(|i| disk.entry(Index(i)).unwrap().clone()).collect();
@@ -60,7 +60,7 @@ impl World {
                 self.checker.sent(&packet, &self.nodes[&to].disk, &self.event);
                 self.wire.push(packet);
             }
-            Repair::Fetched { .. } => {
+            RepairMessage::Fetched { .. } => {
                 let metas: Vec<EntryMeta> = entries.iter().map(|e| e.meta).collect();
                 let changes = changes(entries);
                 self.input(to, entries, |replica, clock, effects| {
@@ -71,7 +71,7 @@ impl World {
                     )
                 });
             }
-            Repair::Missing { generation, first, damaged, promised } => {
+            RepairMessage::Missing { generation, first, damaged, promised } => {
                 let truncated = self.input(to, &[], |replica, clock, effects| {
                     if !damaged {
                         let entry = Position::new(first, generation);
@@ -113,10 +113,11 @@ impl World {
     /// Like `fetch`, for damage at or after `from`.
     pub fn fetch_from(&mut self, id: u64, peer: u64, from: Index) -> bool {
         let replica = self.node(id).replica.as_ref();
-        let helper = replica.and_then(|r| r.helpers().into_iter().find(|helper| helper.node.0 == peer));
+        let helper =
+            replica.and_then(|r| r.repair_sources().into_iter().find(|helper| helper.node.0 == peer));
         let wanted = replica.and_then(|replica| replica.repair_wanted(from));
         let Some(DamagedRange { first, last, generation }) = wanted else { return false };
-        let message = Body::Repair(Repair::Fetch { generation, first, last });
+        let message = Body::Repair(RepairMessage::Fetch { generation, first, last });
         let numbers = (self.node(id).disk.added, helper.map_or(Position::ZERO, |helper| helper.added));
         self.wire.push(Packet { from: id, to: peer, numbers, message, entries: Vec::new(), base: None });
         true
@@ -139,11 +140,12 @@ impl World {
     /// Asks a peer for a base, if that would bring back something lost.
     pub fn fetch_base(&mut self, id: u64, peer: u64) -> bool {
         let replica = self.node(id).replica.as_ref();
-        let helper = replica.and_then(|r| r.helpers().into_iter().find(|helper| helper.node.0 == peer));
+        let helper =
+            replica.and_then(|r| r.repair_sources().into_iter().find(|helper| helper.node.0 == peer));
         let (Some(removed), Some(helper)) = (replica.and_then(|r| r.base_wanted()), helper) else {
             return false;
         };
-        let message = Body::Repair(Repair::FetchBase { removed });
+        let message = Body::Repair(RepairMessage::FetchBase { removed });
         let numbers = (self.node(id).disk.added, helper.added);
         self.wire.push(Packet { from: id, to: peer, numbers, message, entries: Vec::new(), base: None });
         true

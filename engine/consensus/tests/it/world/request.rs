@@ -1,7 +1,7 @@
 //! Packets in flight, and clients' requests with their outcomes.
 
 use super::disk::Stored;
-use tidelog_consensus::{Base, Message, Refused, Repair};
+use tidelog_consensus::{Base, Message, Refused, RepairMessage};
 use tidelog_types::{Fence, Generation, Index, Position, SessionRef};
 
 /// A message between nodes.
@@ -10,7 +10,7 @@ pub enum Body {
     /// To the replica.
     Raft(Message),
     /// To the shard, which has the entries' bytes.
-    Repair(Repair),
+    Repair(RepairMessage),
 }
 
 impl From<Message> for Body {

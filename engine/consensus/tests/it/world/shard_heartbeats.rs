@@ -2,7 +2,7 @@
 
 use super::{ELECTION, Node, World};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, Disk, Input, Observation};
+use tidelog_consensus::{AnsweredHeartbeat, DiskState, Input, Observation};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
@@ -28,7 +28,7 @@ impl World {
                 sent,
                 answered,
                 wall: clock.wall,
-                disk: Disk::default(),
+                disk: DiskState::default(),
                 lease_promised_until: clock.now.after(time),
             };
             replica.observe(clock.now, Observation::Answered(NodeId(peer), &heartbeat));
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// The shard of `id` tells that of `peer` that it no longer leads or follows it in this generation.
-    pub fn bond_ends(&mut self, id: u64, peer: u64, generation: u64) {
+    pub fn end_followed_leadership(&mut self, id: u64, peer: u64, generation: u64) {
         self.input(peer, &[], |replica, clock, effects| {
             replica.handle(clock, Input::RoleEnded(NodeId(id), Some(Generation(generation))), effects);
         });

@@ -2,7 +2,9 @@
 
 use super::disk::{Stored, name};
 use super::{Body, Packet};
-use tidelog_consensus::{Append, Asserting, Free, Health, Message, NoTransfer, Repair};
+use tidelog_consensus::{
+    Append, AssertingMessage, DiskHealth, FreeMessage, Message, NoTransfer, RepairMessage,
+};
 use tidelog_types::Index;
 
 /// Returns a short form of the reason why leadership was not transferred.
@@ -30,11 +32,13 @@ pub fn show(packet: &Packet) -> String {
     let position = |p: tidelog_types::Position| format!("{}@{}", p.index, p.generation);
     match &packet.message {
         Body::Raft(Message::Free(m)) => match m {
-            Free::PreVote { generation, last } => format!("pre-vote g{generation} last {}", position(*last)),
-            Free::PreVoteReply { generation, granted } => {
+            FreeMessage::PreVote { generation, last } => {
+                format!("pre-vote g{generation} last {}", position(*last))
+            }
+            FreeMessage::PreVoteReply { generation, granted } => {
                 format!("pre-vote-reply g{generation} {}", if *granted { "yes" } else { "no" })
             }
-            Free::Append(Append { generation, prev, high_water, .. }) => {
+            FreeMessage::Append(Append { generation, prev, high_water, .. }) => {
                 let entries: Vec<String> = packet.entries.iter().map(Stored::show).collect();
                 format!(
                     "append g{generation} prev {} [{}] high {high_water}",
@@ -42,70 +46,72 @@ pub fn show(packet: &Packet) -> String {
                     entries.join(" ")
                 )
             }
-            Free::Heartbeat { generation, high_water, .. } => {
+            FreeMessage::Heartbeat { generation, high_water, .. } => {
                 format!("heartbeat g{generation} high {high_water}")
             }
-            Free::Base { generation, .. } => {
+            FreeMessage::Base { generation, .. } => {
                 let Some(base) = &packet.base else { return format!("needs-snapshot g{generation}") };
                 let members = name(base.configuration());
                 format!(
                     "base g{generation} {} told {} of {members}",
                     position(base.start()),
-                    position(base.told_to())
+                    position(base.covered_to())
                 )
             }
-            Free::Lost { generation, confirmed } => format!("lost g{generation} {}", position(*confirmed)),
-            Free::Removed { by } => format!("removed by {}", position(*by)),
-            Free::ReadIndex { number, .. } => format!("read-index {number}"),
-            Free::ReadIndexReply { number, index: Index::ZERO, .. } => {
+            FreeMessage::Lost { generation, confirmed } => {
+                format!("lost g{generation} {}", position(*confirmed))
+            }
+            FreeMessage::Removed { by } => format!("removed by {}", position(*by)),
+            FreeMessage::ReadIndex { number, .. } => format!("read-index {number}"),
+            FreeMessage::ReadIndexReply { number, index: Index::ZERO, .. } => {
                 format!("read-index-reply {number} not-leader")
             }
-            Free::ReadIndexReply { number, generation, index, .. } => {
+            FreeMessage::ReadIndexReply { number, generation, index, .. } => {
                 format!("read-index-reply {number} g{generation} at {index}")
             }
-            Free::TransferLeadership { generation, transfer: 0 } => format!("hand-over g{generation}"),
-            Free::TransferLeadership { generation, transfer } => {
+            FreeMessage::TransferLeadership { generation, transfer: 0 } => format!("hand-over g{generation}"),
+            FreeMessage::TransferLeadership { generation, transfer } => {
                 format!("hand-over g{generation} transfer {transfer}")
             }
-            Free::TransferRefused { generation, transfer } => {
+            FreeMessage::TransferRefused { generation, transfer } => {
                 format!("hand-over-refused g{generation} transfer {transfer}")
             }
         },
         Body::Repair(m) => match m {
-            Repair::FetchBase { removed } => format!("fetch-base {removed}"),
-            Repair::Base => {
+            RepairMessage::FetchBase { removed } => format!("fetch-base {removed}"),
+            RepairMessage::Base => {
                 let base = packet.base.as_ref().expect("it travels beside the message");
-                format!("base {} told {}", position(base.start()), position(base.told_to()))
+                format!("base {} told {}", position(base.start()), position(base.covered_to()))
             }
-            Repair::Fetch { generation, first, last } => format!("fetch {first}..{last}@{generation}"),
-            Repair::Fetched { .. } => {
+            RepairMessage::Fetch { generation, first, last } => format!("fetch {first}..{last}@{generation}"),
+            RepairMessage::Fetched { .. } => {
                 format!("fetched {}", packet.entries.iter().map(Stored::show).collect::<Vec<_>>().join(" "))
             }
-            Repair::Missing { generation, first, damaged, promised } => {
+            RepairMessage::Missing { generation, first, damaged, promised } => {
                 let what = if *damaged { " damaged" } else { "" };
                 format!("missing {first}@{generation}{what} g{promised}")
             }
         },
         Body::Raft(Message::Asserting(m)) => match m {
-            Asserting::Vote { generation, last, by_transfer } => {
+            AssertingMessage::Vote { generation, last, by_transfer } => {
                 let named = if *by_transfer { " handed-over" } else { "" };
                 format!("vote g{generation} last {}{named}", position(*last))
             }
-            Asserting::VoteReply { generation, granted, .. } => {
+            AssertingMessage::VoteReply { generation, granted, .. } => {
                 format!("vote-reply g{generation} {}", if *granted { "yes" } else { "no" })
             }
-            Asserting::AppendReply { generation, matched, .. } => {
+            AssertingMessage::AppendReply { generation, matched, .. } => {
                 format!("append-reply g{generation} matched {matched}")
             }
-            Asserting::AppendRefused { generation, prev, hint, damaged, .. } => {
+            AssertingMessage::AppendRefused { generation, prev, hint, damaged, .. } => {
                 let why = if *damaged { " damaged" } else { "" };
                 format!("append-refused g{generation} prev {prev} hint {}{why}", position(*hint))
             }
-            Asserting::HeartbeatReply { generation, matched, disk, .. } => {
+            AssertingMessage::HeartbeatReply { generation, matched, disk, .. } => {
                 let health = match disk.health {
-                    Health::Steady => "",
-                    Health::Behind => " behind",
-                    Health::Stalled => " stalled",
+                    DiskHealth::Steady => "",
+                    DiskHealth::Behind => " behind",
+                    DiskHealth::Stalled => " stalled",
                 };
                 format!("heartbeat-reply g{generation} matched {matched}{health}")
             }

@@ -9,7 +9,7 @@ use tidelog_types::{Era, Generation, Index, LogSettings, Position, Suspended};
 struct Cluster {
     core: Core,
     at: Position,
-    sites: Sites,
+    sites: PlacementNodes,
     absent: Vec<NodeId>,
 }
 
@@ -18,12 +18,12 @@ impl Cluster {
         Cluster {
             core: Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3),
             at: Position::new(Index(0), Generation(1)),
-            sites: (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect(),
+            sites: (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect(),
             absent: Vec::new(),
         }
     }
 
-    fn map(&self) -> &Map {
+    fn map(&self) -> &PartitionMap {
         self.core.map()
     }
 
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     /// Reports that these partitions have reached their goals.
-    fn attain(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
+    fn report_attained(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
         let reports = partitions.into_iter().map(|id| (id, self.map().goal(id).unwrap())).collect();
         self.apply(Command::Attained(reports));
     }
@@ -110,7 +110,7 @@ fn a_repeated_creation_is_told_from_another_one_of_the_same_name() {
     assert_eq!(cluster.create(2, "a", 2), Err(LogRefusal::Exists { name: "a".into(), log: LogId(1) }));
     assert!(matches!(cluster.create(1, "b", 2), Err(LogRefusal::Invalid(_))));
     assert_eq!(cluster.core.answer(&Query::Settled(log.id)), None);
-    cluster.attain(log.partitions.iter());
+    cluster.report_attained(log.partitions.iter());
     let live = cluster.describe("a").filter(|log| log.info.state == LogState::Live && log.info.pending == 0);
     assert!(live.is_some() && cluster.core.answer(&Query::Settled(log.id)) == Some(Answer::Log(live)));
 }
@@ -149,15 +149,15 @@ fn a_log_is_forgotten_only_when_every_partition_has_committed_its_deletion() {
     let [first, second] = [0, 1].map(|number| log.partitions.get(number).unwrap());
     let settings = cluster.map().goal(second).unwrap();
     assert_eq!(cluster.delete(log.id), cluster.delete(log.id));
-    cluster.attain([first]);
+    cluster.report_attained([first]);
     cluster.apply(Command::Attained(vec![(second, settings)]));
     assert_eq!(
-        [first, second].map(|id| cluster.map().fate(id)),
+        [first, second].map(|id| cluster.map().lifecycle(id)),
         [PartitionLifecycle::Deleted, PartitionLifecycle::Live]
     );
     assert_eq!(cluster.describe("a").unwrap().pending_numbers, [1]);
     assert_eq!(cluster.create(2, "a", 1), Err(LogRefusal::Deleting { name: "a".into() }));
-    cluster.attain([second]);
+    cluster.report_attained([second]);
     assert_eq!(cluster.core.answer(&Query::Settled(log.id)), Some(Answer::Log(None)));
     assert_eq!(cluster.create(1, "a", 2), Err(LogRefusal::NotFound), "a late copy of its creation");
     let next = cluster.create(2, "a", 1).unwrap();
@@ -210,7 +210,7 @@ fn a_partition_whose_creation_the_core_has_lost_is_never_called_deleted() {
     cluster.order(Command::DeleteLog { log: LogId(1), force: true }).unwrap();
     let lost = cluster.clone().create(2, "b", 1).unwrap().partitions.get(0).unwrap();
     assert_eq!(
-        [deleted, lost].map(|id| cluster.map().fate(id)),
+        [deleted, lost].map(|id| cluster.map().lifecycle(id)),
         [PartitionLifecycle::Deleted, PartitionLifecycle::Unknown]
     );
     let mut skipped = cluster.clone();
@@ -232,7 +232,7 @@ fn a_recovered_core_takes_the_settings_and_the_deletion_that_it_has_lost_from_th
     let mut cluster = Cluster::new(3);
     let spec = LogSpec { partitions: 2, settings: aged(5), ..LogSpec::default() };
     let log = cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap();
-    cluster.attain(log.partitions.iter());
+    cluster.report_attained(log.partitions.iter());
     let (mut lost, first) = (cluster.clone(), log.partitions.get(0).unwrap());
     lost.order(Command::alter_log(log.id, None, LogSpec { settings: aged(0), ..spec })).unwrap();
     let newer = lost.map().goal(first).unwrap();
@@ -273,7 +273,7 @@ fn new_partitions_are_placed_by_fitness_zone_and_load() {
     }
     let log = cluster.create(1, "a", 2).unwrap();
     assert_eq!(cluster.initial(&log), [[2, 4, 1], [3, 5, 1]]);
-    cluster.sites.insert(NodeId(1), Site { is_up: false });
+    cluster.sites.insert(NodeId(1), PlacementNode { is_up: false });
     cluster.apply(Command::Drain { node: NodeId(5), drained: true });
     let log = cluster.create(2, "b", 1).unwrap();
     assert_eq!(cluster.initial(&log), [[4, 2, 3]]);
@@ -299,7 +299,7 @@ fn the_planner_follows_the_number_of_replicas_of_each_log() {
     let mut cluster = Cluster::new(3);
     let spec = LogSpec { partitions: 6, replicas: Some(1), ..LogSpec::default() };
     let log = cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap();
-    cluster.attain(log.partitions.iter());
+    cluster.report_attained(log.partitions.iter());
     assert_eq!(cluster.settle(), []);
     for (replicas, reason) in [(3, Reason::Missing), (1, Reason::Surplus)] {
         cluster
@@ -316,7 +316,7 @@ fn lowered() -> (Cluster, LogSpec) {
     let mut cluster = Cluster::new(3);
     let log = cluster.create(1, "a", 6).unwrap();
     cluster.order(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
-    cluster.attain(log.partitions.iter());
+    cluster.report_attained(log.partitions.iter());
     (cluster, log.spec())
 }
 
@@ -374,7 +374,7 @@ fn the_state_does_not_grow_with_the_logs_that_were_deleted() {
         for log in (0..1100).map(|number| LogId(u128::MAX - 1100 * round - number)) {
             cluster.apply(Command::create_log(log, &log.to_string(), LogSpec::default()));
             cluster.apply(Command::DeleteLog { log, force: false });
-            cluster.attain(cluster.map().log(log).unwrap().partitions.get(0));
+            cluster.report_attained(cluster.map().log(log).unwrap().partitions.get(0));
         }
         std::io::copy(&mut cluster.core.save(), &mut std::io::sink()).unwrap()
     });

@@ -8,13 +8,13 @@
 //! There is one checkpoint at a time. One that cannot be read back is forgotten, and
 //! another one is written later.
 
-use crate::batch::frozen::Link;
-use crate::batch::layout::{Class, Shape};
+use crate::batch::frozen::BatchLink;
+use crate::batch::layout::{RecordClass, RecordShape};
 use crate::format::{CheckpointEnd, ChunkPlace, Span};
 use crate::options::CHECKPOINT_SHARE;
 use crate::segment::allocator::Segment;
-use crate::state::checkpoint::{self, Kept};
-use crate::wal::operations::Pending;
+use crate::state::checkpoint::{self, StoredCheckpoint};
+use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
 use tidelog_io::{Io, IoError, Op, Output};
 use tidelog_types::limits::PAGE_BYTES;
@@ -33,7 +33,7 @@ const AHEAD: usize = 16;
 
 /// The last record of a checkpoint.
 #[derive(Debug)]
-struct End {
+struct CheckpointTrailer {
     /// Position of the record.
     lsn: Lsn,
     payload: Vec<u8>,
@@ -44,13 +44,13 @@ struct End {
 
 /// A checkpoint under way.
 #[derive(Debug)]
-struct Saving {
+struct CheckpointJob {
     at: Lsn,
     content: Vec<u8>,
     /// Bytes of the content that are already in batches.
     put: usize,
     chunks: Vec<ChunkPlace>,
-    end: Option<End>,
+    end: Option<CheckpointTrailer>,
     /// How many records were read back.
     checked: usize,
     /// Whether a record is being read back.
@@ -62,10 +62,10 @@ struct Saving {
 /// The checkpoints of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    saving: Option<Saving>,
+    saving: Option<CheckpointJob>,
     /// The two newest checkpoints that were read back.
-    newest: Option<Kept>,
-    older: Option<Kept>,
+    newest: Option<StoredCheckpoint>,
+    older: Option<StoredCheckpoint>,
     /// The time and the WAL position at which the last checkpoint was begun.
     begun_at: Monotonic,
     saved_at: Lsn,
@@ -83,7 +83,13 @@ pub(crate) struct Checkpoints {
 impl Checkpoints {
     /// Starts from the checkpoints that an opening found. The new epoch begins at `start`, and `read` bytes of batches
     /// lie after the newest checkpoint.
-    pub(crate) fn restore(&mut self, newest: Option<Kept>, older: Option<Kept>, start: Lsn, read: u64) {
+    pub(crate) fn restore(
+        &mut self,
+        newest: Option<StoredCheckpoint>,
+        older: Option<StoredCheckpoint>,
+        start: Lsn,
+        read: u64,
+    ) {
         self.saved_at = newest.map_or(Lsn(0), |k| k.at);
         self.unsaved_from = newest.map_or(Lsn(0), |_| Lsn(start.0.saturating_sub(read)));
         (self.newest, self.older) = (newest, older);
@@ -101,12 +107,12 @@ impl Checkpoints {
 
     /// The checkpoints that batches name.
     pub(crate) fn named(&self) -> (Lsn, Lsn) {
-        let end = |kept: &Option<Kept>| kept.as_ref().map_or(Lsn(0), |k| k.batch);
+        let end = |kept: &Option<StoredCheckpoint>| kept.as_ref().map_or(Lsn(0), |k| k.batch);
         (end(&self.newest), end(&self.older))
     }
 
     /// Records that the batch of `link`, in the segment `active`, names the checkpoints `named`.
-    pub(crate) fn note_named(&mut self, named: (Lsn, Lsn), link: Link, active: &Segment) {
+    pub(crate) fn note_named(&mut self, named: (Lsn, Lsn), link: BatchLink, active: &Segment) {
         if link.lsn == active.header.start() {
             self.segment_names = named.0;
         }
@@ -135,7 +141,7 @@ impl Checkpoints {
 
     /// Whether a record is waiting to be put, and there is room for it.
     pub(crate) fn has_work(&self, core: &WalCore) -> bool {
-        self.saving.as_ref().is_some_and(|s| s.end.is_none()) && core.has_place(self.class(core))
+        self.saving.as_ref().is_some_and(|s| s.end.is_none()) && core.has_background_room(self.class(core))
     }
 
     /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
@@ -188,10 +194,14 @@ impl Checkpoints {
     /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the
     /// checkpoint frees space on a full disk and ends in that segment. A checkpoint of several segments would use up
     /// those reserved for votes, and then stall.
-    fn class(&self, core: &WalCore) -> Class {
+    fn class(&self, core: &WalCore) -> RecordClass {
         let left = self.saving.as_ref().map_or(0, |s| s.content.len() - s.put) as u64;
         let ends = left <= core.options.segment_bytes / 2;
-        if core.is_full() && ends && self.holds_segment(core) { Class::Control } else { Class::Bulk }
+        if core.is_full() && ends && self.holds_segment(core) {
+            RecordClass::Control
+        } else {
+            RecordClass::Bulk
+        }
     }
 
     /// Begins a checkpoint by copying the state.
@@ -231,7 +241,7 @@ impl Checkpoints {
             );
             return;
         }
-        self.saving = Some(Saving {
+        self.saving = Some(CheckpointJob {
             at,
             content,
             put: 0,
@@ -278,7 +288,8 @@ impl Checkpoints {
             ..RecordHeader::new(kind, PartitionId(0))
         };
         let before = core.growing.lsn;
-        let placed = core.place_rolling(std::iter::once(Shape::of(&header)), 1, Class::Bulk, roll);
+        let placed =
+            core.place_rolling(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Bulk, roll);
         let Ok(plan) = placed else { return false };
         let batch = core.growing.lsn;
         if kind == RecordKind::CheckpointEnd && batch != before {
@@ -292,7 +303,7 @@ impl Checkpoints {
         let offset = core.growing.put_local(&header, &payload);
         let lsn = batch.plus(offset as u64);
         if kind == RecordKind::CheckpointEnd {
-            saving.end = Some(End { lsn, payload, batch, seq: core.growing.seq });
+            saving.end = Some(CheckpointTrailer { lsn, payload, batch, seq: core.growing.seq });
         } else {
             saving.put += payload.len();
             saving.chunks.push(ChunkPlace { lsn, len: header.payload_len });
@@ -328,7 +339,7 @@ impl Checkpoints {
         let bytes = (lsn.0 + (HEADER_BYTES + len) as u64 - start).next_multiple_of(PAGE) as usize; // a chunk
         saving.reading = true;
         let buffer = io.buffers().take(bytes);
-        core.submit(io, Pending::Verify, Op::Read { file, offset: start - base.0, buffer });
+        core.submit(io, PendingOp::Verify, Op::Read { file, offset: start - base.0, buffer });
     }
 
     /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
@@ -368,7 +379,7 @@ impl Checkpoints {
             self.verify(core, io);
             return false;
         }
-        let kept = Kept { at: saving.at, batch: end.batch, bytes: saving.content.len() as u64 };
+        let kept = StoredCheckpoint { at: saving.at, batch: end.batch, bytes: saving.content.len() as u64 };
         self.end(core);
         self.older = self.newest.replace(kept);
         core.stats.checkpoints += 1;
@@ -394,8 +405,8 @@ impl Checkpoints {
 
     /// Drops any kept checkpoint with a part in the damaged range `from .. to`, so that no segment is reclaimed on its
     /// strength. `spans` are the range's contents, if known.
-    pub(crate) fn doubt(&mut self, from: Lsn, to: Lsn, spans: Option<&[Span]>) {
-        let touched = |kept: &Kept| match spans {
+    pub(crate) fn drop_damaged(&mut self, from: Lsn, to: Lsn, spans: Option<&[Span]>) {
+        let touched = |kept: &StoredCheckpoint| match spans {
             Some(spans) => spans.iter().any(|span| {
                 matches!(span.kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)
                     && span.generation.0 == kept.at.0

@@ -10,19 +10,19 @@
 //! the index still has it, with that generation, in that segment. A crash in between leaves two equal copies, and the
 //! later one counts.
 
-use super::round::{Round, candidates};
+use super::round::{CompactionRound, candidates};
 use super::summary::Summaries;
-use super::survey::{AGAIN, SELDOM, Step, Survey};
-use crate::batch::layout::Class;
+use super::survey::{AGAIN, SELDOM, SegmentSurvey, SurveyStep};
+use crate::batch::layout::RecordClass;
 use crate::error::ReadError;
-use crate::event::{ReadId, Run, WalEvent};
+use crate::event::{ReadId, RecordRun, WalEvent};
 use crate::format::{PieceStart, SummarySpan, visit_summary};
-use crate::index::span::Place;
-use crate::segment::table::Piece;
+use crate::index::span::EntryLocation;
+use crate::segment::table::SummaryPiece;
 use crate::segment::usage::Density;
 use crate::wal::Wal;
-use crate::wal::read::job::{Purpose, ReadJob};
-use crate::wal::read::reader::Reader;
+use crate::wal::read::job::{ReadJob, ReadPurpose};
+use crate::wal::read::reader::WalReader;
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use core::time::Duration;
@@ -57,11 +57,11 @@ const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// The state of compaction.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    survey: Survey,
+    survey: SegmentSurvey,
     /// The round under way, without the segment that is being emptied.
-    round: Option<Round>,
+    round: Option<CompactionRound>,
     /// The work on one segment.
-    work: Option<Work>,
+    work: Option<CompactionJob>,
     /// Compaction reads in flight.
     reading: usize,
     /// The segment that the burst under way has last written to.
@@ -79,7 +79,7 @@ pub(crate) struct Compaction {
 
 /// A segment that is being measured, or emptied if a round is under way.
 #[derive(Debug, Default)]
-struct Work {
+struct CompactionJob {
     base: Lsn,
     /// The number of pieces of its summary measured so far, or `None` once that is done.
     measured: Option<usize>,
@@ -92,13 +92,13 @@ struct Work {
     todo: VecDeque<(PartitionId, Index, Index)>,
     range_bytes: usize,
     /// Entries that were read and wait to be written, with their bytes and the memory that they hold.
-    ready: VecDeque<(PartitionId, Run)>,
+    ready: VecDeque<(PartitionId, RecordRun)>,
     ready_bytes: usize,
     ready_held: usize,
     /// Whether the segment's remaining entries are missing from its summary.
     unsummed: bool,
     /// The summaries that lie in the segment and are still to be copied, and the pieces of the last one read so far.
-    hosted: Vec<(Lsn, Vec<Piece>)>,
+    hosted: Vec<(Lsn, Vec<SummaryPiece>)>,
     copied: Vec<(PieceStart, Vec<u8>)>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) enum NextRead {
     /// Live entries of the segment.
     Entries(ReadJob),
     /// A piece of the segment's summary.
-    Piece(ReadJob, Piece),
+    Piece(ReadJob, SummaryPiece),
 }
 
 impl Compaction {
@@ -138,13 +138,13 @@ impl Compaction {
 
     /// Whether entries are waiting to be written, and there is room for them.
     pub(crate) fn has_work(&self, core: &WalCore) -> bool {
-        self.is_ready(core) && core.has_place(core.class_of_moves())
+        self.is_ready(core) && core.has_background_room(core.class_of_moves())
     }
 
     /// The time at which an idle WAL starts to move entries. Returns `None` while there is no room for moves; a new
     /// segment then triggers the next turn.
     pub(crate) fn next_at(&self, core: &WalCore) -> Option<Monotonic> {
-        let able = self.has_entries() && core.has_place(core.class_of_moves());
+        let able = self.has_entries() && core.has_background_room(core.class_of_moves());
         able.then(|| self.traffic_at.after(IDLE_AFTER))
     }
 
@@ -157,7 +157,7 @@ impl Compaction {
     fn next_read(
         &mut self,
         core: &mut WalCore,
-        reader: &mut Reader,
+        reader: &mut WalReader,
         summaries: &mut Summaries,
     ) -> Option<NextRead> {
         // A burst would take the space that is left.
@@ -200,31 +200,34 @@ impl Compaction {
                 return Some(());
             }
             None => match self.survey.next(core)? {
-                Step::Measure(base) => (base, false),
-                Step::Ask(base) => (base, true),
+                SurveyStep::Measure(base) => (base, false),
+                SurveyStep::Ask(base) => (base, true),
                 // The room that is left goes first to the checkpoints that free the unused segments.
-                Step::Choose if core.is_full() && core.unused_segments().next().is_some() => return Some(()),
-                Step::Choose => {
+                SurveyStep::Choose if core.is_full() && core.unused_segments().next().is_some() => {
+                    return Some(());
+                }
+                SurveyStep::Choose => {
                     let (mut found, bytes) =
                         (candidates(&core.files, core.clock.now), core.options.segment_bytes);
                     // Larger checkpoints do not fit the reserve, so a further empty segment could not be freed.
                     if core.is_tight() && core.stats.checkpoint_bytes > bytes / 2 {
                         found.retain(|candidate| candidate.oldest);
                     }
-                    self.round = Round::choose(&found, self.cold_before, bytes, core.is_tight());
+                    self.round = CompactionRound::choose(&found, self.cold_before, bytes, core.is_tight());
                     self.filling = None;
                     return Some(());
                 }
             },
         };
         let (removals, holders) = (core.files.removals(), asks.then(Vec::new));
-        self.work = Some(Work { base, measured: Some(0), removals, holders, ..Work::default() });
+        self.work =
+            Some(CompactionJob { base, measured: Some(0), removals, holders, ..CompactionJob::default() });
         Some(())
     }
 
     /// Measures the segment by the pieces of its summary, and then decides. Returns the next piece if it has to be read
     /// first.
-    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<NextRead> {
+    fn measure(&mut self, core: &mut WalCore, reader: &mut WalReader) -> Option<NextRead> {
         let range_max = if self.is_burst() { Self::step_bytes(core, BURST_BYTES_MAX) } else { usize::MAX };
         let work = self.work.as_mut()?;
         let file = core.files.peek(work.base).filter(|file| file.holds > 0);
@@ -275,7 +278,7 @@ impl Compaction {
     fn empty(
         &mut self,
         core: &mut WalCore,
-        reader: &mut Reader,
+        reader: &mut WalReader,
         summaries: &mut Summaries,
     ) -> Option<NextRead> {
         let burst = self.is_burst();
@@ -291,10 +294,10 @@ impl Compaction {
             let log = core.partitions.get(partition);
             let first = log.map_or(first, |log| first.max(log.low_water));
             match log.and_then(|log| log.find(first)).filter(|_| first <= last) {
-                Some(Place::Segment { segment, .. }) if segment == work.base => {
+                Some(EntryLocation::Segment { segment, .. }) if segment == work.base => {
                     let bytes_max = Self::step_bytes(core, if burst { BURST_BYTES_MAX } else { 0 });
                     let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
-                    job.purpose = Purpose::Move;
+                    job.purpose = ReadPurpose::Move;
                     return Some(NextRead::Entries(job));
                 }
                 // This entry was moved already. The rest of the range may still be live.
@@ -368,7 +371,7 @@ impl Compaction {
         core: &mut WalCore,
         partition: PartitionId,
         last: Index,
-        result: Result<Run, ReadError>,
+        result: Result<RecordRun, ReadError>,
     ) {
         self.reading -= 1;
         match result {
@@ -409,7 +412,7 @@ impl Compaction {
         let burst = self.is_burst();
         let Some(work) = &mut self.work else { return false };
         let is_used = core.growing.lsn > core.active.header.start();
-        if burst && self.filling.is_none() && is_used && core.may_roll(Class::Bulk) {
+        if burst && self.filling.is_none() && is_used && core.may_roll(RecordClass::Bulk) {
             core.roll();
         }
         let bytes_max = Self::step_bytes(core, if burst { self.traffic_bytes * BURST_TIMES } else { 0 });
@@ -424,7 +427,7 @@ impl Compaction {
             let Some(log) = core.partitions.get(*partition) else { continue };
             let there = run.whole_records().into_iter().filter(|(header, _)| {
                 log.generation_at(header.index) == Some(header.generation)
-                    && matches!(log.find(header.index), Some(Place::Segment { segment, .. }) if segment == work.base)
+                    && matches!(log.find(header.index), Some(EntryLocation::Segment { segment, .. }) if segment == work.base)
             });
             live.extend(there);
         }
@@ -449,14 +452,14 @@ impl Compaction {
 }
 
 impl NextRead {
-    fn of(piece: Piece) -> NextRead {
+    fn of(piece: SummaryPiece) -> NextRead {
         let mut job = ReadJob::new(ReadId(0), piece.first.partition, Index(1), Index(1), 1);
-        job.purpose = Purpose::Measure;
+        job.purpose = ReadPurpose::Measure;
         NextRead::Piece(job, piece)
     }
 }
 
-impl Work {
+impl CompactionJob {
     /// Counts and queues the live entries that a piece of the summary names. A range ends after `range_max` bytes, so
     /// that several reads of one partition can be in flight.
     fn measure_piece(&mut self, core: &WalCore, bytes: &Bytes, range_max: usize) {
@@ -466,7 +469,7 @@ impl Work {
             let (mut index, mut live) = (span.first.max(log.low_water), 0);
             while index <= end {
                 index = match log.find(index) {
-                    Some(Place::Segment { segment, last }) if segment == self.base => {
+                    Some(EntryLocation::Segment { segment, last }) if segment == self.base => {
                         let last = last.min(end);
                         live += last.0 + 1 - index.0;
                         let (ranges, grows) = (self.todo.len(), self.range_bytes < range_max);
@@ -480,8 +483,8 @@ impl Work {
                         }
                         last.next()
                     }
-                    Some(Place::Segment { last, .. }) => last.next(),
-                    Some(Place::Span(at)) => log.span(at).map_or(index, |s| s.last()).next(),
+                    Some(EntryLocation::Segment { last, .. }) => last.next(),
+                    Some(EntryLocation::Span(at)) => log.span(at).map_or(index, |s| s.last()).next(),
                     None => break,
                 };
             }
@@ -508,7 +511,7 @@ impl Work {
         self.unsummed = true;
         for (id, log) in core.partitions.iter() {
             for r in log.refs.iter().filter(|r| r.segment == self.base) {
-                if let Some(Place::Segment { last, .. }) = log.find(r.first)
+                if let Some(EntryLocation::Segment { last, .. }) = log.find(r.first)
                     && self.todo.len() < RANGES_MAX
                 {
                     self.todo.push_back((id, r.first, last));

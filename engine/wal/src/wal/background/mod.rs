@@ -43,7 +43,7 @@ impl Wal {
                 .is_due(&self.core, || self.scrubber.wants_checkpoint(&self.core, &self.checkpoints))
     }
 
-    pub(super) fn give_back_segments(&mut self) {
+    pub(super) fn reclaim_segments(&mut self) {
         if self.core.files.has_dead(self.core.active.base())
             && let Some(base) =
                 reclaim::run(&mut self.core, &self.checkpoints, &mut self.summaries, &mut self.reader)

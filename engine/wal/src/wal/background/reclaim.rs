@@ -12,8 +12,8 @@
 
 use super::checkpoint::Checkpoints;
 use super::summary::Summaries;
-use crate::segment::allocator::Returned;
-use crate::wal::read::reader::Reader;
+use crate::segment::allocator::ReclaimedSegment;
+use crate::wal::read::reader::WalReader;
 use crate::wal::wal_core::WalCore;
 use tidelog_types::Lsn;
 
@@ -38,7 +38,7 @@ pub(crate) fn run(
     core: &mut WalCore,
     checkpoints: &Checkpoints,
     summaries: &mut Summaries,
-    reader: &mut Reader,
+    reader: &mut WalReader,
 ) -> Option<Lsn> {
     // An opening starts in the segment that holds the checkpoint's position, even if that is at its very end.
     let unused = core.unused_segments().take_while(|(_, file)| file.end < checkpoints.replay_start());
@@ -66,7 +66,7 @@ pub(crate) fn run(
         reader.forget(base, removed.end);
         core.stats.reclaimed += 1;
         tracing::debug!(base = base.0, "a segment is given back");
-        core.segments.give_back(Returned { path: removed.path, file: removed.file, fits });
+        core.segments.give_back(ReclaimedSegment { path: removed.path, file: removed.file, fits });
         reclaimed = Some(base);
     }
     reclaimed

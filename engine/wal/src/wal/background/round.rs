@@ -24,7 +24,7 @@ const TIGHT_PART: u64 = 8;
 
 /// The segments that are emptied one after the other.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Round {
+pub(super) struct CompactionRound {
     /// Oldest first.
     pub(super) segments: VecDeque<Lsn>,
     /// A segment that turns out to be denser than this is skipped.
@@ -34,7 +34,7 @@ pub(super) struct Round {
 
 /// A segment that is not dense.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Candidate {
+pub(super) struct CompactionCandidate {
     base: Lsn,
     bytes: u64,
     /// Bytes of its live entries, and of the summaries in it.
@@ -47,14 +47,14 @@ pub(super) struct Candidate {
     pub(super) oldest: bool,
 }
 
-impl Candidate {
+impl CompactionCandidate {
     const fn density(&self) -> Density {
         Density::of(self.live, self.bytes)
     }
 }
 
 /// The measured segments that may be emptied now, oldest first.
-pub(super) fn candidates(files: &SegmentTable, now: Monotonic) -> Vec<Candidate> {
+pub(super) fn candidates(files: &SegmentTable, now: Monotonic) -> Vec<CompactionCandidate> {
     let mut hosted = BTreeMap::<Lsn, u64>::new();
     for piece in
         files.iter().filter(|(_, file)| file.holds > 0).flat_map(|(_, file)| file.summary.iter().flatten())
@@ -69,23 +69,29 @@ pub(super) fn candidates(files: &SegmentTable, now: Monotonic) -> Vec<Candidate>
         let live = if file.holds == 0 { hosted? } else { usage.live_most? + hosted.unwrap_or(0) };
         let (moved, packed) =
             (usage.moved_in * 2 >= live.max(1), usage.packed && live * 5 >= usage.moved_in * 4);
-        let candidate =
-            Candidate { base, bytes: file.end.0 - base.0, live, moved, packed, oldest: oldest == Some(base) };
+        let candidate = CompactionCandidate {
+            base,
+            bytes: file.end.0 - base.0,
+            live,
+            moved,
+            packed,
+            oldest: oldest == Some(base),
+        };
         let ready = now >= usage.not_before && !files.resident().contains(&base);
         (ready && candidate.density() < Density::Dense).then_some(candidate)
     });
     found.collect()
 }
 
-impl Round {
+impl CompactionRound {
     /// Chooses the next round. Segments before `cold_before` have outlived a newer one. If space is `tight`, only
     /// single sparse segments are emptied, because only these moves free space at once.
     pub(super) fn choose(
-        candidates: &[Candidate],
+        candidates: &[CompactionCandidate],
         cold_before: Lsn,
         segment_bytes: u64,
         tight: bool,
-    ) -> Option<Round> {
+    ) -> Option<CompactionRound> {
         let of = |density| candidates.iter().filter(move |c| c.density() == density);
         let merge = |density| {
             let taken =
@@ -93,14 +99,14 @@ impl Round {
             let (bytes, live) = taken.clone().fold((0, 0), |sum, c| (sum.0 + c.bytes, sum.1 + c.live));
             let burst = Density::of(live, segment_bytes) > Density::Sparse;
             let gains = !tight && bytes >= (live.div_ceil(segment_bytes).max(1) + GAIN_MIN) * segment_bytes;
-            gains.then(|| Round { segments: taken.map(|c| c.base).collect(), density, burst })
+            gains.then(|| CompactionRound { segments: taken.map(|c| c.base).collect(), density, burst })
         };
         merge(Density::Sparse).or_else(|| merge(Density::Loose)).or_else(|| {
             let single = of(Density::Sparse).find(|c| match tight {
                 true => c.oldest || c.live * TIGHT_PART <= c.bytes,
                 false => !c.moved || c.packed || c.live * TINY_PART <= c.bytes,
             })?;
-            Some(Round { segments: [single.base].into(), density: Density::Sparse, burst: false })
+            Some(CompactionRound { segments: [single.base].into(), density: Density::Sparse, burst: false })
         })
     }
 }
@@ -111,7 +117,7 @@ mod tests {
 
     /// Chooses among segments of 100 bytes with these live bytes. Returns their number, and whether it is a burst.
     fn choose(live: &[u64], moved: bool, packed: bool, cold: bool, tight: bool) -> Option<(usize, bool)> {
-        let candidate = |(at, live): (u64, &u64)| Candidate {
+        let candidate = |(at, live): (u64, &u64)| CompactionCandidate {
             base: Lsn(at * 100),
             bytes: 100,
             live: *live,
@@ -120,7 +126,7 @@ mod tests {
             oldest: at == 0,
         };
         let candidates: Vec<_> = (0..).zip(live).map(candidate).collect();
-        let round = Round::choose(&candidates, Lsn(if cold { u64::MAX } else { 0 }), 100, tight)?;
+        let round = CompactionRound::choose(&candidates, Lsn(if cold { u64::MAX } else { 0 }), 100, tight)?;
         Some((round.segments.len(), round.burst))
     }
 

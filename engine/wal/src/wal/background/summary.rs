@@ -14,11 +14,11 @@
 //! left out: single records if the damaged batch has a valid footer, and otherwise the whole batch. A reader that looks
 //! for them scans the segment again.
 
-use crate::batch::layout::{Class, Shape};
+use crate::batch::layout::{RecordClass, RecordShape};
 use crate::format::{PieceStart, SummaryHead, SummarySpan, encode_summary};
 use crate::index::span::LookupSpan;
 use crate::index::summary_cache::SegmentSpans;
-use crate::segment::table::{Piece, SegmentTable};
+use crate::segment::table::{SegmentTable, SummaryPiece};
 use crate::wal::wal_core::WalCore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,23 +34,23 @@ const VISITS_MAX: usize = 512;
 
 /// A segment whose spans are being collected.
 #[derive(Debug)]
-struct Collecting {
+struct SummaryCollection {
     base: Lsn,
     /// The partition to visit next.
     next: PartitionId,
     /// The spans of the partitions visited so far.
-    groups: Groups,
+    groups: PartitionSpans,
 }
 
 /// The spans of a segment, by ascending partition.
 #[derive(Debug, Default)]
-struct Groups {
+struct PartitionSpans {
     spans: Vec<SummarySpan>,
     /// Each partition, with its range of `spans`.
     ranges: Vec<(PartitionId, Range<usize>)>,
 }
 
-impl Groups {
+impl PartitionSpans {
     /// Adds the spans of the next partition in the segment at `base`, if it has any.
     fn add<'a>(&mut self, partition: PartitionId, spans: impl Iterator<Item = &'a LookupSpan>, base: Lsn) {
         let start = self.spans.len();
@@ -67,11 +67,11 @@ impl Groups {
 
 /// A segment's summary that is being written.
 #[derive(Debug)]
-struct Writing {
+struct SummaryWrite {
     base: Lsn,
     /// The pieces still to be put, the next one last.
     left: Vec<(PieceStart, Vec<u8>)>,
-    put: Vec<Piece>,
+    put: Vec<SummaryPiece>,
     /// The batch that the last piece went into.
     seq: u64,
     /// Whether it replaces a damaged summary.
@@ -80,7 +80,7 @@ struct Writing {
 
 /// A segment with a durable summary whose spans leave memory.
 #[derive(Debug)]
-struct Releasing {
+struct SpanRelease {
     base: Lsn,
     end: Lsn,
     /// The partition to visit next.
@@ -90,9 +90,9 @@ struct Releasing {
 /// The summaries of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
-    collecting: Option<Collecting>,
-    writing: Option<Writing>,
-    releasing: Option<Releasing>,
+    collecting: Option<SummaryCollection>,
+    writing: Option<SummaryWrite>,
+    releasing: Option<SpanRelease>,
     /// The active segment, and the segments skipped for their damaged entries while it is active.
     postponed: (Lsn, BTreeSet<Lsn>),
     /// Segments whose summary is damaged.
@@ -103,7 +103,7 @@ impl Summaries {
     /// Whether work is waiting, and there is room for it.
     pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         let more = self.collecting.is_some() || self.writing.as_ref().is_some_and(|w| !w.left.is_empty());
-        self.is_releasing() || (more && !core.is_full() && core.has_place(Class::Bulk))
+        self.is_releasing() || (more && !core.is_full() && core.has_background_room(RecordClass::Bulk))
     }
 
     pub(crate) const fn is_releasing(&self) -> bool {
@@ -132,7 +132,7 @@ impl Summaries {
         let placed = if core.is_full() {
             None
         } else {
-            core.place(std::iter::once(Shape::of(&header)), 1, Class::Bulk).ok()
+            core.place(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Bulk).ok()
         };
         let Some(plan) = placed else {
             writing.left.push((first, payload));
@@ -140,7 +140,11 @@ impl Summaries {
         };
         core.growing.begin(plan);
         let offset = core.growing.put_local(&header, &payload);
-        writing.put.push(Piece { first, lsn: core.growing.lsn.plus(offset as u64), len: header.payload_len });
+        writing.put.push(SummaryPiece {
+            first,
+            lsn: core.growing.lsn.plus(offset as u64),
+            len: header.payload_len,
+        });
         writing.seq = core.growing.seq;
         true
     }
@@ -152,12 +156,12 @@ impl Summaries {
         if self.collecting.is_none() {
             self.collecting = self.next_to_collect(core);
         }
-        let Some(Collecting { base, next, mut groups }) = self.collecting.take() else { return };
+        let Some(SummaryCollection { base, next, mut groups }) = self.collecting.take() else { return };
         let Some(file) = core.files.peek(base) else { return };
         let (end, seq) = (file.end, file.seq);
         for (visited, (id, log)) in core.partitions.iter_from(next).enumerate() {
             if visited == VISITS_MAX {
-                self.collecting = Some(Collecting { base, next: id, groups });
+                self.collecting = Some(SummaryCollection { base, next: id, groups });
                 return;
             }
             let inside = |s: &&LookupSpan| base <= s.lsn && s.lsn < end;
@@ -171,7 +175,7 @@ impl Summaries {
     }
 
     /// The oldest segment whose spans need not stay in memory. One with damaged entries is retried after the next roll.
-    fn next_to_collect(&mut self, core: &mut WalCore) -> Option<Collecting> {
+    fn next_to_collect(&mut self, core: &mut WalCore) -> Option<SummaryCollection> {
         let active = core.active.base();
         if self.postponed.0 != active {
             self.postponed = (active, BTreeSet::new());
@@ -186,18 +190,22 @@ impl Summaries {
             } else if self.postponed.1.contains(&base) {
                 at += 1;
             } else {
-                return Some(Collecting { base, next: PartitionId(0), groups: Groups::default() });
+                return Some(SummaryCollection {
+                    base,
+                    next: PartitionId(0),
+                    groups: PartitionSpans::default(),
+                });
             }
         }
         None
     }
 
     /// Begins to write the summary of the segment at `base`.
-    fn write(&mut self, core: &WalCore, base: Lsn, segment_seq: u64, groups: &Groups, again: bool) {
+    fn write(&mut self, core: &WalCore, base: Lsn, segment_seq: u64, groups: &PartitionSpans, again: bool) {
         let head = SummaryHead { store: core.options.store, segment_seq, base, piece: 0, pieces: 1 };
         let mut left = encode_summary(&head, groups.iter(), piece_bytes_max(core));
         left.reverse();
-        self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again });
+        self.writing = Some(SummaryWrite { base, left, put: Vec::new(), seq: 0, again });
     }
 
     /// Begins to write a copy of the summary of the segment at `base`, so that the segment with its pieces can be
@@ -208,7 +216,7 @@ impl Summaries {
             return self.note_damaged(&core.files, base);
         }
         left.reverse();
-        self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again: false });
+        self.writing = Some(SummaryWrite { base, left, put: Vec::new(), seq: 0, again: false });
     }
 
     /// Begins to release the spans if the written summary is durable. Returns `true` if it replaced a damaged one.
@@ -225,17 +233,17 @@ impl Summaries {
             while self.releasing.is_some() {
                 self.release_spans(core);
             }
-            self.releasing = Some(Releasing { base: written.base, end, next: PartitionId(0) });
+            self.releasing = Some(SpanRelease { base: written.base, end, next: PartitionId(0) });
         }
         written.again
     }
 
     /// Turns the spans of a segment with a durable summary into refs, a limited number of partitions per call.
     pub(crate) fn release_spans(&mut self, core: &mut WalCore) {
-        let Some(Releasing { base, end, next }) = self.releasing.take() else { return };
+        let Some(SpanRelease { base, end, next }) = self.releasing.take() else { return };
         let left =
             core.partitions.change_from(next, VISITS_MAX, |log| log.demote(base, end, &mut core.files));
-        self.releasing = left.map(|next| Releasing { base, end, next });
+        self.releasing = left.map(|next| SpanRelease { base, end, next });
     }
 
     /// Abandons the work on the reclaimed segment at `base`.
@@ -276,7 +284,7 @@ impl Summaries {
             return;
         }
         let Some(file) = core.files.peek(base) else { return };
-        let mut groups = Groups::default();
+        let mut groups = PartitionSpans::default();
         for (id, spans) in BTreeMap::from_iter(found) {
             let Some(log) = core.partitions.get(*id) else { continue };
             if log.refs.iter().any(|r| r.segment == base) {

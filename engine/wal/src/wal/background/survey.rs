@@ -22,7 +22,7 @@ const LOOKED_AT_MIN: usize = RESIDENT_SEGMENTS + 2;
 
 /// The next step of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum SurveyStep {
     /// Measure this segment.
     Measure(Lsn),
     /// Measure this segment, and ask the partitions in it for snapshots.
@@ -33,7 +33,7 @@ pub(super) enum Step {
 
 /// The state of the checks.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct SegmentSurvey {
     /// The measurements left in the check under way.
     left: Option<u8>,
     /// The segment that was last measured again in turn.
@@ -57,24 +57,24 @@ fn measurable(core: &WalCore) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentF
     core.files.iter().filter(move |(_, file)| ready(file))
 }
 
-impl Survey {
+impl SegmentSurvey {
     /// The next step, if a check is under way or due.
-    pub(super) fn next(&mut self, core: &WalCore) -> Option<Step> {
+    pub(super) fn next(&mut self, core: &WalCore) -> Option<SurveyStep> {
         if self.left.is_none() {
             let over = core.is_tight() || core.files.bytes() > core.options.log_bytes_target;
             if !self.begin(core, over) {
                 return None;
             }
             if over && let Some(base) = self.next_asked(core) {
-                return Some(Step::Ask(base));
+                return Some(SurveyStep::Ask(base));
             }
         }
         let left = self.left.take()?;
         let Some(base) = (left > 0).then(|| self.next_measured(core, left == MEASUREMENTS)).flatten() else {
-            return Some(Step::Choose);
+            return Some(SurveyStep::Choose);
         };
         self.left = Some(left - 1);
-        Some(Step::Measure(base))
+        Some(SurveyStep::Measure(base))
     }
 
     /// Begins a check if one is due. `over` says that the WAL is over its budget or space is short.
@@ -82,7 +82,7 @@ impl Survey {
         if !(over || core.options.steady && core.files.len() >= LOOKED_AT_MIN) {
             return false;
         }
-        let (now, looked) = (core.clock.now, (core.active.base(), core.files.times_let_go()));
+        let (now, looked) = (core.clock.now, (core.active.base(), core.files.released_holds()));
         let changes = (core.stats.summaries, core.stats.reclaimed);
         let retries = over || looked.1 != self.looked.1;
         if looked.0 != self.looked.0 || retries && now >= self.look_again {

@@ -1,9 +1,9 @@
 //! The WAL's public read calls.
 
 use crate::error::ReadError;
-use crate::event::{ReadId, Run, Sweep};
+use crate::event::{ReadId, RecordRun, Sweep};
 use crate::index::seek::Seek;
-use crate::index::span::Place;
+use crate::index::span::EntryLocation;
 use crate::wal::Wal;
 use crate::wal::read::job::{READS_MAX, ReadJob};
 use tidelog_io::Io;
@@ -12,7 +12,13 @@ use tidelog_types::{Index, Lsn, PartitionId};
 impl Wal {
     /// Returns records `first ..= last` from memory, up to `bytes_max` but at least one. Returns `None` if the first is
     /// not in the tail cache or not in a submitted batch.
-    pub fn cached(&self, partition: PartitionId, first: Index, last: Index, bytes_max: usize) -> Option<Run> {
+    pub fn cached(
+        &self,
+        partition: PartitionId,
+        first: Index,
+        last: Index,
+        bytes_max: usize,
+    ) -> Option<RecordRun> {
         self.reader.cached(&self.core, partition, first, last, bytes_max)
     }
 
@@ -84,8 +90,8 @@ impl Wal {
     pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
         let log = self.core.partitions.get(partition)?;
         match log.find(index)? {
-            Place::Span(at) => log.span(at).map(|span| span.lsn),
-            Place::Segment { segment, .. } => {
+            EntryLocation::Span(at) => log.span(at).map(|span| span.lsn),
+            EntryLocation::Segment { segment, .. } => {
                 let summary = self.core.files.peek(segment)?.summary.as_deref();
                 let spans = self.reader.old_spans(summary, segment, partition, index).unwrap_or_default();
                 Some(spans.iter().find(|span| span.last() >= index).map_or(segment, |span| span.lsn))

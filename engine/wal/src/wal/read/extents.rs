@@ -74,7 +74,7 @@ impl Extents {
     }
 
     /// Whether the extent in which a read begins is being read.
-    pub(crate) fn is_coming(&self, job: &ReadJob) -> bool {
+    pub(crate) fn is_loading(&self, job: &ReadJob) -> bool {
         self.reading.iter().any(|(lsn, bytes)| job.part_in(*lsn, *bytes).is_some())
     }
 
@@ -109,7 +109,7 @@ impl Extents {
     }
 
     /// Drops all extents if no read has used one for a while.
-    pub(crate) fn tidy(&mut self, now: Monotonic) {
+    pub(crate) fn evict_if_idle(&mut self, now: Monotonic) {
         if !self.kept.is_empty() && now.since(self.used) >= KEPT_FOR {
             self.kept.clear();
             self.held = 0;

@@ -4,12 +4,12 @@
 //! least one. Each record is verified (both checksums, partition, index, generation) and compared with the index as it
 //! is when the bytes arrive, so entries that were truncated meanwhile are not returned.
 
-use crate::event::{ReadId, Run, Sweep};
+use crate::event::{ReadId, RecordRun, Sweep};
 use crate::index::partition::PartitionLog;
 use crate::index::seek::Seek;
-use crate::index::span::{LookupSpan, Place};
+use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::segment_scan::SegmentScan;
-use crate::segment::table::Piece;
+use crate::segment::table::SummaryPiece;
 use bytes::Bytes;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordHeader};
@@ -24,12 +24,12 @@ pub(crate) const REPEATS_MAX: u8 = 2;
 
 /// The kind of data that a job is currently reading.
 #[derive(Debug, Default)]
-pub(crate) enum Stage {
+pub(crate) enum ReadStage {
     /// The entries.
     #[default]
     Entries,
     /// A piece of a summary, which locates the entries.
-    Summary(Piece),
+    Summary(SummaryPiece),
     /// A whole segment, because its summary does not locate the entries.
     Segment(Box<SegmentScan>),
     /// Raw bytes.
@@ -38,7 +38,7 @@ pub(crate) enum Stage {
 
 /// The purpose of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Purpose {
+pub(crate) enum ReadPurpose {
     /// A call of `read`.
     #[default]
     Caller,
@@ -55,8 +55,8 @@ pub(crate) enum Purpose {
 /// A read under way.
 #[derive(Debug)]
 pub(crate) struct ReadJob {
-    pub(crate) stage: Stage,
-    pub(crate) purpose: Purpose,
+    pub(crate) stage: ReadStage,
+    pub(crate) purpose: ReadPurpose,
     pub(crate) read: ReadId,
     pub(crate) partition: PartitionId,
     pub(crate) first: Index,
@@ -88,8 +88,8 @@ impl ReadJob {
         bytes_max: usize,
     ) -> ReadJob {
         ReadJob {
-            stage: Stage::Entries,
-            purpose: Purpose::Caller,
+            stage: ReadStage::Entries,
+            purpose: ReadPurpose::Caller,
             read,
             partition,
             first,
@@ -111,8 +111,8 @@ impl ReadJob {
     /// A read of raw bytes of the segment at `base`.
     pub(crate) fn raw(base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         ReadJob {
-            stage: Stage::Raw,
-            purpose: Purpose::Scrub,
+            stage: ReadStage::Raw,
+            purpose: ReadPurpose::Scrub,
             base,
             extent,
             extent_bytes: bytes,
@@ -121,12 +121,12 @@ impl ReadJob {
     }
 
     pub(crate) const fn is_raw(&self) -> bool {
-        matches!(self.stage, Stage::Raw)
+        matches!(self.stage, ReadStage::Raw)
     }
 
     /// Limits the read to the leading spans for which `overlaps` gives the same answer as for the first. Returns that
     /// answer and their last index.
-    pub(crate) fn keep_alike(&mut self, overlaps: impl Fn(Lsn, Lsn) -> bool) -> (bool, Index) {
+    pub(crate) fn limit_to_alike_spans(&mut self, overlaps: impl Fn(Lsn, Lsn) -> bool) -> (bool, Index) {
         let says = |span: &LookupSpan| overlaps(span.lsn, span.end());
         let first = self.spans.first().is_some_and(says);
         let alike = self.spans.iter().take_while(|span| says(span) == first).count();
@@ -150,18 +150,18 @@ impl ReadJob {
 
     /// Whether the current stage only locates the entries.
     pub(crate) const fn is_looking_up(&self) -> bool {
-        matches!(self.stage, Stage::Summary(_) | Stage::Segment(_))
+        matches!(self.stage, ReadStage::Summary(_) | ReadStage::Segment(_))
     }
 
     /// Whether the read covers more than one span.
-    pub(crate) fn is_of_many(&self) -> bool {
+    pub(crate) fn has_several_spans(&self) -> bool {
         self.spans.len() > 1
     }
 
     /// Whether most of the extent belongs to other partitions.
     pub(crate) fn is_sparse(&self) -> bool {
         let own: usize = self.spans.iter().map(|span| span.held as usize).sum();
-        self.is_of_many() && own < self.extent_bytes / 4
+        self.has_several_spans() && own < self.extent_bytes / 4
     }
 
     /// Aligns the read to the whole block in which it begins, up to `end`, and drops the spans beyond it. Returns
@@ -231,7 +231,7 @@ impl ReadJob {
             stop = stop.max(span.end());
             self.spans.push(span);
         }
-        self.stage = Stage::Entries;
+        self.stage = ReadStage::Entries;
         self.base = base;
         self.extent = Lsn(start);
         self.extent_bytes = stop.0.saturating_sub(start).next_multiple_of(page) as usize; // bounded by bytes_max or one span
@@ -239,7 +239,7 @@ impl ReadJob {
     }
 
     /// Drops the spans that the index no longer points to. Returns `false` if nothing is left.
-    pub(crate) fn still_there(&mut self, log: &PartitionLog) -> bool {
+    pub(crate) fn retain_indexed_spans(&mut self, log: &PartitionLog) -> bool {
         let mut kept = 0;
         for span in &mut self.spans {
             // Entries before the first requested one may have been moved.
@@ -248,9 +248,11 @@ impl ReadJob {
                 break;
             }
             let reaches = match log.find(first) {
-                Some(Place::Span(at)) => log.span(at).filter(|now| now.lsn == span.lsn).map(LookupSpan::last),
+                Some(EntryLocation::Span(at)) => {
+                    log.span(at).filter(|now| now.lsn == span.lsn).map(LookupSpan::last)
+                }
                 // Its spans may have left memory since.
-                Some(Place::Segment { segment, last }) => (segment == self.base).then_some(last),
+                Some(EntryLocation::Segment { segment, last }) => (segment == self.base).then_some(last),
                 None => None,
             };
             let Some(reaches) = reaches.filter(|r| *r >= first) else { break };
@@ -266,8 +268,8 @@ impl ReadJob {
 
     /// Takes the records out of the extent's bytes. If a search skips all of them, the run is empty and begins behind
     /// them.
-    pub(crate) fn extract(&self, bytes: &Bytes) -> Result<Run, DamagedEntries> {
-        let mut run = Run {
+    pub(crate) fn extract(&self, bytes: &Bytes) -> Result<RecordRun, DamagedEntries> {
+        let mut run = RecordRun {
             first: self.first,
             last: Index::ZERO,
             prev_generation: Generation::ZERO,

@@ -9,23 +9,23 @@
 //! entries before the target.
 //!
 //! The index is consulted again between two steps, because entries may have been truncated or moved. The WAL's own
-//! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`Purpose`] says who gets the result.
+//! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`ReadPurpose`] says who gets the result.
 
-use crate::batch::frozen::Frozen;
+use crate::batch::frozen::FrozenBatch;
 use crate::error::ReadError;
 use crate::event::WalEvent;
-use crate::event::{ReadId, Run};
+use crate::event::{ReadId, RecordRun};
 use crate::format::visit_summary;
 use crate::index::seek::Seek;
-use crate::index::span::{LookupSpan, Place};
+use crate::index::span::{EntryLocation, LookupSpan};
 use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
-use crate::segment::table::Piece;
+use crate::segment::table::SummaryPiece;
 use crate::wal::Wal;
-use crate::wal::operations::Pending;
+use crate::wal::operations::PendingOp;
 use crate::wal::read::extents::Extents;
-use crate::wal::read::job::{Purpose, READS_MAX, REPEATS_MAX, ReadJob, Stage, TRIES_MAX};
-use crate::wal::read::tail_cache::{Gather, TailCache};
+use crate::wal::read::job::{READS_MAX, REPEATS_MAX, ReadJob, ReadPurpose, ReadStage, TRIES_MAX};
+use crate::wal::read::tail_cache::{RunBuilder, TailCache};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The read caches and the reads in progress.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct WalReader {
     /// Recent batches.
     tail: TailCache,
     /// Spans of old segments.
@@ -53,10 +53,10 @@ pub(crate) struct Reader {
     scanning: bool,
 }
 
-impl Reader {
-    pub(crate) fn new(cache_bytes_max: usize) -> Reader {
+impl WalReader {
+    pub(crate) fn new(cache_bytes_max: usize) -> WalReader {
         let (tail, extents) = (TailCache::new(cache_bytes_max), Extents::new(cache_bytes_max / 4));
-        Reader {
+        WalReader {
             tail,
             summaries: SummaryCache::default(),
             extents,
@@ -86,8 +86,8 @@ impl Reader {
     }
 
     /// Caches the pieces of a finished batch. Batches that end at or before `durable` may be evicted for it.
-    pub(crate) fn keep(&mut self, frozen: &mut Frozen, durable: Lsn, now: Monotonic) {
-        self.extents.tidy(now);
+    pub(crate) fn keep(&mut self, frozen: &mut FrozenBatch, durable: Lsn, now: Monotonic) {
+        self.extents.evict_if_idle(now);
         self.tail.insert(frozen, durable, self.extents.held());
     }
 
@@ -97,7 +97,7 @@ impl Reader {
     }
 
     /// A piece of a summary, if it is in memory.
-    pub(crate) fn summary_piece(&mut self, piece: Piece) -> Option<Bytes> {
+    pub(crate) fn summary_piece(&mut self, piece: SummaryPiece) -> Option<Bytes> {
         match self.summaries.get(piece.lsn)? {
             Block::Piece(piece) => Some(piece.bytes.clone()),
             Block::SegmentSpans(_) => None,
@@ -108,11 +108,11 @@ impl Reader {
     /// of the summary that must be read first.
     pub(super) fn old_spans(
         &mut self,
-        summary: Option<&[Piece]>,
+        summary: Option<&[SummaryPiece]>,
         base: Lsn,
         partition: PartitionId,
         first: Index,
-    ) -> Result<Arc<Vec<LookupSpan>>, Piece> {
+    ) -> Result<Arc<Vec<LookupSpan>>, SummaryPiece> {
         // A scanned segment is cached under its base. No piece lies there, because a segment begins with its header.
         if let Some(spans) = self.summaries.spans(base, partition, base) {
             return Ok(spans);
@@ -134,7 +134,7 @@ impl Reader {
     ) -> Result<Index, Index> {
         let Some(log) = core.partitions.get(partition) else { return Err(first) };
         let mut first = first.max(log.floor(seek));
-        while let Some(Place::Span(at)) = log.find(first)
+        while let Some(EntryLocation::Span(at)) = log.find(first)
             && let Some(span) = log.span(at)
             && let Some(run) = self.cached(core, partition, first, span.last(), usize::MAX)
         {
@@ -155,14 +155,14 @@ impl Reader {
         first: Index,
         last: Index,
         bytes_max: usize,
-    ) -> Option<Run> {
+    ) -> Option<RecordRun> {
         let log = core.partitions.get(partition)?;
         let last = last.min(log.sequenced);
         if first > last || first == Index::ZERO {
             return None;
         }
-        let Place::Span(mut at) = log.find(first)? else { return None };
-        let mut gather = Gather::default();
+        let EntryLocation::Span(mut at) = log.find(first)? else { return None };
+        let mut gather = RunBuilder::default();
         let mut reached: Option<Index> = None;
         while let Some(span) = log.span(at)
             && span.first <= last
@@ -181,7 +181,7 @@ impl Reader {
             at += 1;
         }
         let prev_generation = RecordHeader::decode(gather.pieces.first()?).ok()?.prev_generation;
-        Some(Run {
+        Some(RecordRun {
             first,
             last: reached?,
             prev_generation,
@@ -193,23 +193,23 @@ impl Reader {
 }
 
 impl Wal {
-    pub(super) fn tell(&mut self, read: ReadId, result: Result<Run, ReadError>) {
+    pub(super) fn tell(&mut self, read: ReadId, result: Result<RecordRun, ReadError>) {
         self.core.events.push(WalEvent::Read { read, result });
     }
 
     /// Delivers a read's result according to its purpose.
-    fn answer(&mut self, job: &ReadJob, result: Result<Run, ReadError>) {
+    fn answer(&mut self, job: &ReadJob, result: Result<RecordRun, ReadError>) {
         let core = &mut self.core;
         match job.purpose {
-            Purpose::Caller => self.tell(job.read, result),
-            Purpose::Scrub => match result {
+            ReadPurpose::Caller => self.tell(job.read, result),
+            ReadPurpose::Scrub => match result {
                 Ok(run) => self.scrubber.entries_read(core, job, run),
                 Err(error) => self.scrubber.read_failed(core, job, error),
             },
             // A successful scan is handled in `looked_up`, so this one has failed.
-            Purpose::Summary => self.summaries.give_up(job.base),
-            Purpose::Move => self.compaction.entries_read(core, job.partition, job.last, result),
-            Purpose::Measure => {
+            ReadPurpose::Summary => self.summaries.give_up(job.base),
+            ReadPurpose::Move => self.compaction.entries_read(core, job.partition, job.last, result),
+            ReadPurpose::Measure => {
                 if let Err(error) = result {
                     self.compaction.piece_failed(core, &error);
                 }
@@ -240,11 +240,11 @@ impl Wal {
         match log.find(job.first) {
             Some(_) if job.seek.is_some() && job.first > job.last => self.answer(&job, not_here),
             None => self.answer(&job, not_here),
-            Some(Place::Span(at)) if log.span(at).is_some_and(LookupSpan::is_damaged) => {
+            Some(EntryLocation::Span(at)) if log.span(at).is_some_and(LookupSpan::is_damaged) => {
                 let (lsn, last) = log.span(at).map_or((Lsn(0), job.first), |span| (span.lsn, span.last()));
                 self.answer_damaged(&job, lsn, last);
             }
-            Some(Place::Span(at)) => {
+            Some(EntryLocation::Span(at)) => {
                 // Entries that are not durable are not on the disk, but in the cache once their batch is submitted.
                 // This may apply to later entries, and to the first one if it was moved since the read began.
                 let durable = self.core.durable;
@@ -252,7 +252,7 @@ impl Wal {
                     return match self.cached(job.partition, job.first, job.last, job.bytes_max) {
                         Some(run) => self.answer(&job, Ok(run)),
                         // The entry was moved, and its new batch is not submitted yet.
-                        None if job.purpose == Purpose::Caller => self.reader.waiting.push(job),
+                        None if job.purpose == ReadPurpose::Caller => self.reader.waiting.push(job),
                         None => self.answer(&job, Err(ReadError::Busy)),
                     };
                 }
@@ -265,7 +265,7 @@ impl Wal {
                     .is_some_and(|segment| job.plan(spans, segment));
                 if planned { self.read_entries(io, job) } else { self.answer(&job, not_here) }
             }
-            Some(Place::Segment { segment, last }) => self.plan_old(io, job, segment, last),
+            Some(EntryLocation::Segment { segment, last }) => self.plan_old(io, job, segment, last),
         }
     }
 
@@ -327,13 +327,13 @@ impl Wal {
         self.core.files.peek(base).map(|f| f.path.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, piece: Piece) {
+    pub(crate) fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, piece: SummaryPiece) {
         let Some((base, _)) = self.core.files.holding(piece.lsn) else {
             // The segment with the piece was reclaimed on a full disk, or a crash has lost the summary's copy.
-            if job.purpose == Purpose::Measure {
+            if job.purpose == ReadPurpose::Measure {
                 return self.compaction.piece_read(&mut self.core, &mut self.summaries, false);
             }
-            let Some(Place::Segment { segment, .. }) =
+            let Some(EntryLocation::Segment { segment, .. }) =
                 self.core.partitions.get(job.partition).and_then(|log| log.find(job.first))
             else {
                 return self.answer(&job, Err(ReadError::Closed));
@@ -345,8 +345,8 @@ impl Wal {
         job.extent = Lsn(piece.lsn.0 / PAGE * PAGE);
         let bytes = piece.lsn.0 + HEADER_BYTES as u64 + u64::from(piece.len) - job.extent.0;
         job.extent_bytes = bytes.next_multiple_of(PAGE) as usize; // a piece
-        job.stage = Stage::Summary(piece);
-        job.shared = job.purpose == Purpose::Caller;
+        job.stage = ReadStage::Summary(piece);
+        job.shared = job.purpose == ReadPurpose::Caller;
         if job.shared && self.reader.extents.is_reading(&job) {
             return self.reader.waiting.push(job);
         }
@@ -358,7 +358,7 @@ impl Wal {
         let Some(file) = self.core.files.peek(base) else {
             return self.answer(&job, Err(ReadError::Closed));
         };
-        if self.reader.scanning && job.purpose == Purpose::Caller {
+        if self.reader.scanning && job.purpose == ReadPurpose::Caller {
             return self.reader.waiting.push(job);
         } else if self.reader.scanning {
             return self.answer(&job, Err(ReadError::Busy));
@@ -370,7 +370,7 @@ impl Wal {
         self.reader.scanning = true;
         job.base = base;
         (job.extent, job.extent_bytes) = scan.extent();
-        job.stage = Stage::Segment(Box::new(scan));
+        job.stage = ReadStage::Segment(Box::new(scan));
         self.begin_read(io, job);
     }
 
@@ -382,14 +382,14 @@ impl Wal {
         }
         if let Some(base) = self.summaries.next_damaged(&self.core.files) {
             let mut job = ReadJob::new(ReadId(0), PartitionId(0), Index::ZERO, Index::ZERO, 0);
-            job.purpose = Purpose::Summary;
+            job.purpose = ReadPurpose::Summary;
             self.scan_segment(io, job, base);
         }
     }
 
     /// Reads entries from the disk, unless another partition's read provides them.
     fn read_entries(&mut self, io: &mut dyn Io, mut job: ReadJob) {
-        if job.purpose == Purpose::Caller {
+        if job.purpose == ReadPurpose::Caller {
             let extents = &mut self.reader.extents;
             let end =
                 self.core.files.holding(job.base).map_or(job.base, |(_, end)| end.min(self.core.durable));
@@ -398,10 +398,10 @@ impl Wal {
                 Some((part, bytes)) => {
                     // If the cached bytes are damaged, read them from the disk again.
                     if let Ok(run) = part.extract(&bytes) {
-                        return self.extracted(io, job, Run { read_bytes: 0, ..run });
+                        return self.extracted(io, job, RecordRun { read_bytes: 0, ..run });
                     }
                 }
-                None if shared && extents.is_coming(&job) => return self.reader.waiting.push(job),
+                None if shared && extents.is_loading(&job) => return self.reader.waiting.push(job),
                 None => {}
             }
             job.shared = shared;
@@ -410,7 +410,7 @@ impl Wal {
     }
 
     /// Delivers the entries of a read, or continues a search that has skipped them all.
-    fn extracted(&mut self, io: &mut dyn Io, mut job: ReadJob, run: Run) {
+    fn extracted(&mut self, io: &mut dyn Io, mut job: ReadJob, run: RecordRun) {
         if run.first > job.first && run.bytes == 0 {
             job.first = run.first;
             return self.plan_read(io, job);
@@ -429,8 +429,8 @@ impl Wal {
     }
 
     pub(crate) fn begin_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
-        let scrubbed = job.purpose == Purpose::Scrub && matches!(job.stage, Stage::Entries);
-        if scrubbed && !self.scrubber.is_concerned(&self.core, &mut job) {
+        let scrubbed = job.purpose == ReadPurpose::Scrub && matches!(job.stage, ReadStage::Entries);
+        if scrubbed && !self.scrubber.begins_in_damage(&self.core, &mut job) {
             return;
         }
         let Some(entry) = self.core.files.get(job.base) else {
@@ -447,7 +447,7 @@ impl Wal {
                 let path = entry.path.clone();
                 self.core.submit(
                     io,
-                    Pending::OpenForRead(Box::new(job)),
+                    PendingOp::OpenForRead(Box::new(job)),
                     Op::Open { path, mode: OpenMode::Read },
                 );
             }
@@ -461,7 +461,7 @@ impl Wal {
         let op =
             Op::Read { file, offset: job.extent.0 - job.base.0, buffer: io.buffers().take(job.extent_bytes) };
         self.core.stats.disk_reads += 1;
-        self.core.submit(io, Pending::Read(Box::new(job)), op);
+        self.core.submit(io, PendingOp::Read(Box::new(job)), op);
     }
 
     pub(crate) fn opened_for_read(&mut self, io: &mut dyn Io, job: ReadJob, result: Result<Output, IoError>) {
@@ -475,7 +475,7 @@ impl Wal {
                     self.core.files.surplus(self.core.active.base())
                 };
                 if let Some(file) = surplus {
-                    self.core.submit(io, Pending::Closing, Op::CloseFile { file });
+                    self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
                 }
                 self.submit_read(io, job);
             }
@@ -484,7 +484,7 @@ impl Wal {
         }
     }
 
-    fn end_read(&mut self, job: ReadJob, result: Result<Run, ReadError>) {
+    fn end_read(&mut self, job: ReadJob, result: Result<RecordRun, ReadError>) {
         self.release(&job);
         self.answer(&job, result);
     }
@@ -494,7 +494,7 @@ impl Wal {
         if job.shared {
             self.reader.extents.end(job);
         }
-        if matches!(job.stage, Stage::Segment(_)) {
+        if matches!(job.stage, ReadStage::Segment(_)) {
             self.reader.scanning = false;
         }
         if let Some(file) = self.core.files.get(job.base) {
@@ -505,19 +505,20 @@ impl Wal {
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
         // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
         let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);
-        if failed && matches!(job.stage, Stage::Entries) && job.repeats < REPEATS_MAX && !self.core.failed {
+        if failed && matches!(job.stage, ReadStage::Entries) && job.repeats < REPEATS_MAX && !self.core.failed
+        {
             self.release(&job);
             job.repeats += 1;
             return self.plan_read(io, job);
         }
-        if job.purpose == Purpose::Scrub && !job.is_looking_up() {
+        if job.purpose == ReadPurpose::Scrub && !job.is_looking_up() {
             self.release(&job);
             if let Some(job) = self.scrubber.read_done(&mut self.core, job, result) {
                 self.plan_read(io, job);
             }
             return;
         }
-        let looked_up = !matches!(job.stage, Stage::Entries);
+        let looked_up = !matches!(job.stage, ReadStage::Entries);
         let (buffer, bytes) = match result {
             Ok(Output::Read { buffer, bytes }) => (buffer, bytes),
             Ok(_) => return self.end_read(job, Err(ReadError::Closed)),
@@ -529,7 +530,7 @@ impl Wal {
             Err(e)
                 if e.kind == tidelog_io::IoErrorKind::Device
                     && !self.core.failed
-                    && (job.shared || job.is_of_many()) =>
+                    && (job.shared || job.has_several_spans()) =>
             {
                 self.release(&job);
                 job.bytes_max = 1;
@@ -556,7 +557,7 @@ impl Wal {
         if looked_up {
             return self.looked_up(io, job, &data);
         }
-        let there = self.core.partitions.get(job.partition).is_some_and(|log| job.still_there(log));
+        let there = self.core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log));
         if !there {
             self.release(&job);
             if job.tries >= TRIES_MAX {
@@ -595,10 +596,10 @@ impl Wal {
     /// Continues a read with the summary piece or the segment bytes that locate its entries.
     fn looked_up(&mut self, io: &mut dyn Io, mut job: ReadJob, data: &Bytes) {
         match std::mem::take(&mut job.stage) {
-            Stage::Entries | Stage::Raw => {}
-            Stage::Summary(piece) => {
+            ReadStage::Entries | ReadStage::Raw => {}
+            ReadStage::Summary(piece) => {
                 self.release(&job);
-                let measuring = job.purpose == Purpose::Measure;
+                let measuring = job.purpose == ReadPurpose::Measure;
                 let from = (piece.lsn.0 - job.extent.0) as usize; // below a page
                 match verified_piece(data.get(from..).unwrap_or_default(), data, self.core.options.store) {
                     payload if measuring => {
@@ -616,7 +617,7 @@ impl Wal {
                         let place =
                             self.core.partitions.get(job.partition).and_then(|log| log.find(job.first));
                         match place {
-                            Some(Place::Segment { segment, .. }) => {
+                            Some(EntryLocation::Segment { segment, .. }) => {
                                 self.summaries.note_damaged(&self.core.files, segment);
                                 self.scan_segment(io, job, segment);
                             }
@@ -625,19 +626,19 @@ impl Wal {
                     }
                 }
             }
-            Stage::Segment(mut scan) => {
+            ReadStage::Segment(mut scan) => {
                 let more = scan.take(data);
                 if more {
                     (job.extent, job.extent_bytes) = scan.extent();
-                    job.stage = Stage::Segment(scan);
+                    job.stage = ReadStage::Segment(scan);
                     return self.submit_read(io, job);
                 }
-                job.stage = Stage::Segment(Box::new(SegmentScan::empty()));
+                job.stage = ReadStage::Segment(Box::new(SegmentScan::empty()));
                 self.release(&job);
                 let found = Arc::new(scan.spans());
                 self.summaries.write_again(&self.core, job.base, &found);
                 self.reader.summaries.insert(job.base, Block::SegmentSpans(found));
-                if job.purpose != Purpose::Summary {
+                if job.purpose != ReadPurpose::Summary {
                     self.plan_read(io, job);
                 }
             }

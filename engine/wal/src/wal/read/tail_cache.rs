@@ -3,7 +3,7 @@
 //! Batches in flight are always here, because nothing else could serve them before they are durable. Others
 //! stay until the budget is used up; the oldest goes first.
 
-use crate::batch::frozen::{Frozen, OffsetPieces};
+use crate::batch::frozen::{FrozenBatch, OffsetPieces};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use tidelog_io::Pieces;
 use tidelog_types::{Index, Lsn, PartitionId, RecordHeader};
 
 #[derive(Debug)]
-struct Cached {
+struct CachedBatch {
     lsn: Lsn,
     end: Lsn,
     held: usize,
@@ -21,14 +21,14 @@ struct Cached {
 /// Recent batches by position.
 #[derive(Debug)]
 pub(crate) struct TailCache {
-    batches: VecDeque<Cached>,
+    batches: VecDeque<CachedBatch>,
     held: usize,
     held_max: usize,
 }
 
 /// Pieces of one partition's records being gathered; adjacent ones are joined.
 #[derive(Debug, Default)]
-pub(crate) struct Gather {
+pub(crate) struct RunBuilder {
     pub(crate) pieces: Pieces,
     pub(crate) bytes: usize,
     /// The position behind the last piece.
@@ -46,9 +46,9 @@ impl TailCache {
 
     /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
     /// other caches use.
-    pub(crate) fn insert(&mut self, frozen: &mut Frozen, durable: Lsn, others: usize) {
+    pub(crate) fn insert(&mut self, frozen: &mut FrozenBatch, durable: Lsn, others: usize) {
         self.held += frozen.held;
-        self.batches.push_back(Cached {
+        self.batches.push_back(CachedBatch {
             lsn: frozen.link.lsn,
             end: frozen.end(),
             held: frozen.held,
@@ -63,7 +63,7 @@ impl TailCache {
         }
     }
 
-    fn batch(&self, lsn: Lsn) -> Option<&Cached> {
+    fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
         let at = self.batches.partition_point(|b| b.lsn <= lsn).checked_sub(1)?;
         self.batches.get(at).filter(|b| lsn < b.end)
     }
@@ -77,7 +77,7 @@ impl TailCache {
         first: Index,
         last: Index,
         bytes_max: usize,
-        into: &mut Gather,
+        into: &mut RunBuilder,
     ) -> Option<Option<Index>> {
         let batch = self.batch(span.lsn)?;
         let from = (span.lsn.0 - batch.lsn.0) as usize; // inside a batch
@@ -123,7 +123,7 @@ impl TailCache {
     }
 }
 
-impl Cached {
+impl CachedBatch {
     /// The piece that offset `at` lies in.
     fn piece(&self, at: usize) -> Option<&(usize, Bytes)> {
         self.pieces.get(self.pieces.partition_point(|p| p.0 <= at).checked_sub(1)?)
@@ -135,7 +135,7 @@ impl Cached {
     }
 
     /// Adds `from .. to`, piece by piece.
-    fn slice(&self, mut from: usize, to: usize, into: &mut Gather) {
+    fn slice(&self, mut from: usize, to: usize, into: &mut RunBuilder) {
         into.bytes += to - from;
         while from < to
             && let Some((start, bytes)) = self.piece(from)

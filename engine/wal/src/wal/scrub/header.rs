@@ -10,7 +10,7 @@
 
 use super::Scrubber;
 use crate::format::SegmentHeader;
-use crate::wal::operations::Pending;
+use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -34,7 +34,7 @@ pub(crate) struct DamagedHeader {
 
 /// The pending repairs of headers.
 #[derive(Debug, Default)]
-pub(crate) struct Headers {
+pub(crate) struct HeaderRepairs {
     waiting: VecDeque<DamagedHeader>,
     /// The repair in progress: the segment's base, and its file once that is open.
     writing: Option<(Lsn, Option<FileId>)>,
@@ -62,7 +62,7 @@ impl Scrubber {
             file.users += 1;
             let path = file.path.clone();
             self.headers.writing = Some((base, None));
-            core.submit(io, Pending::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
+            core.submit(io, PendingOp::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
         }
     }
 
@@ -86,7 +86,7 @@ impl Scrubber {
         page.copy_from_slice(&damaged.page);
         let offset = (damaged.copy * PAGE_BYTES) as u64; // one of two pages
         let write = Op::WriteDurable { file, offset, data: vec![page.freeze()] };
-        core.submit(io, Pending::WriteHeader, write);
+        core.submit(io, PendingOp::WriteHeader, write);
     }
 
     pub(crate) fn header_written(
@@ -108,7 +108,7 @@ impl Scrubber {
             held.users -= 1;
         }
         if let Some(file) = file {
-            core.submit(io, Pending::Closing, Op::CloseFile { file });
+            core.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }
     }
 }

@@ -6,13 +6,13 @@
 //! truncated, trimmed or moved. Rewritten entries go into a batch of their own, one unit at a time, like other
 //! background work.
 
-use super::{AGAIN, CHUNK_BYTES, Phase, Scrubber};
-use crate::batch::layout::{Class, Shape};
+use super::{AGAIN, CHUNK_BYTES, ScrubPhase, Scrubber};
+use crate::batch::layout::{RecordClass, RecordShape};
 use crate::error::ReadError;
 use crate::event::WalEvent;
-use crate::event::{ReadId, Run};
-use crate::index::span::Place;
-use crate::wal::read::job::{DamagedEntries, Purpose, ReadJob};
+use crate::event::{ReadId, RecordRun};
+use crate::index::span::EntryLocation;
+use crate::wal::read::job::{DamagedEntries, ReadJob, ReadPurpose};
 use crate::wal::scrub::verifier::Verifier;
 use crate::wal::wal_core::WalCore;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ const RESTATED_MAX: usize = 64;
 impl Scrubber {
     /// Queues the live entries that may lie in the damaged ranges of the segment at `base`.
     pub(super) fn begin_entries(&mut self, core: &WalCore, base: Lsn) {
-        self.phase = Phase::Entries;
+        self.phase = ScrubPhase::Entries;
         if self.damaged.is_empty() {
             return;
         }
@@ -68,12 +68,12 @@ impl Scrubber {
         let log = core.partitions.get(partition)?;
         // The last index to skip, if the first entry does not lie in the damage.
         let elsewhere = match log.find(first) {
-            Some(Place::Span(at)) => match log.span(at) {
+            Some(EntryLocation::Span(at)) => match log.span(at) {
                 Some(s) if !s.is_damaged() && self.overlaps(s.lsn, s.end()) => None,
                 span => span.map(|span| span.last()),
             },
-            Some(Place::Segment { segment, .. }) if segment == base => None,
-            Some(Place::Segment { last, .. }) => Some(last),
+            Some(EntryLocation::Segment { segment, .. }) if segment == base => None,
+            Some(EntryLocation::Segment { last, .. }) => Some(last),
             None => Some(first.max(log.low_water.prev())),
         };
         match elsewhere {
@@ -82,7 +82,7 @@ impl Scrubber {
             None => {
                 let bytes_max = CHUNK_BYTES.min(core.message_bytes_max() / 2);
                 let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
-                job.purpose = Purpose::Scrub;
+                job.purpose = ReadPurpose::Scrub;
                 self.reading = true;
                 return Some(job);
             }
@@ -111,7 +111,7 @@ impl Scrubber {
                 self.bytes_read(core, job.base, job.extent_bytes, Err(&error));
                 return None;
             }
-            Err(_) if job.is_of_many() => {
+            Err(_) if job.has_several_spans() => {
                 // The unreadable page may affect only some of the spans.
                 job.bytes_max = 1;
                 return Some(job);
@@ -126,7 +126,7 @@ impl Scrubber {
             self.bytes_read(core, job.base, job.extent_bytes, Ok(&data));
             return None;
         }
-        if !core.partitions.get(job.partition).is_some_and(|log| job.still_there(log)) {
+        if !core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log)) {
             // The entry was truncated or moved meanwhile, so look it up again.
             self.reading = false;
             self.todo.push_front((job.partition, job.first, job.wanted));
@@ -141,30 +141,30 @@ impl Scrubber {
 
     /// Whether a read begins in a damaged range. If so, the read is limited to the spans there. Otherwise the undamaged
     /// spans are skipped and the rest is queued again.
-    pub(crate) fn is_concerned(&mut self, core: &WalCore, job: &mut ReadJob) -> bool {
-        let (concerned, last) = job.keep_alike(|from, to| self.overlaps(from, to));
+    pub(crate) fn begins_in_damage(&mut self, core: &WalCore, job: &mut ReadJob) -> bool {
+        let (concerned, last) = job.limit_to_alike_spans(|from, to| self.overlaps(from, to));
         if concerned {
             self.charge(core, job.extent_bytes);
             return true;
         }
         self.reading = false;
-        self.go_on(job, last);
+        self.queue_remaining(job, last);
         false
     }
 
     /// Queues the job's entries after `done`.
-    fn go_on(&mut self, job: &ReadJob, done: Index) {
+    fn queue_remaining(&mut self, job: &ReadJob, done: Index) {
         if done < job.wanted {
             self.todo.push_front((job.partition, done.next(), job.wanted));
         }
     }
 
     /// Queues entries that were read from a damaged range for rewriting.
-    pub(crate) fn entries_read(&mut self, core: &WalCore, job: &ReadJob, run: Run) {
+    pub(crate) fn entries_read(&mut self, core: &WalCore, job: &ReadJob, run: RecordRun) {
         self.reading = false;
         let (from, to) = job.range();
         self.counted(from, to);
-        self.go_on(job, run.last);
+        self.queue_remaining(job, run.last);
         if run.last >= run.first && !core.is_full() {
             self.readable.push_back((job.partition, run));
         }
@@ -176,16 +176,16 @@ impl Scrubber {
         // Damage before the first requested entry hides that one as well.
         let first = damage.index.max(job.first);
         let last = damage.through.max(first).min(job.wanted);
-        self.go_on(job, last);
+        self.queue_remaining(job, last);
         if first > job.first {
             self.todo.push_front((job.partition, job.first, first.prev()));
         }
         let (from, to) = job.range();
         self.counted(from, to);
-        self.tell_damaged(core, job, first, last, damage.lsn, damage.why);
+        self.report_damaged(core, job, first, last, damage.lsn, damage.why);
     }
 
-    fn tell_damaged(
+    fn report_damaged(
         &mut self,
         core: &mut WalCore,
         job: &ReadJob,
@@ -212,7 +212,7 @@ impl Scrubber {
         if job.is_raw() {
             return match core.failed {
                 true => {}
-                false => self.pass_over(core, job.base, &error),
+                false => self.skip_segment(core, job.base, &error),
             };
         }
         match error {
@@ -226,10 +226,10 @@ impl Scrubber {
             }
             ReadError::Io(error) => {
                 tracing::warn!(%error, "scrubbing cannot read an entry; the next pass tries again");
-                self.go_on(job, job.first);
+                self.queue_remaining(job, job.first);
             }
             ReadError::NotHere { .. } | ReadError::Truncated | ReadError::Closed => {
-                self.go_on(job, job.first)
+                self.queue_remaining(job, job.first)
             }
         }
     }
@@ -239,7 +239,7 @@ impl Scrubber {
     /// Whether something is waiting to be rewritten, and there is room for it.
     pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         let more = !self.readable.is_empty() || !self.restate.is_empty();
-        more && !core.is_full() && core.has_place(Class::Bulk)
+        more && !core.is_full() && core.has_background_room(RecordClass::Bulk)
     }
 
     /// Puts data rescued from damaged batches into the empty growing batch. Returns `false` if nothing was put.
@@ -262,16 +262,16 @@ impl Scrubber {
         let there = |header: &RecordHeader| {
             log.generation_at(header.index) == Some(header.generation)
                 && match log.find(header.index) {
-                    Some(Place::Span(at)) => {
+                    Some(EntryLocation::Span(at)) => {
                         log.span(at).is_some_and(|s| !s.is_damaged() && self.overlaps(s.lsn, s.end()))
                     }
-                    Some(Place::Segment { segment, .. }) => segment == base,
+                    Some(EntryLocation::Segment { segment, .. }) => segment == base,
                     None => false,
                 }
         };
         let mut live = run.whole_records();
         live.retain(|(header, _)| there(header));
-        if !live.is_empty() && !core.put_moves(&live, Class::Bulk) {
+        if !live.is_empty() && !core.put_moves(&live, RecordClass::Bulk) {
             return false;
         }
         self.readable.pop_front();
@@ -284,8 +284,8 @@ impl Scrubber {
         let ids: Vec<_> = self.restate.iter().copied().take(RESTATED_MAX).collect();
         let records: Vec<_> = ids.iter().flat_map(|id| core.state_records(*id)).collect();
         if !records.is_empty() {
-            let shapes = records.iter().map(Shape::of);
-            let Ok(plan) = core.place(shapes, records.len(), Class::Bulk) else { return false };
+            let shapes = records.iter().map(RecordShape::of);
+            let Ok(plan) = core.place(shapes, records.len(), RecordClass::Bulk) else { return false };
             core.growing.begin(plan);
             for record in &records {
                 core.growing.put_control(record);

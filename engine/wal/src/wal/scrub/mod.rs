@@ -25,16 +25,16 @@ pub(crate) mod header;
 pub(crate) mod live_entries;
 pub(crate) mod verifier;
 
-use crate::batch::frozen::Link;
-use crate::event::Run;
+use crate::batch::frozen::BatchLink;
+use crate::event::RecordRun;
 use crate::format::{BATCHES_START, BatchHeader, SegmentHeader};
 use crate::scan::scanner::belongs;
 use crate::wal::Wal;
 use crate::wal::background::checkpoint::Checkpoints;
 use crate::wal::background::summary::Summaries;
 use crate::wal::read::job::ReadJob;
-use crate::wal::scrub::header::Headers;
-use crate::wal::scrub::verifier::{Damage, Ends, Verifier};
+use crate::wal::scrub::header::HeaderRepairs;
+use crate::wal::scrub::verifier::{ScrubDamage, SegmentEnd, Verifier};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use core::time::Duration;
@@ -78,7 +78,7 @@ pub struct ScrubStats {
 
 /// The scrubber's next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Phase {
+enum ScrubPhase {
     /// Wait for the next pass.
     #[default]
     Resting,
@@ -103,7 +103,7 @@ struct DamagedRange {
 /// The scrubber of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {
-    phase: Phase,
+    phase: ScrubPhase,
     /// The earliest time of the next step.
     next_at: Monotonic,
     /// The start time of the current pass.
@@ -113,7 +113,7 @@ pub(crate) struct Scrubber {
     /// The WAL's durable end when the pass began. The pass stops there.
     until: Lsn,
     /// The end position, epoch and last batch of the previous segment.
-    link: Option<(Lsn, u64, Link)>,
+    link: Option<(Lsn, u64, BatchLink)>,
     verifier: Option<Verifier>,
     reading: bool,
     /// The number of pages still to be read singly after a read error.
@@ -121,13 +121,13 @@ pub(crate) struct Scrubber {
     /// The header pages read singly so far, after reading both at once failed.
     header_pages: Option<Vec<Result<Bytes, String>>>,
     /// Copies of headers that are to be written again.
-    headers: Headers,
+    headers: HeaderRepairs,
     /// The damaged ranges of the current segment.
     damaged: Vec<DamagedRange>,
     /// Live entries in the damaged ranges that are still to be read.
     todo: VecDeque<(PartitionId, Index, Index)>,
     /// Readable entries that wait to be rewritten.
-    readable: VecDeque<(PartitionId, Run)>,
+    readable: VecDeque<(PartitionId, RecordRun)>,
     /// Partitions whose hard state and marks are to be rewritten.
     restate: BTreeSet<PartitionId>,
     /// The end of the last damage. An opening should not have to read anything before it.
@@ -198,15 +198,17 @@ impl Scrubber {
         summaries: &mut Summaries,
     ) -> Option<ReadJob> {
         match self.phase {
-            Phase::Resting => {
+            ScrubPhase::Resting => {
                 (self.began, self.at, self.link) = (core.clock.now, Lsn(0), None);
                 self.until = core.durable;
                 self.stats.bytes = 0;
                 self.next_segment(core);
             }
-            Phase::Head | Phase::Next => match self.header_extent(core) {
+            ScrubPhase::Head | ScrubPhase::Next => match self.header_extent(core) {
                 // The next segment was begun, and its first batch is not durable yet.
-                Some((base, _)) if core.durable <= base.plus(BATCHES_START) && self.phase == Phase::Next => {
+                Some((base, _))
+                    if core.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::Next =>
+                {
                     self.next_at = core.clock.now.after(AGAIN);
                 }
                 Some((base, bytes)) => {
@@ -215,8 +217,8 @@ impl Scrubber {
                 }
                 None => self.next_segment(core),
             },
-            Phase::Batches => return self.read_batches(core, checkpoints, summaries),
-            Phase::Entries => return self.read_entries(core),
+            ScrubPhase::Batches => return self.read_batches(core, checkpoints, summaries),
+            ScrubPhase::Entries => return self.read_entries(core),
         }
         None
     }
@@ -229,9 +231,9 @@ impl Scrubber {
         let every = core.options.scrub_every;
         self.header_pages = None;
         match base {
-            Some(base) => (self.at, self.phase) = (base, Phase::Head),
+            Some(base) => (self.at, self.phase) = (base, ScrubPhase::Head),
             None => {
-                self.phase = Phase::Resting;
+                self.phase = ScrubPhase::Resting;
                 self.stats.passes += 1;
                 self.next_at = self.began.after(every).max(core.clock.now.after(PAUSE_MIN));
             }
@@ -263,8 +265,8 @@ impl Scrubber {
     fn header_extent(&self, core: &WalCore) -> Option<(Lsn, usize)> {
         let (base, next) = self.segments(core)?;
         match self.phase {
-            Phase::Head if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
-            Phase::Head => Some((base, 2 * PAGE_BYTES)),
+            ScrubPhase::Head if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
+            ScrubPhase::Head => Some((base, 2 * PAGE_BYTES)),
             _ => next.map(|next| (next, 3 * PAGE_BYTES)),
         }
     }
@@ -289,9 +291,9 @@ impl Scrubber {
             return;
         }
         match (self.phase, result) {
-            (Phase::Head, result) => self.header_read(core, base, result),
-            (Phase::Next, result) => self.next_read(core, base, result),
-            (Phase::Batches, Ok(bytes)) => {
+            (ScrubPhase::Head, result) => self.header_read(core, base, result),
+            (ScrubPhase::Next, result) => self.next_read(core, base, result),
+            (ScrubPhase::Batches, Ok(bytes)) => {
                 self.by_page = self.by_page.saturating_sub(1);
                 let there = bytes.len() / PAGE_BYTES * PAGE_BYTES;
                 if let Some(verifier) = self.verifier.as_mut().filter(|verifier| verifier.base() == base) {
@@ -309,7 +311,7 @@ impl Scrubber {
                     file.unfit = true;
                 }
             }
-            (Phase::Batches, Err(error)) if error.kind == IoErrorKind::Device => {
+            (ScrubPhase::Batches, Err(error)) if error.kind == IoErrorKind::Device => {
                 if let Some(file) = core.files.get(base) {
                     file.unfit = true;
                 }
@@ -322,13 +324,13 @@ impl Scrubber {
                     self.by_page = CHUNK_BYTES / PAGE_BYTES;
                 }
             }
-            (Phase::Batches, Err(error)) => self.pass_over(core, base, error),
-            (Phase::Resting | Phase::Entries, _) => {}
+            (ScrubPhase::Batches, Err(error)) => self.skip_segment(core, base, error),
+            (ScrubPhase::Resting | ScrubPhase::Entries, _) => {}
         }
     }
 
     /// Skips a segment that cannot be read for a reason other than damage.
-    fn pass_over(&mut self, core: &WalCore, base: Lsn, error: &dyn core::fmt::Display) {
+    fn skip_segment(&mut self, core: &WalCore, base: Lsn, error: &dyn core::fmt::Display) {
         tracing::warn!(segment = base.0, %error, "scrubbing passes over a segment that it cannot read");
         (self.verifier, self.link, self.at) = (None, None, base.plus(1));
         self.next_segment(core);
@@ -379,10 +381,10 @@ impl Scrubber {
         let link = link.map(|(_, _, link)| link);
         // The newest segment is verified up to where it was when the pass was begun. It has no successor, even if full.
         let open = base == core.active.base();
-        let ends = if open { Ends::At(self.until) } else { Ends::Unknown };
+        let ends = if open { SegmentEnd::At(self.until) } else { SegmentEnd::Unknown };
         self.verifier = Some(Verifier::new(known, ends, link));
         self.by_page = 0;
-        self.phase = if open { Phase::Batches } else { Phase::Next };
+        self.phase = if open { ScrubPhase::Batches } else { ScrubPhase::Next };
     }
 
     /// Derives the end of this segment's batches from the start of the next segment.
@@ -397,16 +399,16 @@ impl Scrubber {
         // If the segments between the two were reclaimed, the next one says nothing about this one.
         let ends = match (head, first) {
             (Some(head), _) if head.epoch > epoch && head.prev_epoch_end <= end => {
-                Ends::At(head.prev_epoch_end)
+                SegmentEnd::At(head.prev_epoch_end)
             }
-            (_, Some(batch)) if known.epoch == epoch && next == end => Ends::Behind(batch.prev),
-            _ if next > end => Ends::At(written),
-            _ => Ends::Unknown,
+            (_, Some(batch)) if known.epoch == epoch && next == end => SegmentEnd::Behind(batch.prev),
+            _ if next > end => SegmentEnd::At(written),
+            _ => SegmentEnd::Unknown,
         };
         if let Some(verifier) = &mut self.verifier {
             verifier.ends(ends);
         }
-        self.phase = Phase::Batches;
+        self.phase = ScrubPhase::Batches;
     }
 
     fn read_batches(
@@ -447,7 +449,7 @@ impl Scrubber {
     fn note_damage(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
         let file = core.files.peek(base).map(|file| file.path.display().to_string()).unwrap_or_default();
         self.stats.last = format!("{file}: byte {}: {what}", lsn.0 - base.0);
-        tracing::warn!(place = self.stats.last, "scrubbing found a bad place");
+        tracing::warn!(place = self.stats.last, "scrubbing found a damaged range");
         self.behind = self.behind.max(to);
     }
 
@@ -457,9 +459,9 @@ impl Scrubber {
         checkpoints: &mut Checkpoints,
         summaries: &mut Summaries,
         base: Lsn,
-        damage: Vec<Damage>,
+        damage: Vec<ScrubDamage>,
     ) {
-        for Damage { from, to, why, spans, footer_only, maybe } in damage {
+        for ScrubDamage { from, to, why, spans, footer_only, maybe } in damage {
             if maybe {
                 // The range is a finding only if it has live entries.
                 self.damaged.push(DamagedRange { from, to, counted: true });
@@ -471,7 +473,7 @@ impl Scrubber {
                 continue;
             }
             self.damaged.push(DamagedRange { from, to, counted: false });
-            checkpoints.doubt(from, to, spans.as_deref());
+            checkpoints.drop_damaged(from, to, spans.as_deref());
             match spans {
                 Some(spans) => {
                     let state = spans.iter().filter(|span| {

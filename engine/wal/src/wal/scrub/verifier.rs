@@ -6,10 +6,10 @@
 //! buffer, and the work is bounded by the piece.
 //!
 //! It does no I/O and does not know which entries are live; the index does. The caller says where the segment's batches
-//! end ([`Ends`]). If that is not known, the bytes after the last batch are reported like any other range, and the
+//! end ([`SegmentEnd`]). If that is not known, the bytes after the last batch are reported like any other range, and the
 //! index finds no entry in them.
 
-use crate::batch::frozen::Link;
+use crate::batch::frozen::BatchLink;
 use crate::error::BadWhy;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, Span};
 use crate::scan::scanner::{belongs, footer_of};
@@ -21,7 +21,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The end of a segment's batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ends {
+pub(crate) enum SegmentEnd {
     /// After the batch at this position, to which the next segment's first batch links.
     Behind(Lsn),
     /// At this position.
@@ -32,7 +32,7 @@ pub(crate) enum Ends {
 
 /// A damaged range.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Damage {
+pub(crate) struct ScrubDamage {
     pub(crate) from: Lsn,
     pub(crate) to: Lsn,
     pub(crate) why: String,
@@ -46,7 +46,7 @@ pub(crate) struct Damage {
 
 /// The batch that the walk is in.
 #[derive(Debug)]
-struct Inside {
+struct CurrentBatch {
     header: BatchHeader,
     /// Offset of the next record.
     at: usize,
@@ -59,26 +59,26 @@ struct Inside {
 #[derive(Debug)]
 pub(crate) struct Verifier {
     segment: SegmentHeader,
-    ends: Ends,
+    ends: SegmentEnd,
     /// The position up to which the segment may be read.
     reach: Lsn,
     /// The previous batch, if it is known.
-    link: Option<Link>,
-    inside: Option<Inside>,
+    link: Option<BatchLink>,
+    inside: Option<CurrentBatch>,
     /// A range without a batch, kept open until the next batch says what it held.
-    gap: Option<Damage>,
+    gap: Option<ScrubDamage>,
     /// The buffered bytes, their page-aligned start, and the walk's offset in them.
     held: Vec<u8>,
     held_from: Lsn,
     pos: usize,
     /// Unreadable pages, which were replaced by zeros.
     unreadable: Vec<Lsn>,
-    found: Vec<Damage>,
+    found: Vec<ScrubDamage>,
 }
 
 impl Verifier {
     /// A verifier of `segment`, whose first batch follows `link`, if that is known.
-    pub(crate) fn new(segment: SegmentHeader, ends: Ends, link: Option<Link>) -> Verifier {
+    pub(crate) fn new(segment: SegmentHeader, ends: SegmentEnd, link: Option<BatchLink>) -> Verifier {
         let start = segment.start();
         Verifier {
             segment,
@@ -113,12 +113,12 @@ impl Verifier {
     }
 
     /// Sets the end of the segment's batches.
-    pub(crate) fn ends(&mut self, ends: Ends) {
+    pub(crate) fn ends(&mut self, ends: SegmentEnd) {
         self.ends = ends;
     }
 
     /// The last batch seen.
-    pub(crate) const fn link(&self) -> Option<Link> {
+    pub(crate) const fn link(&self) -> Option<BatchLink> {
         self.link
     }
 
@@ -150,13 +150,13 @@ impl Verifier {
             return true;
         }
         match self.ends {
-            Ends::At(end) => at >= end,
-            Ends::Behind(last) => match self.link {
+            SegmentEnd::At(end) => at >= end,
+            SegmentEnd::Behind(last) => match self.link {
                 Some(link) if self.gap.is_none() => link.lsn == last,
                 // The WAL moved on without writing a batch to this segment.
                 _ => last < self.segment.start() && at == self.segment.start(),
             },
-            Ends::Unknown => false,
+            SegmentEnd::Unknown => false,
         }
     }
 
@@ -183,11 +183,11 @@ impl Verifier {
     }
 
     /// Takes the damage found since the last call. At the end of the walk this includes an open gap.
-    pub(crate) fn found(&mut self) -> Vec<Damage> {
+    pub(crate) fn found(&mut self) -> Vec<ScrubDamage> {
         if self.is_over()
             && let Some(gap) = self.gap.take()
         {
-            self.found.push(Damage { maybe: self.ends == Ends::Unknown, ..gap });
+            self.found.push(ScrubDamage { maybe: self.ends == SegmentEnd::Unknown, ..gap });
         }
         std::mem::take(&mut self.found)
     }
@@ -207,7 +207,7 @@ impl Verifier {
         let lsn = self.lsn();
         let Some(page) = self.held.get(self.pos..self.pos + PAGE_BYTES) else { return false };
         let end = match self.ends {
-            Ends::At(end) => end,
+            SegmentEnd::At(end) => end,
             _ => self.segment.end(),
         };
         let found = BatchHeader::decode(page).map_err(BadWhy::Header);
@@ -224,7 +224,7 @@ impl Verifier {
                 });
                 let why = (!follows).then(|| "it does not follow the batch before it".to_owned());
                 let left = header.record_count;
-                self.inside = Some(Inside { header, at: BATCH_HEADER_BYTES, left, crc: 0, why });
+                self.inside = Some(CurrentBatch { header, at: BATCH_HEADER_BYTES, left, crc: 0, why });
                 self.pos += BATCH_HEADER_BYTES;
             }
             Err(why) => {
@@ -233,7 +233,7 @@ impl Verifier {
                     Some(gap) => gap.to = to,
                     None => {
                         let why = why.to_string();
-                        self.gap = Some(Damage {
+                        self.gap = Some(ScrubDamage {
                             from: lsn,
                             to,
                             why,
@@ -252,7 +252,7 @@ impl Verifier {
     }
 
     /// Continues within a batch. Returns `false` if more bytes are needed.
-    fn body(&mut self, mut inside: Inside) -> bool {
+    fn body(&mut self, mut inside: CurrentBatch) -> bool {
         let header = inside.header;
         let (footer, total) = (header.footer_offset as usize, header.total_len as usize);
         while inside.left > 0 {
@@ -317,9 +317,9 @@ impl Verifier {
         let why = inside.why.or_else(|| footer.is_none().then(|| "its footer is bad".to_owned()));
         if let Some(why) = why {
             let spans = footer.map(|f| f.own);
-            self.found.push(Damage { from: header.lsn, to: end, why, spans, footer_only, maybe: false });
+            self.found.push(ScrubDamage { from: header.lsn, to: end, why, spans, footer_only, maybe: false });
         }
-        self.link = Some(Link { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+        self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
         self.pos += total - header.footer_offset as usize;
         true
     }

@@ -12,7 +12,7 @@ mod told;
 pub use judge::judge;
 pub use model::{Act, Part, State, brief, kept};
 pub use reading::{batches, segments};
-pub use told::Told;
+pub use told::ReplayRecorder;
 
 use bytes::Bytes;
 use model::apply;
@@ -25,7 +25,7 @@ use tidelog_types::{
     RecordHeader, RecordKind, ReplicatedMs, ShardId, Ticket,
 };
 use tidelog_wal::inspect::{self, InspectOptions};
-use tidelog_wal::{Busy, OpenError, Options, RecoveryReport, Run, Wal, WalError, WalEvent};
+use tidelog_wal::{Busy, OpenError, Options, RecordRun, RecoveryReport, Wal, WalError, WalEvent};
 
 pub const NODE: u64 = 1;
 pub const DIR: &str = "/data/wal";
@@ -93,7 +93,7 @@ impl Drop for Naming {
 fn foretold(
     said: Result<inspect::Report, OpenError>,
     opened: &Result<(Wal, RecoveryReport, Vec<Completion>), OpenError>,
-    told: &Told,
+    told: &ReplayRecorder,
 ) {
     match (opened, said) {
         // A disk error or a power loss is not predictable.
@@ -169,7 +169,7 @@ pub struct Rig {
     base_mark: Position,
     pub failed: Option<WalError>,
     pub full: bool,
-    pub reads: BTreeMap<u64, Result<Run, tidelog_wal::ReadError>>,
+    pub reads: BTreeMap<u64, Result<RecordRun, tidelog_wal::ReadError>>,
     next_read: u64,
     pub durable_events: u64,
     /// The lost entries, as the last opening reported them.
@@ -221,7 +221,7 @@ impl Rig {
             self.io = Some(self.world.node(NODE));
         }
         let io = self.io.as_mut().unwrap();
-        let mut told = Told::default();
+        let mut told = ReplayRecorder::default();
         let Options { epoch_min, cluster_tag, .. } = self.options;
         let eyes = InspectOptions { epoch_min, cluster_tag: Some(cluster_tag) };
         let said = self.foretold.then(|| inspect::verify(io, &self.options.dir, eyes));
@@ -238,7 +238,7 @@ impl Rig {
 
     /// Checks that the recovered state is that after some batch that includes everything acknowledged, and makes it the
     /// new base.
-    fn settle(&mut self, told: Told) {
+    fn settle(&mut self, told: ReplayRecorder) {
         let mut state = self.base.clone();
         let (mut at, mut matched) = (0, false);
         let found_mark = self.wal().catalog_mark();
@@ -303,7 +303,7 @@ impl Rig {
     }
 
     /// Whether the entries match the model, and each hard state matches or was raised by a later one.
-    fn matches(&self, model: &State, at: usize, told: &Told) -> bool {
+    fn matches(&self, model: &State, at: usize, told: &ReplayRecorder) -> bool {
         let (told, lost, lost_bases) = (&told.state, &told.lost, told.lost_bases);
         let empty = Part::default();
         let partitions: std::collections::BTreeSet<_> = model.keys().chain(told.keys()).collect();

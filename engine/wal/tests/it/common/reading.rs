@@ -5,7 +5,7 @@ use std::path::Path;
 use tidelog_io::Wait;
 use tidelog_types::{Index, Offset, PartitionId, record};
 use tidelog_wal::format::BatchHeader;
-use tidelog_wal::{ReadError, ReadId, Run, Seek, inspect};
+use tidelog_wal::{ReadError, ReadId, RecordRun, Seek, inspect};
 
 /// The batches of a closed WAL, as (file, offset, header).
 pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
@@ -49,13 +49,13 @@ impl Rig {
         first: u64,
         last: u64,
         bytes_max: usize,
-    ) -> Result<Run, tidelog_wal::ReadError> {
+    ) -> Result<RecordRun, tidelog_wal::ReadError> {
         let read = self.start_read(partition, first, last, bytes_max);
         self.wait_for(read)
     }
 
     /// Reads from an offset or a time on, and waits.
-    pub fn read_at(&mut self, partition: u64, seek: Seek, bytes_max: usize) -> Result<Run, ReadError> {
+    pub fn read_at(&mut self, partition: u64, seek: Seek, bytes_max: usize) -> Result<RecordRun, ReadError> {
         self.next_read += 1;
         let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
         wal.read_at(io, ReadId(self.next_read), PartitionId(partition), seek, Index(u64::MAX), bytes_max);
@@ -92,7 +92,7 @@ impl Rig {
         true
     }
 
-    fn wait_for(&mut self, read: u64) -> Result<Run, ReadError> {
+    fn wait_for(&mut self, read: u64) -> Result<RecordRun, ReadError> {
         loop {
             self.tick();
             if let Some(result) = self.reads.remove(&read) {
@@ -103,7 +103,7 @@ impl Rig {
     }
 
     /// Compares a run with the model.
-    pub fn check_run(&mut self, partition: u64, run: &Run) {
+    pub fn check_run(&mut self, partition: u64, run: &RecordRun) {
         let part = self.now[&partition].clone();
         assert_eq!(run.prev_generation, part.position(run.first.0 - 1).generation);
         let mut index = run.first.0;

@@ -3,11 +3,11 @@
 use super::model::{Part, State};
 use std::collections::BTreeMap;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
-use tidelog_wal::{Lost, Replay};
+use tidelog_wal::{LostEntries, Replay};
 
 /// The state that a replay reported.
 #[derive(Default)]
-pub struct Told {
+pub struct ReplayRecorder {
     pub state: State,
     /// Entries whose bytes are lost: (partition, index), and whether that is only suspected.
     pub lost: BTreeMap<(u64, u64), bool>,
@@ -20,7 +20,7 @@ pub struct Told {
     pub origins: BTreeMap<u64, Option<Vec<u8>>>,
 }
 
-impl Replay for Told {
+impl Replay for ReplayRecorder {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
         self.entries += 1;
         let part = self.state.entry(partition.0).or_default();
@@ -34,7 +34,7 @@ impl Replay for Told {
         part.entries.truncate(keep.index.0 as usize);
         self.lost.retain(|at, _| at.0 != partition.0 || at.1 <= keep.index.0);
     }
-    fn damaged(&mut self, partition: PartitionId, lost: Lost) {
+    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
         let part = self.state.entry(partition.0).or_default();
         for index in lost.first.0..=lost.last.0 {
             if index > part.last().index.0 {

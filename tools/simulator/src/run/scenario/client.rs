@@ -2,9 +2,9 @@
 //!
 //! The checkers judge every answer to [`Client::append`], [`Client::read`] and [`Client::tail`].
 
-use crate::checkers::{Appending, Reading, Verdict};
-use crate::following::Following;
-use crate::payload::{IDENT_BYTES, Ident};
+use crate::checkers::{AwaitedAppend, AwaitedRead, Verdict};
+use crate::following::TailChecker;
+use crate::payload::{AppendId, IDENT_BYTES};
 use crate::run::Run;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -143,12 +143,12 @@ impl Client {
         text: &str,
     ) -> Task<Result<Appended, Error>> {
         let number = self.shared.appends.replace(self.shared.appends.get() + 1);
-        let ident = Ident { client: self.id(), number, random: 0 };
-        let append = Appending {
+        let ident = AppendId { client: self.id(), number, random: 0 };
+        let append = AwaitedAppend {
             session: options.session.map(|at| (at.session.in_log().0, at.sequence.0)),
             expected: options.expected,
             fence: options.fence,
-            ..Appending::plain(partition.0, ident, &self.run.borrow().checkers.history)
+            ..AwaitedAppend::plain(partition.0, ident, &self.run.borrow().checkers.history)
         };
         let payload = [&ident.payload(0), text.as_bytes()].concat();
         let (answer, run) = (self.partition(partition).append_with(options, payload), self.run.clone());
@@ -183,8 +183,14 @@ impl Client {
             _ => history.floor(partition.0),
         };
         let (asked_ns, linearizable) = (history.now, level.is_linearizable());
-        let reading =
-            Reading { partition: partition.0, from: from.into(), to: None, floor, asked_ns, linearizable };
+        let reading = AwaitedRead {
+            partition: partition.0,
+            from: from.into(),
+            to: None,
+            floor,
+            asked_ns,
+            linearizable,
+        };
         let answer = self.request(ClientRequest::read(partition, from.., level).at(target));
         let run = self.run.clone();
         self.spawn(async move {
@@ -206,7 +212,7 @@ impl Client {
         from: Start,
         target: Target,
     ) -> Load<Result<TailEvent, TailError>> {
-        let mut following = Following::from(partition.0, from, &self.run.borrow().checkers);
+        let mut following = TailChecker::from(partition.0, from, &self.run.borrow().checkers);
         let mut tail = self.partition(partition).at(target).tail(from);
         self.repeat(Duration::ZERO, async move |client| {
             let Some(next) = tail.next().await else { return std::future::pending().await };

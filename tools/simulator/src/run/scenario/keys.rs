@@ -1,7 +1,7 @@
 //! The key space: values that several programs change without losing each other's changes.
 
 use super::*;
-use crate::key_history::{Asked, Told};
+use crate::key_history::{KeyOutcome, KeyRequest};
 use tidelog::internal::request::{InvalidReason, Request, Write};
 use tidelog_metadata::Command;
 use tidelog_net::Target;
@@ -167,34 +167,36 @@ fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
 }
 
 /// One operation on the key that is in use. `number` selects the operation, and is the value of a change.
-async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<Told, Error> {
+async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<KeyOutcome, Error> {
     let (key, version) = run.borrow_mut().checkers.keys.key();
     let (core, name) = (client.core(), format!("key {key}"));
     let expected = if number.is_multiple_of(3) { 0 } else { version.unwrap_or(0) };
     let asked = match number % 8 {
-        0..=3 => Asked::Get,
-        4 => Asked::Change { to: 0, expected: Some(expected) },
-        _ => Asked::Change { to: number, expected: Some(expected) },
+        0..=3 => KeyRequest::Get,
+        4 => KeyRequest::Change { to: 0, expected: Some(expected) },
+        _ => KeyRequest::Change { to: number, expected: Some(expected) },
     };
     let call = run.borrow_mut().checkers.keys.call(key, asked);
-    let conflict = |conflict: Conflict| Told::Conflict(conflict.version);
+    let conflict = |conflict: Conflict| KeyOutcome::Conflict(conflict.version);
     let result = match asked {
-        Asked::Get => core.get(name).await.map(|found| {
-            found.map_or(Told::Found(0, 0), |found| Told::Found(self::number(&found.value), found.version))
+        KeyRequest::Get => core.get(name).await.map(|found| {
+            found.map_or(KeyOutcome::Found(0, 0), |found| {
+                KeyOutcome::Found(self::number(&found.value), found.version)
+            })
         }),
-        Asked::Change { to: 0, .. } => core
+        KeyRequest::Change { to: 0, .. } => core
             .delete_if(name, expected)
             .await
-            .map(|done| done.map_or_else(conflict, |_| Told::Changed(None))),
-        Asked::Change { to, .. } => {
+            .map(|done| done.map_or_else(conflict, |_| KeyOutcome::Changed(None))),
+        KeyRequest::Change { to, .. } => {
             let done = core.put_if(name, to.to_le_bytes(), expected).await;
-            done.map(|done| done.map_or_else(conflict, |version| Told::Changed(Some(version))))
+            done.map(|done| done.map_or_else(conflict, |version| KeyOutcome::Changed(Some(version))))
         }
     };
     let told = match &result {
         Ok(told) => *told,
-        Err(error) if error.outcome() == Outcome::NotDone => Told::Failed,
-        Err(_) => Told::Unknown,
+        Err(error) if error.outcome() == Outcome::NotDone => KeyOutcome::Failed,
+        Err(_) => KeyOutcome::Unknown,
     };
     run.borrow_mut().checkers.keys.answer(call, told);
     result

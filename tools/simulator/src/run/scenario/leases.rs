@@ -84,7 +84,10 @@ fn waiting_programs_go_on_when_the_nodes_are_back() {
         let failures = changes.take();
         assert!(!failures.is_empty(), "the nodes were away for longer than a request waits");
         for failure in failures {
-            assert!(matches!(&failure, Err(WatchError::Failed(error)) if error.is_passing()), "{failure:?}");
+            assert!(
+                matches!(&failure, Err(WatchError::Failed(error)) if error.is_transient()),
+                "{failure:?}"
+            );
         }
 
         s.start_all();

@@ -8,7 +8,7 @@ fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
 }
 
 fn delete(s: &Scenario, client: &Client, log: &Log) {
-    s.run.borrow_mut().checkers.catalog.dooms(log.id(), false);
+    s.run.borrow_mut().checkers.catalog.note_deletion_request(log.id(), false);
     s.wait(client.handle.cluster().delete_log(log.name())).unwrap();
 }
 
@@ -111,13 +111,13 @@ fn a_wiped_node_does_not_begin_a_created_partition_again() {
         let id = create(s, &client, LogOptions::until_trimmed().replicas(3)).partition(0).id();
         s.wait(client.append(id)).unwrap();
         s.start(3);
-        s.run.borrow().cluster.make_deaf(3, Some(id));
+        s.run.borrow().cluster.drop_messages_of(3, Some(id));
         s.pass(secs(2));
         s.wipe(2);
         s.start(2);
         s.admit(2, true).unwrap();
         s.pass(secs(3));
-        s.run.borrow().cluster.make_deaf(3, None);
+        s.run.borrow().cluster.drop_messages_of(3, None);
         s.rest();
         s.leader(id);
         assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(1));

@@ -144,15 +144,15 @@ fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
             );
             s.make_leader(if leads_from_the_start { stale } else { other }, P0);
             // The new replica cannot catch up for now.
-            s.run.borrow().cluster.make_deaf(comes, Some(P0));
+            s.run.borrow().cluster.drop_messages_of(comes, Some(P0));
             let core = s.client().core();
             s.wait(core.move_replica(P0, NodeId(leaves), NodeId(comes))).unwrap();
             s.until(PATIENCE, "the learner is in the map", || {
                 s.map_of(stale, |map| map.held(P0).is_some_and(|held| held.members.has(NodeId(comes))))
             });
-            s.run.borrow().cluster.make_deaf(stale, Some(CORE));
+            s.run.borrow().cluster.drop_messages_of(stale, Some(CORE));
             s.wait(core.cancel_move(P0)).unwrap();
-            s.run.borrow().cluster.make_deaf(comes, None);
+            s.run.borrow().cluster.drop_messages_of(comes, None);
             if !leads_from_the_start {
                 s.rest();
                 s.make_leader(stale, P0);
@@ -161,7 +161,7 @@ fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
             assert!(
                 s.map_of(stale, |map| map.order(P0).is_some_and(|order| order.reason == Reason::Operator))
             );
-            s.run.borrow().cluster.make_deaf(stale, None);
+            s.run.borrow().cluster.drop_messages_of(stale, None);
             s.rest();
             assert_eq!(voters(s, P0), old);
         });
@@ -428,14 +428,14 @@ fn no_change_goes_below_the_replication_factor_without_force() {
 fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
     scenario_with(four_nodes, |s| {
         let ((old, new), core) = (frozen(s), s.client().core());
-        s.run.borrow().cluster.make_deaf(new[0], Some(P0));
+        s.run.borrow().cluster.drop_messages_of(new[0], Some(P0));
         s.wait(core.move_replica(P0, NodeId(old[0]), NodeId(new[0]))).unwrap();
         let wait = wait_of(s, "move");
         assert_eq!(wait.waits_for, format!("node {} to catch up with the log", new[0]));
         assert_eq!(wait.command, "tidelog partition cancel 0");
         s.wait(core.cancel_move(P0)).unwrap();
         s.rest();
-        s.run.borrow().cluster.make_deaf(new[0], None);
+        s.run.borrow().cluster.drop_messages_of(new[0], None);
 
         empty(s, old[0]);
         order_replacement(s, old[0]);

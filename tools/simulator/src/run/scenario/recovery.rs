@@ -236,7 +236,7 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
         assert_eq!(now.voters.len() + now.learners.len(), 2, "{now:?}");
         let core = s.client_with(s.options(&running(s))).core();
         assert!(s.wait(core.put("a", "1")).unwrap() > 1 << 48, "versions are of a later era");
-        assert!(plan(s).partitions.iter().all(PartitionPlan::is_well));
+        assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
     });
 }
 
@@ -560,13 +560,13 @@ fn a_recovered_partition_does_not_apply_a_retention_that_was_ended() {
         let last = (0..10).map(|_| s.wait(client.append(id)).unwrap()).last().unwrap();
         let survivor = s.others(s.leader(id))[0];
         until_committed(s, &[survivor], id, last.position.index.0);
-        s.run.borrow().cluster.make_deaf(survivor, Some(id));
+        s.run.borrow().cluster.drop_messages_of(survivor, Some(id));
         s.wait(cluster.alter_log("kept", LogChange::new().retention_age(None))).unwrap();
         s.pass(secs(1));
         give_up_records(s);
         let lost = s.others(survivor);
         lost.iter().for_each(|node| s.kill(*node));
-        s.run.borrow().cluster.make_deaf(survivor, None);
+        s.run.borrow().cluster.drop_messages_of(survivor, None);
         s.pass(secs(10));
         apply(s, [lost[0], lost[1]]).unwrap();
         s.pass(secs(3));
@@ -632,14 +632,14 @@ fn an_orphan_gets_its_name_back_and_is_a_log_like_any_other() {
         let client = s.client();
         let options = LogOptions::until_trimmed().partitions(2).quota(1 << 20);
         s.make_leader(1, CORE);
-        s.run.borrow().cluster.make_deaf(3, Some(CORE));
+        s.run.borrow().cluster.drop_messages_of(3, Some(CORE));
         let log = s.wait(client.handle.cluster().create_log("orders", options)).unwrap();
         let id = log.partition(1).id();
         s.wait(client.append(id)).unwrap();
         give_up_records(s);
         // The core goes on at the node that has missed the creation. Another one returns with its replicas.
         [1, 2].into_iter().for_each(|node| s.kill(node));
-        s.run.borrow().cluster.make_deaf(3, None);
+        s.run.borrow().cluster.drop_messages_of(3, None);
         apply(s, [1, 2]).unwrap();
         s.start(2);
         s.admit(2, false).unwrap();

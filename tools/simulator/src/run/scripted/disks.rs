@@ -7,9 +7,9 @@ use tidelog_types::NodeId;
 /// that for an end without a reason.
 #[test]
 fn a_node_may_end_in_the_calm_for_a_failure_that_came_before_it() {
-    let mut stage = Stage::new(3);
+    let mut stage = ScriptedRun::new(3);
     let (node, _) = followers(stage.leader());
-    let writes = |stage: &Stage| {
+    let writes = |stage: &ScriptedRun| {
         let process = stage.run.cluster.nodes[&node].process.as_ref().unwrap();
         process.shard().wal().is_some_and(|wal| wal.stats().in_flight > 0)
     };
@@ -32,12 +32,12 @@ fn a_node_may_end_in_the_calm_for_a_failure_that_came_before_it() {
 
 #[test]
 fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
-    let mut stage = Stage::new(3);
+    let mut stage = ScriptedRun::new(3);
     stage.run.world.fail_next(1, DiskFault::WriteError);
     assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
     stage.run_for(1_000);
     stage.run.settle_down().unwrap();
-    let verdict = stage.run.ended(1, End::Failed("sync /data/node: input/output error".into()));
+    let verdict = stage.run.ended(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
     assert_eq!(verdict.unwrap_err().invariant, 17);
 }
 
@@ -46,7 +46,7 @@ fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
 /// count such turns (invariant 26).
 #[test]
 fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
-    let mut stage = Stage::with(7, |profile| {
+    let mut stage = ScriptedRun::with(7, |profile| {
         profile.leave_behind();
         // Leadership and connections outlast the script.
         profile.election_timeout = Duration::from_secs(3);
@@ -56,10 +56,10 @@ fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
     let leader = stage.leader();
     let (behind, _) = followers(leader);
     stage.run.world.pause(behind, Duration::from_secs(3));
-    let next = |stage: &Stage| {
+    let next = |stage: &ScriptedRun| {
         stage.replica(leader).followers().find(|peer| peer.node == NodeId(behind)).unwrap().next
     };
-    let passes = |stage: &Stage| {
+    let passes = |stage: &ScriptedRun| {
         stage.replica(leader).status().raising && stage.replica(leader).status().log_start > next(stage)
     };
     assert!(stage.until(3_000, passes), "{:?}", stage.run.cluster.describe());
@@ -77,19 +77,19 @@ fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
 /// error.
 #[test]
 fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
-    let mut stage = Stage::new(3);
+    let mut stage = ScriptedRun::new(3);
     stage.run.world.fail_next(1, DiskFault::WriteError);
     assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
-    let verdict = stage.run.ended(2, End::Misjudged("the log ends elsewhere".into()));
+    let verdict = stage.run.ended(2, ProcessExit::Misjudged("the log ends elsewhere".into()));
     assert_eq!(verdict.unwrap_err().invariant, 23);
 }
 
 /// Regression: the checker knew that a failed write explains a refused start, but did not count a short write as one.
 #[test]
 fn a_short_write_explains_a_start_that_the_tools_did_not_foretell() {
-    let mut stage = Stage::new(3);
+    let mut stage = ScriptedRun::new(3);
     stage.run.end(1, false);
     stage.run.world.fail_next(1, DiskFault::ShortWrite);
     let end = stage.run.cluster.boot(1, None);
-    assert!(matches!(&end, Some(End::Failed(why)) if why.contains("fewer bytes")), "{end:?}");
+    assert!(matches!(&end, Some(ProcessExit::Failed(why)) if why.contains("fewer bytes")), "{end:?}");
 }

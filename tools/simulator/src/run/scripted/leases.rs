@@ -8,7 +8,7 @@ use super::*;
 /// `wrong_ppm` parts per million, and the other clocks gain as much. `declared` is the drift that the nodes assume.
 /// Returns the violated invariants.
 fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> {
-    let mut stage = Stage::with(seed, |profile| {
+    let mut stage = ScriptedRun::with(seed, |profile| {
         profile.leases = Some(declared);
         (profile.election_timeout, profile.heartbeat) =
             (Duration::from_millis(200), Duration::from_millis(20));

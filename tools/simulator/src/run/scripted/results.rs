@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn entries_that_their_leader_cannot_apply_are_acknowledged_without_a_result() {
     // The hanging write must hold entries, because later entries are not sent.
-    let mut stages = (15..35).map(|seed| Stage::with(seed, |profile| profile.machines = true));
+    let mut stages = (15..35).map(|seed| ScriptedRun::with(seed, |profile| profile.machines = true));
     let found = stages.find_map(|mut stage| {
         let (leader, before) = (stage.leader(), stage.run.checkers.history.outcomes);
         stage.run.world.hang_disk(leader, Duration::from_secs(60));

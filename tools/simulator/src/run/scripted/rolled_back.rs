@@ -7,7 +7,7 @@ use super::*;
 /// third node. All three lose power, and the image is put back.
 #[test]
 fn records_that_are_lost_with_an_unnoticed_rollback_are_reported() {
-    let mut stage = Stage::new(5);
+    let mut stage = ScriptedRun::new(5);
     let leader = stage.leader();
     let (victim, other) = followers(leader);
     let older = stage.run.world.disk_image(victim);
@@ -27,7 +27,7 @@ fn records_that_are_lost_with_an_unnoticed_rollback_are_reported() {
 
     // The third node has heard nothing that contradicts the image. The checkers report its election.
     let mut broken = BTreeSet::new();
-    let mut run_for = |stage: &mut Stage, ms: u64| {
+    let mut run_for = |stage: &mut ScriptedRun, ms: u64| {
         let end = stage.run.world.now() + ms * MILLI;
         while let Some(step) = stage.run.world.step_until(end) {
             broken.extend(stage.run.step(step).err().map(|violation| violation.invariant));

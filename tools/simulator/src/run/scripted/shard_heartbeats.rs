@@ -6,14 +6,14 @@ use std::task::{Context, Poll, Waker};
 /// Regression: only the members of the leader's newest configuration were told that its leadership had ended.
 #[test]
 fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended() {
-    let mut stage = Stage::new(3);
+    let mut stage = ScriptedRun::new(3);
     stage.leader();
     // The core would make the learner a voter again.
     stage.run.workload.command_core(&Command::Freeze(true));
     stage.run_for(2000);
     let leader = stage.leader();
     let (stays, goes) = followers(leader);
-    let change = |stage: &mut Stage, learners: &[u64]| {
+    let change = |stage: &mut ScriptedRun, learners: &[u64]| {
         let expect = stage.replica(leader).log().configured_at().index.0;
         stage.run.workload.change_members(0, expect, &[leader.min(stays), leader.max(stays)], learners);
     };
@@ -36,7 +36,7 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
 fn a_beat_that_left_before_a_read_does_not_confirm_it() {
     // The two moments are half an interval apart, so no shard heartbeat is in flight in at least one of them.
     for wait_ms in [0, 25] {
-        let mut stage = Stage::with(1, |profile| {
+        let mut stage = ScriptedRun::with(1, |profile| {
             profile.embedded = true;
             (profile.election_timeout, profile.heartbeat) =
                 (Duration::from_millis(300), Duration::from_millis(50));
@@ -47,7 +47,7 @@ fn a_beat_that_left_before_a_read_does_not_confirm_it() {
         let (one, other) = followers(leader);
         let embedder = stage.run.cluster.nodes[&leader].process.as_ref().unwrap().embedder.as_ref().unwrap();
         let partition = embedder.partition(PARTITION);
-        let is_served = |stage: &mut Stage| {
+        let is_served = |stage: &mut ScriptedRun| {
             let read = std::pin::pin!(partition.read_page(.., tidelog::Level::Linearizable));
             stage.run.world.wake(leader);
             stage.run_for(1000);

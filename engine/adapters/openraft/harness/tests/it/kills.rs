@@ -13,12 +13,12 @@ const ROUNDS: usize = 50;
 
 /// The knowledge of the writers.
 #[derive(Default)]
-struct Seen {
+struct WriterKnowledge {
     acknowledged: RefCell<Counts>,
     leader: Cell<u64>,
 }
 
-impl Seen {
+impl WriterKnowledge {
     async fn progress(&self, records: u64) {
         let total = || self.acknowledged.borrow().values().sum::<u64>();
         let goal = total() + records;
@@ -32,7 +32,7 @@ impl Seen {
 }
 
 /// Writes for ever. The machine counts a record only if it has all earlier ones of its writer.
-async fn write(dir: &Path, writer: u64, seen: &Seen) {
+async fn write(dir: &Path, writer: u64, seen: &WriterKnowledge) {
     let mut client = Client::new(dir);
     for number in 1.. {
         // Some records exceed a batch of the WAL.
@@ -45,7 +45,7 @@ async fn write(dir: &Path, writer: u64, seen: &Seen) {
     }
 }
 
-async fn kill(cluster: &mut Cluster, seen: &Seen) {
+async fn kill(cluster: &mut Cluster, seen: &WriterKnowledge) {
     let mut random = Random::new(1);
     for round in 0..ROUNDS {
         seen.progress(random.between((20, 120))).await;
@@ -70,7 +70,7 @@ async fn kill(cluster: &mut Cluster, seen: &Seen) {
 fn three_nodes_keep_every_acknowledged_write_through_50_kills() {
     let program = Path::new(env!("CARGO_BIN_EXE_harness"));
     let mut cluster = Cluster::start(program, &std::env::temp_dir(), "tidelog-small").unwrap();
-    let (dir, seen) = (cluster.dir().to_owned(), Seen::default());
+    let (dir, seen) = (cluster.dir().to_owned(), WriterKnowledge::default());
     block_on(async {
         let writers = futures_util::future::join_all((0..8).map(|writer| write(&dir, writer, &seen)));
         tokio::select! {

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_local::internal::{Driver, open_unlocked};
 use tidelog_openraft::{LogStore, Options};
-use tidelog_sim::{Moment, Random, World};
+use tidelog_sim::{CrashPoint, Random, World};
 
 const NODE: u64 = 1;
 
@@ -131,7 +131,8 @@ fn a_power_cut_at_any_operation_keeps_all_that_openraft_was_told() {
         script(&whole, &mut fresh()).unwrap();
         for boundary in 0..whole.disk_ops(NODE) {
             // The last moment loses one sector of a write, and keeps a small batch's footer.
-            for moment in [Moment::Before, Moment::Inside, Moment::After, Moment::Sectors(!2)] {
+            for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After, CrashPoint::Sectors(!2)]
+            {
                 let (world, mut history) = (World::new(seed), fresh());
                 let what = format!("seed {seed}, {moment:?} operation {boundary}");
                 world.crash_at(NODE, boundary, moment);

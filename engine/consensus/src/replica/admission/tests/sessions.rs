@@ -14,10 +14,10 @@ struct Partition {
 
 impl Partition {
     fn new() -> Partition {
-        Partition::start(Restored::new(), Clock::default())
+        Partition::start(RestoredState::new(), Clock::default())
     }
 
-    fn start(restored: Restored, clock: Clock) -> Partition {
+    fn start(restored: RestoredState, clock: Clock) -> Partition {
         let (mut replica, mut effects) = (Replica::new(config(), restored, clock), Effects::default());
         replica.tick(clock, &mut effects);
         let mut partition = Partition { replica, clock };
@@ -35,7 +35,7 @@ impl Partition {
     fn restart(&mut self) {
         let mut bytes = Vec::new();
         self.replica.save(&mut bytes);
-        *self = Partition::start(Restored::load(&bytes).unwrap(), self.clock);
+        *self = Partition::start(RestoredState::load(&bytes).unwrap(), self.clock);
     }
 
     fn set_time(&mut self, ms: u64) {
@@ -59,7 +59,7 @@ impl Partition {
         for key in keys {
             let evicts = evicts.then_some(SessionId(self.replica.log.last().index.0));
             let control = Control::Session { key: SessionKey(key), expiry_ms: HOUR_MS, terms, evicts };
-            let entry: EntryMeta = self.replica.extend(self.clock, Entry::of(control));
+            let entry: EntryMeta = self.replica.extend(self.clock, NewEntry::of(control));
             self.replica.order(LogOpKind::Make(Box::new(entry)), &mut effects);
         }
         self.sync(effects);

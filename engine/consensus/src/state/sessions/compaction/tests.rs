@@ -1,6 +1,6 @@
 use super::super::keys::{EVICTED_KEYS_MAX, TAKE_OVER_KEYS_MAX};
 use super::super::tests::{at, data, entry};
-use super::super::{FENCES_MAX, Standing};
+use super::super::{FENCES_MAX, SequenceStatus};
 use super::*;
 use tidelog_types::{
     Control, EntryMeta, Fence, RecordKind, ReplicatedMs, ResourceId, SessionKey, SessionTerms,
@@ -50,8 +50,8 @@ impl Table {
 
     /// Returns the number of sequences up to the last one, `count`, whose retries get their place.
     fn answers(&self, id: u64, count: u64) -> usize {
-        assert_eq!(at(&self.sessions, id, count + 1), Standing::Next);
-        (1..=count).filter(|sequence| at(&self.sessions, id, *sequence) != Standing::TooOld).count()
+        assert_eq!(at(&self.sessions, id, count + 1), SequenceStatus::Next);
+        (1..=count).filter(|sequence| at(&self.sessions, id, *sequence) != SequenceStatus::TooOld).count()
     }
 }
 
@@ -104,7 +104,7 @@ fn a_compaction_keeps_everything_that_a_truncation_may_undo() {
     table.append(&[id], 20);
     table.control(|_| Control::SessionClose(SessionId(id)));
     table.sessions = table.sessions.compacted(Index(11), Index::ZERO);
-    assert_eq!(at(&table.sessions, id, 20), Standing::Expired);
+    assert_eq!(at(&table.sessions, id, 20), SequenceStatus::Expired);
     table.sessions.truncate(Index(11));
     assert_eq!(table.answers(id, 10), 2);
 }
