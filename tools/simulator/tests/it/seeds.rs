@@ -32,7 +32,9 @@ fn seeds_hold_every_invariant() {
 fn a_seed_is_the_same_run_again_and_in_another_process() {
     let here = run_seed(&options(2));
     assert_eq!(here, run_seed(&options(2)));
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_tidelog-simulator"))
+    // The shell of `.cargo/rustc` drops Cargo's variable for this program, because its name has a hyphen.
+    let program = std::env::current_exe().expect("a path").with_file_name("../tidelog-simulator");
+    let output = std::process::Command::new(program)
         .args(["--seed", "2", "--seconds", &SECONDS.to_string()])
         .output()
         .expect("the program starts");
