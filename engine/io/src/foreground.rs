@@ -1,6 +1,7 @@
 //! Synchronous use of the I/O interface, for opening, recovery and tools.
 
-use crate::{Completion, Io, IoClass, IoError, IoErrorKind, IoTag, Op, Output, Wait};
+use crate::sys::misuse;
+use crate::{Completion, Io, IoClass, IoError, IoTag, Op, Output, Wait};
 use std::collections::BTreeMap;
 use tidelog_types::Monotonic;
 
@@ -29,7 +30,8 @@ impl<'a> Foreground<'a> {
     /// # Errors
     /// If the operation fails.
     pub fn run(&mut self, op: Op) -> Result<Output, IoError> {
-        self.run_all(vec![op]).pop().unwrap_or_else(|| Err(none()))
+        let begun = self.begin(op);
+        self.result_of(begun)
     }
 
     /// Starts an operation, for which [`Self::result_of`] waits. It reaches the device at the next wait, or with
@@ -55,7 +57,7 @@ impl<'a> Foreground<'a> {
         while self.begun.get(&value).is_some_and(Option::is_none) {
             self.poll(Wait::Forever);
         }
-        self.begun.remove(&value).flatten().unwrap_or_else(|| Err(none()))
+        self.begun.remove(&value).flatten().unwrap_or_else(|| Err(misuse("poll", "", "no completion")))
     }
 
     /// Whether a started operation had succeeded as of the last poll. This does not poll.
@@ -80,7 +82,7 @@ impl<'a> Foreground<'a> {
     /// Stores a completion as the result of a started operation, or stashes it for another submitter.
     fn keep(&mut self, completion: Completion) {
         match self.begun.get_mut(&completion.tag.value) {
-            Some(result) if completion.tag.class == IoClass::Foreground => {
+            Some(result @ None) if completion.tag.class == IoClass::Foreground => {
                 *result = Some(completion.result);
             }
             _ => self.stash.push(completion),
@@ -89,28 +91,8 @@ impl<'a> Foreground<'a> {
 
     /// Runs several operations concurrently and waits for all. Returns the results in the given order.
     pub fn run_all(&mut self, ops: Vec<Op>) -> Vec<Result<Output, IoError>> {
-        let first = self.next;
-        let count = ops.len();
-        for op in ops {
-            self.io.submit(IoTag { class: IoClass::Foreground, value: self.next }, op);
-            self.next += 1;
-        }
-        let mut results: Vec<Option<Result<Output, IoError>>> = (0..count).map(|_| None).collect();
-        let mut left = count;
-        let mut got = Vec::new();
-        while left > 0 {
-            self.io.poll(Wait::Forever, &mut got);
-            for completion in got.drain(..) {
-                let slot = completion.tag.value.wrapping_sub(first) as usize;
-                if completion.tag.class == IoClass::Foreground && slot < count {
-                    results[slot] = Some(completion.result);
-                    left -= 1;
-                } else {
-                    self.keep(completion);
-                }
-            }
-        }
-        results.into_iter().flatten().collect()
+        let begun: Vec<OpHandle> = ops.into_iter().map(|op| self.begin(op)).collect();
+        begun.into_iter().map(|begun| self.result_of(begun)).collect()
     }
 
     /// Waits until `until`. Completions that arrive meanwhile are kept.
@@ -129,14 +111,5 @@ impl<'a> Foreground<'a> {
     pub fn finish(mut self) -> Vec<Completion> {
         self.settle();
         self.stash
-    }
-}
-
-fn none() -> IoError {
-    IoError {
-        kind: IoErrorKind::Other,
-        operation: "poll",
-        subject: String::new(),
-        message: "no completion".into(),
     }
 }

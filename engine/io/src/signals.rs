@@ -79,8 +79,7 @@ fn wait(fd: RawFd) -> u64 {
     let mut count = [0u8; 8];
     let read = uninterrupted(|| {
         // SAFETY: `count` is valid for writing its 8 bytes during the call.
-        let read = unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) };
-        usize::try_from(read).map_err(|_| sys::errno())
+        sys::check_size(unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) })
     });
     assert_eq!(read, Ok(8), "the descriptor is an eventfd and is never closed");
     u64::from_ne_bytes(count)

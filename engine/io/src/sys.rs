@@ -3,11 +3,11 @@
 //! Both back-ends use them. Each failure is an errno, which [`file_error`] and [`socket_error`] turn into the
 //! kinds of errors that callers distinguish.
 
-use crate::{IoError, IoErrorKind};
+use crate::{IoError, IoErrorKind, OpenMode, PIECES_MAX};
 use std::ffi::CString;
 use std::io;
 use std::mem;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -24,7 +24,12 @@ pub(crate) const fn allocate_mode(zeroed: bool) -> libc::c_int {
 
 /// The last call's errno.
 pub(crate) fn errno() -> Errno {
-    io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
+    errno_of(io::Error::last_os_error())
+}
+
+/// The errno in an error of the standard library.
+pub(crate) fn errno_of(error: io::Error) -> Errno {
+    error.raw_os_error().unwrap_or(libc::EIO)
 }
 
 /// The result of a call that returns -1 on failure.
@@ -32,7 +37,8 @@ pub(crate) fn check(result: libc::c_int) -> Result<libc::c_int, Errno> {
     if result < 0 { Err(errno()) } else { Ok(result) }
 }
 
-fn check_size(result: libc::ssize_t) -> Result<usize, Errno> {
+/// Like [`check`], for a call that returns a size.
+pub(crate) fn check_size(result: libc::ssize_t) -> Result<usize, Errno> {
     usize::try_from(result).map_err(|_| errno())
 }
 
@@ -82,6 +88,15 @@ pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) 
     error
 }
 
+/// The error of a write of `bytes`, whose `result` is a smaller count or a negated errno.
+pub(crate) fn write_error(path: &Path, result: i32, bytes: usize) -> IoError {
+    if result < 0 {
+        return file_error(-result, "write", path);
+    }
+    let message = format!("{result} of {bytes} bytes");
+    IoError { kind: IoErrorKind::ShortWrite, ..misuse("write", path.display(), message) }
+}
+
 /// Converts the `errno` of a socket operation to an error.
 pub(crate) fn socket_error(errno: Errno, operation: &'static str, subject: SocketAddr) -> IoError {
     use IoErrorKind as K;
@@ -112,12 +127,7 @@ pub(crate) fn misuse(operation: &'static str, subject: impl ToString, message: i
 
 /// The error of an operation that a close has cancelled.
 pub(crate) fn cancelled(operation: &'static str, subject: impl ToString) -> IoError {
-    IoError {
-        kind: IoErrorKind::Cancelled,
-        operation,
-        subject: subject.to_string(),
-        message: "closed meanwhile".into(),
-    }
+    IoError { kind: IoErrorKind::Cancelled, ..misuse(operation, subject, "closed meanwhile") }
 }
 
 /// Converts a path to a C string.
@@ -210,14 +220,9 @@ pub(crate) struct RawAddress {
 }
 
 impl RawAddress {
-    fn empty() -> RawAddress {
-        // SAFETY: an all-zero sockaddr_storage is a valid value.
-        let storage: libc::sockaddr_storage = unsafe { mem::zeroed() };
-        RawAddress { storage, bytes: mem::size_of::<libc::sockaddr_storage>() as libc::socklen_t }
-    }
-
     pub(crate) fn new(address: SocketAddr) -> RawAddress {
-        let mut raw = RawAddress::empty();
+        // SAFETY: an all-zero sockaddr_storage is a valid value.
+        let mut raw = RawAddress { storage: unsafe { mem::zeroed() }, bytes: 0 };
         let to = (&raw mut raw.storage).cast::<u8>();
         match address {
             SocketAddr::V4(v4) => {
@@ -249,65 +254,18 @@ impl RawAddress {
     pub(crate) fn as_ptr(&self) -> *const libc::sockaddr {
         (&raw const self.storage).cast()
     }
-
-    fn get(&self) -> Result<SocketAddr, Errno> {
-        match libc::c_int::from(self.storage.ss_family) {
-            libc::AF_INET => {
-                // SAFETY: the kernel says that a sockaddr_in is stored; the storage is
-                // large and aligned enough.
-                let sin = unsafe { self.as_ptr().cast::<libc::sockaddr_in>().read() };
-                let ip = Ipv4Addr::from(sin.sin_addr.s_addr.to_ne_bytes());
-                Ok(SocketAddr::V4(SocketAddrV4::new(ip, u16::from_be(sin.sin_port))))
-            }
-            libc::AF_INET6 => {
-                // SAFETY: the kernel says that a sockaddr_in6 is stored; the storage is
-                // large and aligned enough.
-                let sin = unsafe { self.as_ptr().cast::<libc::sockaddr_in6>().read() };
-                let ip = Ipv6Addr::from(sin.sin6_addr.s6_addr);
-                let port = u16::from_be(sin.sin6_port);
-                Ok(SocketAddr::V6(SocketAddrV6::new(ip, port, sin.sin6_flowinfo, sin.sin6_scope_id)))
-            }
-            _ => Err(libc::EAFNOSUPPORT),
-        }
-    }
 }
 
-/// The address of the socket's own end.
-pub(crate) fn local_address(fd: RawFd) -> Result<SocketAddr, Errno> {
-    let mut raw = RawAddress::empty();
-    // SAFETY: storage and length are valid for writing during the call.
-    check(unsafe { libc::getsockname(fd, (&raw mut raw.storage).cast(), &mut raw.bytes) })?;
-    raw.get()
-}
-
-/// The address of the socket's other end.
-pub(crate) fn peer_address(fd: RawFd) -> Result<SocketAddr, Errno> {
-    let mut raw = RawAddress::empty();
-    // SAFETY: storage and length are valid for writing during the call.
-    check(unsafe { libc::getpeername(fd, (&raw mut raw.storage).cast(), &mut raw.bytes) })?;
-    raw.get()
-}
-
-fn set_option(fd: RawFd, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> Result<(), Errno> {
+fn set_option<T: Copy>(fd: RawFd, level: libc::c_int, name: libc::c_int, value: T) -> Result<(), Errno> {
     let bytes = mem::size_of_val(&value) as libc::socklen_t;
     // SAFETY: `value` is valid for reading `bytes` bytes during the call.
     check(unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), bytes) }).map(drop)
 }
 
-/// The error that a connection attempt ended with; 0 for none.
-pub(crate) fn pending_error(fd: RawFd) -> Result<Errno, Errno> {
-    let mut value: libc::c_int = 0;
-    let mut bytes = mem::size_of_val(&value) as libc::socklen_t;
-    // SAFETY: `value` and `bytes` are valid for writing during the call.
-    check(unsafe {
-        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, (&raw mut value).cast(), &mut bytes)
-    })?;
-    Ok(value)
-}
-
-/// Disables Nagle's algorithm, so that small frames are sent at once.
-pub(crate) fn set_nodelay(fd: RawFd) -> Result<(), Errno> {
-    set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)
+/// Disables Nagle's algorithm on an accepted connection, so that small frames are sent at once. Returns the peer's
+/// address, or `None` if it has already disconnected.
+pub(crate) fn prepare_accepted(socket: &TcpStream) -> Option<SocketAddr> {
+    socket.set_nodelay(true).and_then(|()| socket.peer_addr()).ok()
 }
 
 /// Creates a close-on-exec TCP socket of the address's family. `flags` is 0 or `SOCK_NONBLOCK`.
@@ -321,10 +279,10 @@ fn tcp_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno>
 
 /// Creates a socket for a connect that gives up after a few seconds, not after the system's two minutes. An attempt
 /// cannot be cancelled, and a peer that has come back must not wait for an old one.
-pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno> {
+pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result<TcpStream, Errno> {
     const REPEATED_SYNS: libc::c_int = 2;
-    let fd = tcp_socket(address, flags)?;
-    set_nodelay(fd.as_raw_fd())?;
+    let fd = TcpStream::from(tcp_socket(address, flags)?);
+    fd.set_nodelay(true).map_err(errno_of)?;
     set_option(fd.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_SYNCNT, REPEATED_SYNS)?;
     Ok(fd)
 }
@@ -332,18 +290,13 @@ pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result
 /// Refuses a TCP self-connection. A socket that dials an ephemeral port on its own host may get that very port and
 /// connect to itself. Nobody listens there, and nobody could while the connection lasts, so it is ended without leaving
 /// the port in use.
-pub(crate) fn refuse_self_connection(fd: RawFd, peer: SocketAddr) -> Result<(), IoError> {
+pub(crate) fn refuse_self_connection(socket: &TcpStream, peer: SocketAddr) -> Result<(), IoError> {
     let failed = |errno| socket_error(errno, "connect", peer);
-    if local_address(fd).map_err(failed)? != peer {
+    if socket.local_addr().map_err(errno_of).map_err(failed)? != peer {
         return Ok(());
     }
     let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-    let bytes = mem::size_of_val(&at_once) as libc::socklen_t;
-    // SAFETY: `at_once` is valid for reading during the call.
-    check(unsafe {
-        libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_LINGER, (&raw const at_once).cast(), bytes)
-    })
-    .map_err(failed)?;
+    set_option(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, at_once).map_err(failed)?;
     let message = "nobody listens there: the socket had connected to itself".to_owned();
     Err(IoError { message, ..failed(libc::ECONNREFUSED) })
 }
@@ -355,14 +308,15 @@ pub(crate) fn listening_socket(
 ) -> Result<(OwnedFd, SocketAddr), Errno> {
     const BACKLOG: libc::c_int = 1024;
     let fd = tcp_socket(address, flags)?;
-    set_option(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
+    set_option(fd.as_raw_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1_i32)?;
     let raw = RawAddress::new(address);
     // SAFETY: the address is valid for reading during the call.
     check(unsafe { libc::bind(fd.as_raw_fd(), raw.as_ptr(), raw.bytes) })?;
     // SAFETY: no memory is passed.
     check(unsafe { libc::listen(fd.as_raw_fd(), BACKLOG) })?;
-    let address = local_address(fd.as_raw_fd())?;
-    Ok((fd, address))
+    let listener = TcpListener::from(fd);
+    let address = listener.local_addr().map_err(errno_of)?;
+    Ok((listener.into(), address))
 }
 
 /// Whether the other end has closed the connection, or it broke.
@@ -431,6 +385,43 @@ pub(crate) fn open(path: &CString, flags: libc::c_int) -> Result<OwnedFd, Errno>
     })?;
     // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// The flags of `open` for a mode.
+pub(crate) const fn open_flags(mode: OpenMode) -> libc::c_int {
+    match mode {
+        OpenMode::Read => libc::O_RDONLY,
+        OpenMode::ReadWrite => libc::O_RDWR,
+        OpenMode::Create => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
+    }
+}
+
+/// Turns direct I/O on for an opened file, or warns once that there is none. Returns the file's size.
+pub(crate) fn prepare_file(fd: RawFd, path: &Path, has_warned: &mut bool) -> Result<u64, Errno> {
+    if !set_direct(fd)? && !mem::replace(has_warned, true) {
+        tracing::warn!(path = %path.display(), "this file system has no direct I/O: writes are buffered, then synced");
+    }
+    file_bytes(fd)
+}
+
+/// Describes bytes that the kernel is to read.
+pub(crate) fn piece_of(piece: &impl AsRef<[u8]>) -> libc::iovec {
+    libc::iovec { iov_base: piece.as_ref().as_ptr().cast_mut().cast(), iov_len: piece.as_ref().len() }
+}
+
+/// Describes `data` without its first `skip` bytes, in as many pieces as one call takes.
+#[inline]
+pub(crate) fn gather(data: &[bytes::Bytes], mut skip: usize, pieces: &mut Vec<libc::iovec>) {
+    for piece in data {
+        if skip >= piece.len() {
+            skip -= piece.len();
+            continue;
+        }
+        pieces.push(piece_of(&&piece[mem::take(&mut skip)..]));
+        if pieces.len() == PIECES_MAX {
+            break;
+        }
+    }
 }
 
 /// Permissions of new files, less the umask.

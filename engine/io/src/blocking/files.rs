@@ -3,7 +3,7 @@
 use super::BlockingIo;
 use crate::alignment::{ReadOn, check_read, check_write, read_on};
 use crate::sys::{self, Errno, c_path, check, file_error, misuse, uninterrupted};
-use crate::{AlignedBuf, FileId, IoError, IoErrorKind, Op, OpenMode, Output, SyncMode};
+use crate::{AlignedBuf, FileId, IoError, Op, OpenMode, Output, SyncMode};
 use bytes::Bytes;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
@@ -79,20 +79,10 @@ impl BlockingIo {
         if self.files.is_full() {
             return Err(misuse("open", path.display(), "too many open files"));
         }
-        let flags = match mode {
-            OpenMode::Read => libc::O_RDONLY,
-            OpenMode::ReadWrite => libc::O_RDWR,
-            OpenMode::Create => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
-        };
         let raw = c_path("open", &path)?;
         let refuse = |errno| file_error(errno, "open", &path);
-        let fd = sys::open(&raw, flags).map_err(refuse)?;
-        let direct = sys::set_direct(fd.as_raw_fd()).map_err(refuse)?;
-        if !direct && !self.told_of_buffering {
-            self.told_of_buffering = true;
-            tracing::warn!(path = %path.display(), "this file system has no direct I/O: writes are buffered, then synced");
-        }
-        let bytes = sys::file_bytes(fd.as_raw_fd()).map_err(refuse)?;
+        let fd = sys::open(&raw, sys::open_flags(mode)).map_err(refuse)?;
+        let bytes = sys::prepare_file(fd.as_raw_fd(), &path, &mut self.told_of_buffering).map_err(refuse)?;
         let id = self
             .files
             .insert(File { fd, path })
@@ -103,31 +93,20 @@ impl BlockingIo {
     fn write(&self, file: FileId, offset: u64, data: &[Bytes], durable: bool) -> Result<(), IoError> {
         let bytes = check_write("write", offset, data)?;
         let file = self.file("write", file)?;
-        let pieces: Vec<libc::iovec> = data
-            .iter()
-            .map(|piece| libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() })
-            .collect();
+        let pieces: Vec<libc::iovec> = data.iter().map(sys::piece_of).collect();
         let dsync = durable && self.sync == SyncMode::Dsync;
         let flags = if dsync { libc::RWF_DSYNC } else { 0 };
         let fd = file.fd.as_raw_fd();
         let written = uninterrupted(|| {
             // SAFETY: the pieces point into `data`, which outlives the call.
-            let written =
-                unsafe { libc::pwritev2(fd, pieces.as_ptr(), pieces.len() as i32, offset as i64, flags) };
-            usize::try_from(written).map_err(|_| sys::errno())
+            sys::check_size(unsafe {
+                libc::pwritev2(fd, pieces.as_ptr(), pieces.len() as i32, offset as i64, flags)
+            })
         });
         let refuse = |errno, operation| file_error(errno, operation, &file.path);
-        match written {
-            Err(errno) => return Err(refuse(errno, "write")),
-            Ok(written) if written != bytes => {
-                return Err(IoError {
-                    kind: IoErrorKind::ShortWrite,
-                    operation: "write",
-                    subject: file.path.display().to_string(),
-                    message: format!("{written} of {bytes} bytes"),
-                });
-            }
-            Ok(_) => {}
+        let written = written.map_err(|errno| refuse(errno, "write"))?;
+        if written != bytes {
+            return Err(sys::write_error(&file.path, written as i32, bytes)); // at most 1 GiB
         }
         if durable && !dsync {
             fdatasync(fd).map_err(|errno| refuse(errno, "sync"))?;
@@ -146,10 +125,9 @@ impl BlockingIo {
             let rest = &mut buffer[filled..];
             let got = uninterrupted(|| {
                 // SAFETY: `rest` is ours alone and valid for writing during the call.
-                let got = unsafe {
+                sys::check_size(unsafe {
                     libc::pread(fd, rest.as_mut_ptr().cast(), rest.len(), (offset + began as u64) as i64)
-                };
-                usize::try_from(got).map_err(|_| sys::errno())
+                })
             })
             .map_err(refuse)?;
             if got == 0 {

@@ -4,14 +4,12 @@
 //! they are submitted, and again after each edge.
 
 use super::BlockingIo;
-use crate::sys::{
-    self, Errno, RawAddress, cancelled, check, misuse, pending_error, socket_error, uninterrupted,
-};
+use crate::sys::{self, Errno, RawAddress, cancelled, check, misuse, socket_error, uninterrupted};
 use crate::waking::WakeFd;
 use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX, Pieces, RecvBuffer};
 use core::time::Duration;
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
 /// The epoll data of the wake-up eventfd. Connections and listeners use their ids, told apart by the top bit.
@@ -90,7 +88,7 @@ impl Poller {
 
 /// A connection, established or still connecting.
 pub(super) struct Conn {
-    fd: OwnedFd,
+    fd: TcpStream,
     peer: SocketAddr,
     connect: Option<IoTag>,
     send: Option<(IoTag, Pieces, usize)>,
@@ -241,7 +239,7 @@ impl BlockingIo {
     fn add_conn(
         &mut self,
         operation: &'static str,
-        fd: OwnedFd,
+        fd: TcpStream,
         peer: SocketAddr,
         connect: Option<IoTag>,
     ) -> Result<ConnId, IoError> {
@@ -331,10 +329,8 @@ impl BlockingIo {
                 Err(errno) => Err(socket_error(errno, "accept", address)),
                 Ok(fd) => {
                     // SAFETY: the descriptor is new and has no other owner.
-                    let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-                    let introduced =
-                        sys::set_nodelay(fd.as_raw_fd()).and_then(|()| sys::peer_address(fd.as_raw_fd()));
-                    let Ok(peer) = introduced else { continue }; // already disconnected: accept the next one
+                    let fd = unsafe { TcpStream::from_raw_fd(fd) };
+                    let Some(peer) = sys::prepare_accepted(&fd) else { continue }; // already disconnected: accept the next one
                     self.add_conn("accept", fd, peer, None).map(|conn| Output::Connected { conn, peer })
                 }
             };
@@ -356,10 +352,10 @@ impl BlockingIo {
             }
             conn.connect = None;
             self.dials -= 1;
-            let outcome = match pending_error(conn.fd.as_raw_fd()) {
-                Ok(0) => sys::refuse_self_connection(conn.fd.as_raw_fd(), peer)
+            let outcome = match conn.fd.take_error() {
+                Ok(None) => sys::refuse_self_connection(&conn.fd, peer)
                     .map(|()| Output::Connected { conn: ConnId(id), peer }),
-                Ok(errno) | Err(errno) => Err(socket_error(errno, "connect", peer)),
+                Ok(Some(error)) | Err(error) => Err(socket_error(sys::errno_of(error), "connect", peer)),
             };
             if outcome.is_err() {
                 self.conns.remove(id);
@@ -391,28 +387,15 @@ impl Conn {
         let (_, data, sent) = self.send.as_mut()?;
         let bytes: usize = data.iter().map(|piece| piece.len()).sum();
         while self.writable && *sent < bytes {
-            let mut skip = *sent;
             let mut pieces: Vec<libc::iovec> = Vec::with_capacity(data.len().min(PIECES_MAX));
-            for piece in data.iter() {
-                if skip >= piece.len() {
-                    skip -= piece.len();
-                    continue;
-                }
-                let rest = piece.get(skip..).unwrap_or_default();
-                skip = 0;
-                pieces.push(libc::iovec { iov_base: rest.as_ptr().cast_mut().cast(), iov_len: rest.len() });
-                if pieces.len() == PIECES_MAX {
-                    break;
-                }
-            }
+            sys::gather(data, *sent, &mut pieces);
             // SAFETY: an all-zero msghdr is a valid value.
             let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
             header.msg_iov = pieces.as_mut_ptr();
             header.msg_iovlen = pieces.len() as _;
             let result = uninterrupted(|| {
                 // SAFETY: the header and the pieces that it names outlive the call.
-                let sent = unsafe { libc::sendmsg(fd, &header, libc::MSG_NOSIGNAL) };
-                usize::try_from(sent).map_err(|_| sys::errno())
+                sys::check_size(unsafe { libc::sendmsg(fd, &header, libc::MSG_NOSIGNAL) })
             });
             match result {
                 Ok(count) => *sent += count,
@@ -436,8 +419,7 @@ impl Conn {
         (header.msg_iov, header.msg_iovlen) = (pieces.as_mut_ptr(), pieces.len() as _);
         let result = uninterrupted(|| {
             // SAFETY: the pieces are ours alone and valid for writing during the call.
-            let got = unsafe { libc::recvmsg(fd, &mut header, 0) };
-            usize::try_from(got).map_err(|_| sys::errno())
+            sys::check_size(unsafe { libc::recvmsg(fd, &mut header, 0) })
         });
         if result == Err(libc::EAGAIN) {
             self.readable = false;

@@ -53,9 +53,7 @@ fn files_round_trip(b: &mut Bench) {
 }
 
 fn allocating(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(1, 1);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("file", 1, 1);
     b.ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: false });
     b.ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64, zeroed: false });
     b.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
@@ -81,9 +79,7 @@ fn zeroing(b: &mut Bench) {
 }
 
 fn create_is_exclusive(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(1, 1);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("file", 1, 1);
     b.error_of_kind(Op::Open { path: b.path("file"), mode: OpenMode::Create }, IoErrorKind::Exists);
     let (got, _) = b.read(file, 0, PAGE_BYTES);
     demand!(b, got[..] == data[..], "a refused creation leaves the file alone");
@@ -123,18 +119,14 @@ fn reading_past_the_end(b: &mut Bench) {
 }
 
 fn large_read(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(1024, 9);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("file", 1024, 9);
     let (got, n) = b.read(file, 0, 1024 * PAGE_BYTES);
     demand!(b, n == 1024 * PAGE_BYTES && got[..] == data[..], "4 MiB in one piece");
     b.close(file);
 }
 
 fn misalignment_is_an_error(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(2, 1);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("file", 2, 1);
     let kind = IoErrorKind::Other;
     for durable in [false, true] {
         let mut write = |offset: u64, data: Vec<Bytes>| {
@@ -176,9 +168,7 @@ fn not_found(b: &mut Bench) {
 }
 
 fn read_only(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(1, 1);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("file", 1, 1);
     b.close(file);
     let path = b.path("file");
     let (file, _) = b.open(&path, OpenMode::Read);
@@ -265,9 +255,7 @@ fn names(b: &mut Bench) {
 
 /// A prepared segment is renamed while it is open. Errors must name a path that exists.
 fn renamed_while_open(b: &mut Bench) {
-    let file = b.create("prepared");
-    let data = b.pages(1, 1);
-    b.write(file, 0, vec![data.clone()]);
+    let (file, data) = b.create_with_pages("prepared", 1, 1);
     b.close(file);
     let (from, to) = (b.path("prepared"), b.path("used"));
     let (file, _) = b.open(&from, OpenMode::Read);

@@ -204,6 +204,13 @@ impl<'a> Bench<'a> {
         self.ok(Op::CloseFile { file });
     }
 
+    /// Creates a file of such [pages](Self::pages), and returns them too.
+    fn create_with_pages(&mut self, name: &str, count: usize, seed: u64) -> (FileId, Bytes) {
+        let (file, data) = (self.create(name), self.pages(count, seed));
+        self.write(file, 0, vec![data.clone()]);
+        (file, data)
+    }
+
     /// Aligned pages whose content depends on `seed` and the offset.
     fn pages(&self, count: usize, seed: u64) -> Bytes {
         let mut buffer = self.setup.io.buffers().take(count * PAGE_BYTES);
@@ -239,6 +246,12 @@ impl<'a> Bench<'a> {
             Output::Connected { conn, .. } => conn,
             other => self.fail(format!("a connection gave {other:?}")),
         }
+    }
+
+    /// Closes connections, and then their listener.
+    fn hang_up(&mut self, listener: ListenerId, conns: &[ConnId]) {
+        conns.iter().for_each(|&conn| _ = self.ok(Op::Close { conn }));
+        self.ok(Op::CloseListener { listener });
     }
 
     /// Receives once and returns the bytes.

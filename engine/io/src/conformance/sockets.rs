@@ -34,9 +34,7 @@ fn echo(b: &mut Bench) {
         b.ok(Op::Send { conn: far, data: vec![word.slice(..5), word.slice(5..)].into() });
         demand!(b, b.receive_exactly(near, 11) == word, "and back");
     }
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::Close { conn: far });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near, far]);
 }
 
 fn large_gathered_send(b: &mut Bench) {
@@ -53,9 +51,7 @@ fn large_gathered_send(b: &mut Bench) {
     b.wait_ok(send);
     b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"behind")].into() });
     demand!(b, b.receive_exactly(far, 6) == b"behind", "nothing was left in between");
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::Close { conn: far });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near, far]);
 }
 
 fn receive_behind_filled(b: &mut Bench) {
@@ -76,9 +72,7 @@ fn receive_behind_filled(b: &mut Bench) {
     let first = buffer.aligned.as_ref().map(|(aligned, filled)| &aligned[..*filled]);
     demand!(b, first == Some(b"abc") && buffer.bytes == "xyz", "behind what was there, in both buffers");
     demand!(b, b.receive(far, 16) == b"!", "no more than there was room for");
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::Close { conn: far });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near, far]);
 }
 
 fn peer_close(b: &mut Bench) {
@@ -88,8 +82,7 @@ fn peer_close(b: &mut Bench) {
     b.ok(Op::Close { conn: near });
     demand!(b, b.receive_exactly(far, 4) == b"last", "what was sent before the close arrives");
     demand!(b, b.receive(far, 16).is_empty(), "then the end");
-    b.ok(Op::Close { conn: far });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[far]);
 }
 
 fn close_seen_without_receive(b: &mut Bench) {
@@ -135,8 +128,7 @@ fn close_ends_receive(b: &mut Bench) {
     let close = b.submit(Op::Close { conn: far });
     b.wait_ok(close);
     demand!(b, b.wait(receive).is_err(), "closed before it began");
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near]);
 }
 
 fn close_ends_accept(b: &mut Bench) {
@@ -168,8 +160,7 @@ fn send_to_closed_peer(b: &mut Bench) {
         }
     }
     demand!(b, failed == Some(IoErrorKind::Disconnected), "sending fails as disconnected");
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near]);
 }
 
 fn refused(b: &mut Bench) {
@@ -224,9 +215,7 @@ fn socket_misuse(b: &mut Bench) {
         Output::Received { bytes, .. } => demand!(b, bytes > 0, "the first receive is not disturbed"),
         other => b.fail(format!("receive gave {other:?}")),
     }
-    b.ok(Op::Close { conn: near });
-    b.ok(Op::Close { conn: far });
-    b.ok(Op::CloseListener { listener });
+    b.hang_up(listener, &[near, far]);
 }
 
 fn several_connections(b: &mut Bench) {

@@ -1,30 +1,29 @@
 //! Hosts that are made up of files in a temporary directory.
 
 use super::*;
-use std::path::PathBuf;
 
 /// A root with `proc` and `sys`. Its mount points are below `/fake`, which does not exist.
-struct Root(PathBuf);
+struct Root(tempfile::TempDir);
 
 impl Root {
     fn new(mounts: &[&str]) -> Root {
-        let root = Root(std::env::temp_dir().join(format!("tidelog-host-{:016x}", crate::random())));
+        let root = Root(tempfile::tempdir().unwrap());
         root.files("proc/self", &[("mountinfo", &mounts.join("\n"))]);
         root
     }
 
     fn files(&self, dir: &str, files: &[(&str, &str)]) {
         for (name, text) in files {
-            let path = self.0.join(dir).join(name);
+            let path = self.0.path().join(dir).join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, format!("{text}\n")).unwrap();
         }
     }
 
     fn link(&self, from: &str, to: &str) {
-        let from = self.0.join(from);
+        let from = self.0.path().join(from);
         std::fs::create_dir_all(from.parent().unwrap()).unwrap();
-        std::os::unix::fs::symlink(self.0.join(to), from).unwrap();
+        std::os::unix::fs::symlink(self.0.path().join(to), from).unwrap();
     }
 
     /// Makes a device or partition in the directory `dir` of `sys/devices`.
@@ -37,13 +36,7 @@ impl Root {
     }
 
     fn storage(&self, dir: &str) -> Storage {
-        Storage::under(&self.0, Path::new(dir))
-    }
-}
-
-impl Drop for Root {
-    fn drop(&mut self) {
-        drop(std::fs::remove_dir_all(&self.0));
+        Storage::under(self.0.path(), Path::new(dir))
     }
 }
 
@@ -146,7 +139,7 @@ fn disks_of_hypervisors_and_networks_are_not_taken_for_local_ones() {
 #[test]
 fn a_machine_and_its_gaps() {
     let root = Root::new(&[]);
-    let empty = Machine::under(&root.0);
+    let empty = Machine::under(root.0.path());
     assert_eq!(empty, Machine { cores: empty.cores, ..Machine::default() });
     let cpuinfo = "processor\t: 0\nmodel\t\t: 85\nmodel name\t: Some CPU @ 2GHz";
     root.files(
@@ -154,7 +147,7 @@ fn a_machine_and_its_gaps() {
         &[("cpuinfo", cpuinfo), ("meminfo", "MemTotal:    8 kB"), ("sys/kernel/osrelease", "6.1.0")],
     );
     root.files("sys/devices/system/cpu/cpu0/cpufreq", &[("scaling_governor", "powersave")]);
-    let Machine { cpu, memory_bytes, kernel, cpu_governor, .. } = Machine::under(&root.0);
+    let Machine { cpu, memory_bytes, kernel, cpu_governor, .. } = Machine::under(root.0.path());
     assert_eq!((cpu.as_str(), memory_bytes, kernel.as_str()), ("Some CPU @ 2GHz", 8192, "6.1.0"));
     assert_eq!(cpu_governor.as_deref(), Some("powersave"));
 }

@@ -4,9 +4,9 @@ use super::ring::RingFd;
 use super::slots::SubmittedOp;
 use super::{Ring, UringIo};
 use crate::alignment::{ReadOn, check_read, check_write, read_on};
-use crate::sys::{self, c_path, file_error, misuse};
+use crate::sys::{self, c_path, file_error, misuse, piece_of, write_error};
 use crate::table::place;
-use crate::{FileId, IoError, IoErrorKind, IoOptions, IoTag, Op, OpenMode, Output, SyncMode};
+use crate::{FileId, IoError, IoOptions, IoTag, Op, Output, SyncMode};
 use bytes::Bytes;
 use io_uring::squeue::Flags;
 use io_uring::types::{Fd, FsyncFlags};
@@ -171,17 +171,10 @@ impl UringIo {
         let cwd = Fd(libc::AT_FDCWD);
         let mut sync_behind = false;
         let entry = match &mut slot.work {
-            SubmittedOp::Open { c_path, mode, .. } => {
-                let flags = match mode {
-                    OpenMode::Read => libc::O_RDONLY,
-                    OpenMode::ReadWrite => libc::O_RDWR,
-                    OpenMode::Create => libc::O_RDWR | libc::O_CREAT | libc::O_EXCL,
-                };
-                opcode::OpenAt::new(cwd, c_path.as_ptr())
-                    .flags(flags | libc::O_CLOEXEC)
-                    .mode(sys::FILE_MODE)
-                    .build()
-            }
+            SubmittedOp::Open { c_path, mode, .. } => opcode::OpenAt::new(cwd, c_path.as_ptr())
+                .flags(sys::open_flags(*mode) | libc::O_CLOEXEC)
+                .mode(sys::FILE_MODE)
+                .build(),
             SubmittedOp::Write { offset, data, durable, .. } => {
                 let dsync = *durable && self.sync == SyncMode::Dsync;
                 sync_behind = *durable && !dsync;
@@ -344,12 +337,7 @@ impl UringIo {
 
     fn opened(&mut self, path: &Path, fd: OwnedFd) -> Result<Output, IoError> {
         let refuse = |errno| file_error(errno, "open", path);
-        let direct = sys::set_direct(fd.as_raw_fd()).map_err(refuse)?;
-        if !direct && !self.told_of_buffering {
-            self.told_of_buffering = true;
-            tracing::warn!(path = %path.display(), "this file system has no direct I/O: writes are buffered, then synced");
-        }
-        let bytes = sys::file_bytes(fd.as_raw_fd()).map_err(refuse)?;
+        let bytes = sys::prepare_file(fd.as_raw_fd(), path, &mut self.told_of_buffering).map_err(refuse)?;
         let target = RingFd::plain(fd.as_raw_fd());
         let file = File { fd, target, path: path.to_path_buf(), pending: 0, closing: None };
         let Ok(id) = self.files.insert(file) else {
@@ -365,20 +353,4 @@ impl UringIo {
 
 fn fdatasync(target: RingFd) -> squeue::Entry {
     opcode::Fsync::new(target.fd()).flags(FsyncFlags::DATASYNC).build().flags(target.flags())
-}
-
-pub(super) fn piece_of(piece: &Bytes) -> libc::iovec {
-    libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() }
-}
-
-fn write_error(path: &Path, result: i32, bytes: usize) -> IoError {
-    if result < 0 {
-        return file_error(-result, "write", path);
-    }
-    IoError {
-        kind: IoErrorKind::ShortWrite,
-        operation: "write",
-        subject: path.display().to_string(),
-        message: format!("{result} of {bytes} bytes"),
-    }
 }

@@ -23,6 +23,7 @@ mod slots;
 mod sockets;
 
 use crate::capabilities::{Capabilities, SwitchedOff};
+use crate::guest::system;
 use crate::resolver::Resolver;
 use crate::space::{SpaceQuery, ignore_sigxfsz};
 use crate::spin::{self, SpinPolicy, UNTIMED};
@@ -147,10 +148,7 @@ impl UringIo {
             }
             None => BufferPool::new(options.pool_idle_bytes),
         };
-        let bell = WakeFd::new(0).map_err(|errno| BackEndError::System {
-            what: "eventfd",
-            message: std::io::Error::from_raw_os_error(errno).to_string(),
-        })?;
+        let bell = WakeFd::new(0).map_err(system("eventfd"))?;
         let sync = options.sync.resolved();
         let polled = (options.polled && sync == SyncMode::Dsync).then(|| PolledRing::open(file_slots));
         let polled = polled.transpose().unwrap_or_else(|error| {

@@ -5,6 +5,7 @@
 
 use crate::arena::Arena;
 use crate::capabilities::{RingFeatures, SwitchedOff};
+use crate::guest::system;
 use crate::sys::{self, Errno};
 use crate::{BackEndError, IoOptions, TaskWork};
 use core::time::Duration;
@@ -373,10 +374,7 @@ fn refusal(errno: Errno) -> BackEndError {
         }
         libc::ENOSYS => BackEndError::Absent { kernel: sys::kernel_release() },
         libc::ENOMEM => BackEndError::Memory,
-        errno => BackEndError::System {
-            what: "io_uring_setup",
-            message: std::io::Error::from_raw_os_error(errno).to_string(),
-        },
+        errno => system("io_uring_setup")(errno),
     }
 }
 

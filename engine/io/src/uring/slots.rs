@@ -8,7 +8,7 @@ use crate::{AlignedBuf, IoError, IoTag, OpenMode, Pieces, RecvBuffer};
 use bytes::Bytes;
 use std::ffi::CString;
 use std::mem;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
@@ -67,7 +67,7 @@ pub(super) enum SubmittedOp {
         listener: u64,
     },
     Connect {
-        socket: OwnedFd,
+        socket: TcpStream,
         address: SocketAddr,
         raw: Box<RawAddress>,
     },

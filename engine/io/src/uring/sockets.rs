@@ -1,21 +1,18 @@
 //! Sockets over the ring.
 
 use super::UringIo;
-use super::files::piece_of;
 use super::loans::{LoanOutcome, REPORT_USAGE};
-use super::ring::RingFd;
 use super::slots::SubmittedOp;
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
-use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
+use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output};
 use io_uring::opcode;
 use io_uring::types::Fd;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 /// A connection.
 pub(super) struct Conn {
-    fd: OwnedFd,
-    target: RingFd,
+    fd: TcpStream,
     peer: SocketAddr,
     sends: bool,
     receives: bool,
@@ -174,26 +171,19 @@ impl UringIo {
     pub(super) fn issue_socket(&mut self, at: u32) {
         const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         let slot = self.slots.get(at);
-        let target = match &slot.work {
+        let fd = match &slot.work {
             SubmittedOp::Send { conn, .. } | SubmittedOp::Recv { conn, .. } => {
-                self.conns.get(*conn).expect("a connection is not closed while an operation uses it").target
+                self.conns.get(*conn).map(|conn| conn.fd.as_raw_fd())
             }
-            SubmittedOp::Accept { listener } => RingFd::plain(
-                self.listeners
-                    .get(*listener)
-                    .expect("a listener is not closed while an operation uses it")
-                    .fd
-                    .as_raw_fd(),
-            ),
-            _ => RingFd::plain(-1),
+            SubmittedOp::Accept { listener } => self.listeners.get(*listener).map(|it| it.fd.as_raw_fd()),
+            _ => Some(-1),
         };
+        let fd = Fd(fd.expect("a socket is not closed while an operation uses it"));
         let mut loan = None;
         let entry = match &mut slot.work {
-            SubmittedOp::Accept { .. } => {
-                opcode::Accept::new(target.fd(), std::ptr::null_mut(), std::ptr::null_mut())
-                    .flags(libc::SOCK_CLOEXEC)
-                    .build()
-            }
+            SubmittedOp::Accept { .. } => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
+                .flags(libc::SOCK_CLOEXEC)
+                .build(),
             SubmittedOp::Connect { socket, raw, .. } => {
                 opcode::Connect::new(Fd(socket.as_raw_fd()), raw.as_ptr(), raw.bytes).build()
             }
@@ -202,54 +192,31 @@ impl UringIo {
                     loan = self.loans.lend(at, *conn, data, *bytes);
                 }
                 slot.pieces.clear();
-                let mut skip = *sent;
-                for piece in data.iter() {
-                    if skip >= piece.len() {
-                        skip -= piece.len();
-                        continue;
-                    }
-                    let mut piece = piece_of(piece);
-                    piece.iov_base = piece.iov_base.wrapping_byte_add(skip);
-                    piece.iov_len -= skip;
-                    skip = 0;
-                    slot.pieces.push(piece);
-                    if slot.pieces.len() == PIECES_MAX {
-                        break;
-                    }
-                }
+                sys::gather(data, *sent, &mut slot.pieces);
                 slot.header.msg_iov = slot.pieces.as_mut_ptr();
                 slot.header.msg_iovlen = slot.pieces.len() as _;
                 if loan.is_some() {
-                    opcode::SendMsgZc::new(target.fd(), &raw const slot.header)
+                    opcode::SendMsgZc::new(fd, &raw const slot.header)
                         .ioprio(REPORT_USAGE)
                         .flags(SEND_FLAGS as u32)
                         .build()
-                        .flags(target.flags())
                 } else if let [piece] = slot.pieces.as_slice() {
                     let bytes = piece.iov_len.min(1 << 30) as u32;
-                    opcode::Send::new(target.fd(), piece.iov_base.cast(), bytes)
-                        .flags(SEND_FLAGS)
-                        .build()
-                        .flags(target.flags())
+                    opcode::Send::new(fd, piece.iov_base.cast(), bytes).flags(SEND_FLAGS).build()
                 } else {
-                    opcode::SendMsg::new(target.fd(), &raw const slot.header)
-                        .flags(SEND_FLAGS as u32)
-                        .build()
-                        .flags(target.flags())
+                    opcode::SendMsg::new(fd, &raw const slot.header).flags(SEND_FLAGS as u32).build()
                 }
             }
             SubmittedOp::Recv { buffer, .. } => match buffer.pieces() {
                 [libc::iovec { iov_len: 0, .. }, piece] => {
-                    opcode::Recv::new(target.fd(), piece.iov_base.cast(), piece.iov_len.min(1 << 30) as u32)
-                        .build()
-                        .flags(target.flags())
+                    opcode::Recv::new(fd, piece.iov_base.cast(), piece.iov_len.min(1 << 30) as u32).build()
                 }
                 pieces => {
                     slot.pieces.clear();
                     slot.pieces.extend(pieces);
                     slot.header.msg_iov = slot.pieces.as_mut_ptr();
                     slot.header.msg_iovlen = slot.pieces.len() as _;
-                    opcode::RecvMsg::new(target.fd(), &raw mut slot.header).build().flags(target.flags())
+                    opcode::RecvMsg::new(fd, &raw mut slot.header).build()
                 }
             },
             _ => unreachable!("a file's work in a socket's slot"),
@@ -321,7 +288,7 @@ impl UringIo {
                 let outcome = if result < 0 {
                     Err(socket_error(-result, "connect", address))
                 } else {
-                    sys::refuse_self_connection(socket.as_raw_fd(), address)
+                    sys::refuse_self_connection(&socket, address)
                         .and_then(|()| self.add_conn("connect", socket, address))
                 };
                 self.finish(tag, outcome);
@@ -371,25 +338,23 @@ impl UringIo {
             }));
         }
         // SAFETY: the descriptor is new and has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(result) };
+        let fd = unsafe { TcpStream::from_raw_fd(result) };
         if closing || self.leaving {
             return Some(Err(cancelled("accept", address)));
         }
-        sys::set_nodelay(fd.as_raw_fd()).ok()?;
-        let peer = sys::peer_address(fd.as_raw_fd()).ok()?;
+        let peer = sys::prepare_accepted(&fd)?;
         Some(self.add_conn("accept", fd, peer))
     }
 
     fn add_conn(
         &mut self,
         operation: &'static str,
-        fd: OwnedFd,
+        fd: TcpStream,
         peer: SocketAddr,
     ) -> Result<Output, IoError> {
         // Sockets are not registered. A kernel worker empties a ring's table only some time after its process died, and
         // until then peers and clients would wait for replies on connections that look alive.
-        let target = RingFd::plain(fd.as_raw_fd());
-        let conn = Conn { fd, target, peer, sends: false, receives: false, lends: true, closing: None };
+        let conn = Conn { fd, peer, sends: false, receives: false, lends: true, closing: None };
         let Ok(id) = self.conns.insert(conn) else {
             return Err(misuse(operation, peer, "too many connections"));
         };

@@ -1,13 +1,13 @@
 //! Every back-end of this crate passes the conformance suite with each sync method.
 
-use crate::scratch::Scratch;
+use crate::scratch;
 use tidelog_io::conformance::{Setup, run_all};
 use tidelog_io::{BackEnd, IoOptions, SyncMode, open_back_end};
 use tidelog_types::filled;
 
 fn check(kind: BackEnd, options: &IoOptions) {
     run_all(&mut || {
-        let keep = Scratch::new();
+        let keep = scratch();
         Setup {
             io: open_back_end(kind, options).unwrap_or_else(|error| panic!("{error}")),
             dir: keep.path().join("data"),

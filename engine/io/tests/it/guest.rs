@@ -1,6 +1,6 @@
 //! Both back-ends inside a guest, under a host that sleeps in `ppoll(2)`.
 
-use crate::scratch::Scratch;
+use crate::scratch;
 use std::time::Duration;
 use tidelog_io::conformance::{Setup, run_all};
 use tidelog_io::{
@@ -36,7 +36,7 @@ fn every_back_end_conforms_inside_a_guest() {
         for (plan, budget) in plans().zip([Duration::MAX, Duration::ZERO].into_iter().cycle()) {
             let check = move |visit: &GuestHandle<'_>| {
                 run_all(&mut || {
-                    let keep = Scratch::new();
+                    let keep = scratch();
                     Setup {
                         io: visit.open(&plan).unwrap(),
                         dir: keep.path().join("data"),

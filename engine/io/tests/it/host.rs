@@ -2,7 +2,7 @@
 
 #![allow(unsafe_code)] // system calls that make the host refuse things
 
-use crate::scratch::Scratch;
+use crate::scratch;
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ fn descriptor_flags(path: &Path) -> i32 {
 
 #[test]
 fn files_are_open_for_direct_io_without_access_times_and_closed_on_exec() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     let dir = scratch.path().canonicalize().expect("a path");
     for (number, mut io) in back_ends(SyncMode::Auto).into_iter().enumerate() {
         let path = dir.join(format!("file{number}"));
@@ -155,7 +155,7 @@ fn a_write_that_cannot_be_polled_goes_through_the_main_ring() {
 fn a_kernel_without_memory_fails_writes_after_a_while() {
     for errno in [libc::ENOMEM, libc::EAGAIN] {
         std::thread::spawn(move || {
-            let scratch = Scratch::new();
+            let scratch = scratch();
             let starved_max = core::time::Duration::from_millis(300);
             let mut io =
                 UringIo::open(&filled!(IoOptions { starved_max, ..IoOptions::small() })).expect("it opens");
@@ -221,7 +221,7 @@ fn a_full_device_is_told_from_others_and_once() {
 
 #[test]
 fn bounds_on_files_and_connections_are_errors() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     let options = filled!(IoOptions { files_max: 1, connections_max: 2, ..IoOptions::small() });
     for kind in [BackEnd::Uring, BackEnd::Blocking] {
         let mut io = open_back_end(kind, &options).expect("it opens");
@@ -253,7 +253,7 @@ fn bounds_on_files_and_connections_are_errors() {
 
 #[test]
 fn one_holder_per_directory() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     let lock = lock_directory(scratch.path()).expect("nobody holds it");
     let refused = lock_directory(scratch.path()).expect_err("held");
     let holder = Some(std::process::id());
@@ -275,7 +275,7 @@ fn one_holder_per_directory() {
 /// A forked child shares the open file, like a duplicated descriptor of this process.
 #[test]
 fn a_lock_ends_though_somebody_else_has_its_file_open() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     let lock = lock_directory(scratch.path()).expect("nobody holds it");
     let fds = std::fs::read_dir("/proc/self/fd").expect("proc").flatten();
     let is_lock = |path: &std::path::Path| std::fs::read_link(path).is_ok_and(|to| to == lock.path());
@@ -295,7 +295,7 @@ fn a_lock_ends_though_somebody_else_has_its_file_open() {
 
 #[test]
 fn a_host_can_be_looked_at_and_measured() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     let found = probe(scratch.path(), &IoOptions::small()).expect("a usable directory");
     assert!(found.io_uring.is_ok(), "{found:?}");
     assert!(!found.kernel.is_empty() && !found.file_system.name.is_empty());

@@ -1,7 +1,7 @@
 //! A back-end that is dropped with operations in flight leaks nothing. The test counts descriptors, so it runs in its
 //! own process.
 
-use crate::scratch::Scratch;
+use crate::scratch;
 use rusty_fork::rusty_fork_test;
 use std::path::Path;
 use tidelog_io::{
@@ -78,7 +78,7 @@ rusty_fork_test! {
 }
 
 fn count_descriptors() {
-    let scratch = Scratch::new();
+    let scratch = scratch();
     for kind in [BackEnd::Uring, BackEnd::Blocking] {
         leave(kind, scratch.path(), true);
         let before = descriptors();

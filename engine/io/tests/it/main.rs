@@ -5,7 +5,12 @@ mod dial;
 mod guest;
 mod host;
 mod leaving;
-mod scratch;
 mod short_writes;
 mod signals;
 mod wake_ups;
+
+/// An empty directory under Cargo's directory for test files, which is on a real disk.
+fn scratch() -> tempfile::TempDir {
+    let parent = env!("CARGO_TARGET_TMPDIR");
+    std::fs::create_dir_all(parent).and_then(|()| tempfile::tempdir_in(parent)).expect("a scratch directory")
+}

@@ -3,7 +3,7 @@
 
 #![allow(unsafe_code)] // sets that limit
 
-use crate::scratch::Scratch;
+use crate::scratch;
 use rusty_fork::rusty_fork_test;
 use tidelog_io::{
     BackEnd, Foreground, IoErrorKind, IoOptions, Op, OpenMode, Output, SyncMode, open_back_end,
@@ -26,7 +26,7 @@ fn write_beyond_the_limit() {
         assert_eq!(libc::setrlimit(libc::RLIMIT_FSIZE, &limit), 0);
         assert_ne!(libc::signal(libc::SIGXFSZ, libc::SIG_IGN), libc::SIG_ERR);
     }
-    let scratch = Scratch::new();
+    let scratch = scratch();
     for kind in [BackEnd::Uring, BackEnd::Blocking] {
         for sync in [SyncMode::Dsync, SyncMode::Fdatasync] {
             for pieces in [1usize, 4] {
