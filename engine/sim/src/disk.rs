@@ -356,11 +356,7 @@ impl Disk {
     pub(crate) fn sync_directory(&mut self, path: &Path, upto: u64) -> Result<(), DiskError> {
         let inode = self.lookup(path)?;
         let directory = self.directory_mut(inode)?;
-        let (saved, left) =
-            std::mem::take(&mut directory.pending).into_iter().partition(|(seq, _)| *seq <= upto);
-        directory.pending = left;
-        let saved: Vec<(u64, DirectoryChange)> = saved;
-        for (_, change) in saved {
+        for (_, change) in directory.pending.extract_if(.., |(seq, _)| *seq <= upto) {
             change.apply(&mut directory.durable);
         }
         Ok(())

@@ -151,13 +151,13 @@ impl WorldState {
             }
             return Err(DEVICE);
         }
+        let WorldState { nodes, random, counts, .. } = self;
+        let node = nodes.get_mut(&id).ok_or(DEVICE)?;
         match work {
             DiskWork::Write { inode, offset, data, durable } => {
                 self.write_effect(id, fault, inode, offset, &data, durable)
             }
             DiskWork::Sync { inode, upto } => {
-                let WorldState { nodes, random, counts, .. } = self;
-                let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
                 if fault == Some(DiskFault::SyncError) {
                     fail_sync(node, inode, upto, random, counts);
                     return Err(DEVICE);
@@ -167,7 +167,6 @@ impl WorldState {
                 Ok(Output::Done)
             }
             DiskWork::Allocate { inode, bytes } => {
-                let node = self.nodes.get_mut(&id).ok_or(DEVICE)?;
                 if fault != Some(DiskFault::NoSpace) && node.disk.allocate(inode, bytes).is_ok() {
                     return Ok(Output::Done);
                 }
@@ -177,8 +176,6 @@ impl WorldState {
                 Err(DiskError::NO_SPACE)
             }
             DiskWork::Read { inode, offset, mut buffer } => {
-                let WorldState { nodes, random, counts, .. } = self;
-                let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
                 let bytes = node.disk.file(inode).and_then(|file| file.read(offset, &mut buffer));
                 let Some(bytes) = bytes.filter(|_| fault != Some(DiskFault::ReadError)) else {
                     counts.add(fault::READ_ERROR, 1);
@@ -188,14 +185,12 @@ impl WorldState {
                 Ok(Output::Read { buffer, bytes })
             }
             DiskWork::Locate { inode } => {
-                let node = self.nodes.get(&id).ok_or(DEVICE)?;
                 node.disk.check_named(inode)?;
                 Ok(Output::Located(node.disk.place(inode)))
             }
             DiskWork::Open { path, mode } => {
                 self.next_handle += 1;
                 let file = FileId(self.next_handle);
-                let Some(node) = self.nodes.get_mut(&id) else { return Err(DEVICE) };
                 let (inode, bytes) = if mode == OpenMode::Create {
                     if fault == Some(DiskFault::NoSpace) {
                         self.counts.add(fault::NO_SPACE, 1);
@@ -213,7 +208,6 @@ impl WorldState {
                 Ok(Output::Opened { file, bytes })
             }
             name_work => {
-                let Some(node) = self.nodes.get_mut(&id) else { return Err(DEVICE) };
                 match name_work {
                     DiskWork::Rename { from, to } => {
                         node.disk.rename(&from, &to)?;

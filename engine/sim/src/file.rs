@@ -256,10 +256,7 @@ impl File {
         let size = if random.coin() { self.durable_size } else { random.pick(&grown).copied().unwrap_or(0) };
         self.size = size.max(self.durable_size);
         self.durable_size = self.size;
-        let beyond: Vec<u64> = self.pages.range(self.size / PAGE..).map(|(number, _)| *number).collect();
-        for number in beyond {
-            self.pages.remove(&number);
-        }
+        self.pages.split_off(&(self.size / PAGE));
         lost
     }
 

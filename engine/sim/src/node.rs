@@ -136,7 +136,7 @@ pub(crate) struct OpenFile {
 }
 
 /// A process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Process {
     pub(crate) number: u64,
     /// Completions for the next poll.
@@ -151,19 +151,6 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) const fn new(number: u64) -> Process {
-        Process {
-            number,
-            ready: VecDeque::new(),
-            slots: BTreeMap::new(),
-            files: BTreeMap::new(),
-            conns: BTreeMap::new(),
-            connecting: BTreeMap::new(),
-            listeners: BTreeMap::new(),
-            disk_ops: 0,
-        }
-    }
-
     /// Returns the tokens of all operations that the process still waits for.
     fn tags(&self) -> Vec<IoTag> {
         let mut out: Vec<IoTag> = self.ready.iter().map(|c| c.tag).collect();

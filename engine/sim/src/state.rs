@@ -164,7 +164,7 @@ impl WorldState {
         node.offered = false;
         node.deadline = Some(now);
         node.paused_until = 0;
-        node.run = Some(Process::new(node.lives));
+        node.run = Some(Process { number: node.lives, ..Process::default() });
         let lives = node.lives;
         self.trace.note(now, id, "boot", &[lives]);
         lives
@@ -302,26 +302,17 @@ impl WorldState {
         };
         let text = |path: &std::path::Path| path.display().to_string();
         let unaligned = "offset, length or memory is not a multiple of a page, or too many pieces";
+        let durable = matches!(op, Op::WriteDurable { .. });
         Ok(match op {
-            Op::Write { file, offset, data } | Op::WriteDurable { file, offset, data }
-                if !crate::disk::is_aligned(offset, &data) =>
-            {
-                let subject = open(file, "write")?.path;
-                return misuse("write", &subject, unaligned);
-            }
-            Op::Write { file, offset, data } => {
+            Op::Write { file, offset, data } | Op::WriteDurable { file, offset, data } => {
                 let OpenFile { inode, path, writable } = open(file, "write")?;
+                if !crate::disk::is_aligned(offset, &data) {
+                    return misuse("write", &path, unaligned);
+                }
                 if !writable {
                     return Err(failed(tag, IoErrorKind::Denied, "write", &path, "opened for reading"));
                 }
-                (path, DiskWork::Write { inode, offset, data, durable: false })
-            }
-            Op::WriteDurable { file, offset, data } => {
-                let OpenFile { inode, path, writable } = open(file, "write")?;
-                if !writable {
-                    return Err(failed(tag, IoErrorKind::Denied, "write", &path, "opened for reading"));
-                }
-                (path, DiskWork::Write { inode, offset, data, durable: true })
+                (path, DiskWork::Write { inode, offset, data, durable })
             }
             Op::Sync { file } => {
                 let OpenFile { inode, path, .. } = open(file, "sync")?;
@@ -410,8 +401,7 @@ impl WorldState {
                 }
                 let moment = crash_at.filter(|(n, _)| op.number == Some(*n)).map(|(_, moment)| moment);
                 match moment {
-                    None => self.finish_disk(at, id, op),
-                    Some(CrashPoint::After) => self.finish_disk(at, id, op),
+                    None | Some(CrashPoint::After) => self.finish_disk(at, id, op),
                     Some(CrashPoint::Sectors(mask))
                         if let DiskWork::Write { inode, offset, data, .. } = &op.work =>
                     {

@@ -42,6 +42,22 @@ fn prepared(io: &mut SimIo, path: &str, fill: u8) -> FileId {
     file
 }
 
+/// A world whose node 1 has [`prepared`] the file `/data/f`.
+fn with_file(seed: u64, fill: u8) -> (World, SimIo, FileId) {
+    let world = World::new(seed);
+    let mut io = world.node(1);
+    let file = prepared(&mut io, "/data/f", fill);
+    (world, io, file)
+}
+
+fn write(io: &mut SimIo, file: FileId, offset: u64, fill: u8, count: usize) {
+    run(io, Op::Write { file, offset, data: pages(io, fill, count) }).unwrap();
+}
+
+fn write_durable(io: &mut SimIo, file: FileId, offset: u64, fill: u8, count: usize) {
+    run(io, Op::WriteDurable { file, offset, data: pages(io, fill, count) }).unwrap();
+}
+
 fn kind(result: Result<Output, IoError>) -> IoErrorKind {
     result.expect_err("an error").kind
 }
@@ -50,14 +66,10 @@ fn kind(result: Result<Output, IoError>) -> IoErrorKind {
 fn what_was_synced_survives_and_what_was_not_may_not() {
     let (mut kept, mut lost) = (0, 0);
     for seed in 0..60 {
-        let world = World::new(seed);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 1);
-        let data = page(&io, 2);
-        run(&mut io, Op::Write { file, offset: PAGE, data }).unwrap();
+        let (world, mut io, file) = with_file(seed, 1);
+        write(&mut io, file, PAGE, 2, 1);
         run(&mut io, Op::Sync { file }).unwrap();
-        let data = page(&io, 3);
-        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        write(&mut io, file, 0, 3, 1);
         assert_eq!(world.durable_contents(1, "/data/f").unwrap()[..PAGE_BYTES], [UNCERTAIN; PAGE_BYTES]);
         world.crash(1);
         let after = world.read_raw(1, "/data/f").unwrap();
@@ -73,11 +85,8 @@ fn what_was_synced_survives_and_what_was_not_may_not() {
 fn a_killed_process_loses_nothing_until_the_power_fails() {
     let mut lost = false;
     for seed in 0..40 {
-        let world = World::new(seed);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 1);
-        let data = page(&io, 2);
-        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        let (world, mut io, file) = with_file(seed, 1);
+        write(&mut io, file, 0, 2, 1);
         world.kill(1);
         assert_eq!(world.read_raw(1, "/data/f").unwrap(), [2; PAGE_BYTES]);
         let io = world.node(1);
@@ -176,9 +185,7 @@ fn a_crash_at_every_boundary() {
 #[test]
 fn a_write_is_torn_as_ordered() {
     for mask in 0..=0xFFu64 {
-        let world = World::new(mask);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 1);
+        let (world, mut io, file) = with_file(mask, 1);
         world.watch_writes(1);
         let number = world.disk_ops(1);
         // The third sector keeps its old content.
@@ -201,11 +208,8 @@ fn a_write_is_torn_as_ordered() {
 #[test]
 fn a_skipped_sync_is_caught() {
     let survived = (0..50).all(|seed| {
-        let world = World::new(seed);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 0);
-        let data = pages(&io, 9, 4);
-        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        let (world, mut io, file) = with_file(seed, 0);
+        write(&mut io, file, 0, 9, 4);
         world.crash(1);
         world.read_raw(1, "/data/f").unwrap() == [9; 4 * PAGE_BYTES]
     });
@@ -219,8 +223,7 @@ fn a_name_without_a_sync_of_its_directory_is_lost_in_some_worlds() {
             let world = World::new(*seed);
             let mut io = world.node(1);
             let file = open(&mut io, "/data/f", OpenMode::Create).unwrap();
-            let data = page(&io, 1);
-            run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap();
+            write_durable(&mut io, file, 0, 1, 1);
             run(&mut io, Op::Sync { file }).unwrap();
             assert_eq!(world.durable_contents(1, "/data/f"), None);
             world.crash(1);
@@ -232,9 +235,7 @@ fn a_name_without_a_sync_of_its_directory_is_lost_in_some_worlds() {
 
 #[test]
 fn each_ordered_fault_shows_as_its_error() {
-    let world = World::new(1);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", 1);
+    let (world, mut io, file) = with_file(1, 1);
     let expect = |io: &mut SimIo, fault, op, expected| {
         world.fail_next(1, fault);
         assert_eq!(kind(run(io, op)), expected, "{fault:?}");
@@ -276,11 +277,8 @@ fn every_operation_can_be_made_to_fail() {
 fn after_a_failed_sync_a_later_sync_does_not_always_save() {
     let (mut readable_then_lost, mut saved) = (false, false);
     for seed in 0..60 {
-        let world = World::new(seed);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 1);
-        let data = page(&io, 2);
-        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        let (world, mut io, file) = with_file(seed, 1);
+        write(&mut io, file, 0, 2, 1);
         world.fail_next(1, DiskFault::SyncError);
         run(&mut io, Op::Sync { file }).unwrap_err();
         run(&mut io, Op::Sync { file }).unwrap();
@@ -297,9 +295,7 @@ fn after_a_failed_sync_a_later_sync_does_not_always_save() {
 
 #[test]
 fn a_full_disk_refuses_and_takes_again() {
-    let world = World::new(1);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", 1);
+    let (world, mut io, file) = with_file(1, 1);
     world.set_capacity(1, Some(2 * PAGE));
     let data = page(&io, 2);
     let write = |at: u64| Op::WriteDurable { file, offset: at * PAGE, data: data.clone() };
@@ -313,9 +309,7 @@ fn a_full_disk_refuses_and_takes_again() {
 
 #[test]
 fn damage_shows_when_read() {
-    let world = World::new(1);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", 4);
+    let (world, mut io, file) = with_file(1, 4);
     assert!(world.flip(1, "/data/f", 100));
     assert_eq!(world.read_raw(1, "/data/f").unwrap()[100], 5);
     assert!(world.write_raw(1, "/data/f", 0, b"xyz"));
@@ -329,14 +323,10 @@ fn damage_shows_when_read() {
 #[test]
 fn a_misdirected_write_lands_elsewhere_without_an_error() {
     let missed = (0..20).filter(|seed| {
-        let world = World::new(*seed);
-        let mut io = world.node(1);
-        let file = prepared(&mut io, "/data/f", 0);
-        let data = pages(&io, 0, 16);
-        run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap();
+        let (world, mut io, file) = with_file(*seed, 0);
+        write_durable(&mut io, file, 0, 0, 16);
         world.fail_next(1, DiskFault::Misdirected);
-        let data = page(&io, 8);
-        run(&mut io, Op::WriteDurable { file, offset: 3 * PAGE, data }).unwrap();
+        write_durable(&mut io, file, 3 * PAGE, 8, 1);
         let bytes = world.read_raw(1, "/data/f").unwrap();
         assert_eq!(bytes.iter().filter(|b| **b == 8).count(), PAGE_BYTES);
         bytes[3 * PAGE_BYTES] != 8
@@ -350,8 +340,7 @@ fn what_becomes_durable_is_told_once() {
     world.watch_durable(1);
     let mut io = world.node(1);
     let file = prepared(&mut io, "/data/f", 1);
-    let data = pages(&io, 2, 3);
-    run(&mut io, Op::Write { file, offset: PAGE, data }).unwrap();
+    write(&mut io, file, PAGE, 2, 3);
     let told = |world: &World| -> Vec<(u64, usize)> {
         world.take_durable(1).into_iter().map(|r| (r.offset / PAGE, r.len / PAGE_BYTES)).collect()
     };
@@ -371,12 +360,10 @@ fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
     let (file, other) = (prepared(&mut io, "/data/f", 1), prepared(&mut io, "/data/g", 1));
     world.watch_durable(1);
     for file in [file, other] {
-        let data = pages(&io, 0, 6);
-        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        write(&mut io, file, 0, 0, 6);
         run(&mut io, Op::Sync { file }).unwrap();
     }
-    let data = page(&io, 2);
-    run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap();
+    write_durable(&mut io, file, 0, 2, 1);
     let data = pages(&io, 3, 2);
     io.submit(IoTag::engine(1), Op::WriteDurable { file, offset: 2 * PAGE, data });
     world.crash(1);
@@ -387,9 +374,7 @@ fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
 
 #[test]
 fn rates_fire_and_are_counted() {
-    let world = World::new(5);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", 1);
+    let (world, mut io, file) = with_file(5, 1);
     let tenth = Rate::percent(10);
     world.set_disk_faults(
         1,
