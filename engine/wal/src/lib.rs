@@ -136,6 +136,9 @@ mod scan;
 mod segment;
 mod state;
 mod wal;
+#[cfg(test)]
+#[path = "../tests/it/worked/mod.rs"]
+mod worked;
 
 pub use commit_delay::CommitDelay;
 pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};

@@ -516,10 +516,7 @@ mod tests {
                 growing.put_borrowing(header, &payload, shape)
             });
         };
-        let mut record = vec![0; header.record_bytes()];
-        header.encode(&mut record);
-        record[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
-        let record = placed(&record, at);
+        let record = placed(&header.with_payload(payload), at);
         let shape = RecordShape { head: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
         put_as(growing, log, header, shape, |growing| {
             let offset = growing.put_run(&record, shape);
@@ -565,12 +562,6 @@ mod tests {
     #[test]
     fn the_documents_example() {
         let document = include_str!("../../pages/batch.txt");
-        let mut expected = Vec::new();
-        for line in document.split("```hex\n").nth(1).unwrap().split("```").next().unwrap().lines() {
-            let mut words = line.split_whitespace();
-            expected.resize(usize::from_str_radix(words.next().unwrap(), 16).unwrap(), 0);
-            expected.extend(words.map(|w| u8::from_str_radix(w, 16).unwrap()));
-        }
         let mut growing = growing(0x40_2000, 5, 1 << 20);
         let mut log = PartitionLog::default();
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
@@ -587,16 +578,7 @@ mod tests {
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
         let link = BatchLink { crc: 0xb0a7_0001, ..before.link };
         let got = bytes(&growing.freeze(&identity(0x40_3000), link, 0));
-        let dump: String = got
-            .chunks(16)
-            .enumerate()
-            .filter(|(_, chunk)| chunk.iter().any(|b| *b != 0))
-            .map(|(line, chunk)| {
-                let hex: Vec<_> = chunk.iter().map(|b| format!("{b:02x}")).collect();
-                format!("{:04x}  {}\n", line * 16, hex.join(" "))
-            })
-            .collect();
-        assert!(got == expected, "the encoder now gives:\n{dump}{:04x}", got.len());
+        crate::worked::pinned(document, 0, &got);
     }
 
     #[test]

@@ -148,6 +148,24 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    impl SegmentHeader {
+        /// The header of the `nth` segment, from 0, in a first epoch with segments of `bytes`.
+        pub(crate) fn nth(nth: u64, bytes: u64) -> SegmentHeader {
+            SegmentHeader {
+                shard: ShardId(0),
+                store: Incarnation(1),
+                node: NodeId(1),
+                segment_seq: nth + 1,
+                base: Lsn(nth * bytes),
+                bytes,
+                epoch: 1,
+                prev_epoch_end: Lsn(0),
+                recycled: false,
+                durable: Lsn(0),
+            }
+        }
+    }
+
     fn sample() -> SegmentHeader {
         SegmentHeader {
             shard: ShardId(0),

@@ -86,7 +86,23 @@ impl CheckpointSearch {
         tried: &mut BTreeSet<Lsn>,
     ) -> Result<(), OpenError> {
         for &batch in named.iter().rev() {
-            self.attempt(disk, names, store, batch, tried)?;
+            if batch == Lsn(0) || is_gone(names, batch) || !tried.insert(batch) {
+                continue;
+            }
+            match load(disk, names, store, batch)? {
+                Ok(None) => {}
+                Ok(Some(loaded)) => self.loaded = Some(loaded),
+                Err(why) => {
+                    let why = match holder(names, batch) {
+                        Some(name) => {
+                            format!("{}: byte {}: {why}", name.path.display(), batch.0 - name.base.0)
+                        }
+                        None => why,
+                    };
+                    tracing::warn!(lsn = batch.0, %why, "a checkpoint is bad");
+                    self.damaged.push((batch, why));
+                }
+            }
             if self.loaded.is_some() {
                 break;
             }
@@ -94,34 +110,6 @@ impl CheckpointSearch {
         Ok(())
     }
 
-    fn attempt(
-        &mut self,
-        disk: &mut BlockingDisk<'_>,
-        names: &[NamedSegment],
-        store: Incarnation,
-        batch: Lsn,
-        tried: &mut BTreeSet<Lsn>,
-    ) -> Result<(), OpenError> {
-        if batch == Lsn(0) || is_gone(names, batch) || !tried.insert(batch) {
-            return Ok(());
-        }
-        match load(disk, names, store, batch)? {
-            Ok(None) => {}
-            Ok(Some(loaded)) => self.loaded = Some(loaded),
-            Err(why) => {
-                let why = match holder(names, batch) {
-                    Some(name) => format!("{}: byte {}: {why}", name.path.display(), batch.0 - name.base.0),
-                    None => why,
-                };
-                tracing::warn!(lsn = batch.0, %why, "a checkpoint is bad");
-                self.damaged.push((batch, why));
-            }
-        }
-        Ok(())
-    }
-}
-
-impl CheckpointSearch {
     /// Attributes an error about missing data to the newest damaged checkpoint, if there is one.
     pub(crate) fn attribute_to_checkpoint(&self, dir: &Path, error: OpenError) -> OpenError {
         match (error, self.damaged.first()) {
@@ -216,6 +204,10 @@ fn load(
     batch: Lsn,
 ) -> Result<Result<Option<LoadedCheckpoint>, String>, OpenError> {
     let no = |why: &str| Ok(Err(why.to_owned()));
+    let newer = |error| {
+        let file = holder(names, batch).map(|n| n.path.clone()).unwrap_or_default();
+        OpenError::Newer { file, offset: 0, what: format!("checkpoint: {error}") }
+    };
     let head = bytes_at(disk, names, batch, PAGE_BYTES)?;
     let header = match BatchHeader::decode(&head) {
         Ok(header) if header.lsn == batch && header.store == store => header,
@@ -232,10 +224,7 @@ fn load(
         .next();
     let end = match end {
         Some(Ok(end)) if end.batch == batch && end.store == store && end.epoch == header.epoch => end,
-        Some(Err(error)) if error.is_newer() => {
-            let file = holder(names, batch).map(|n| n.path.clone()).unwrap_or_default();
-            return Err(OpenError::Newer { file, offset: 0, what: format!("checkpoint: {error}") });
-        }
+        Some(Err(error)) if error.is_newer() => return Err(newer(error)),
         Some(Err(error)) => return Ok(Err(format!("its end: {error}"))),
         Some(Ok(_)) => return no("its end is another one's"),
         None => return no("its last batch has no end of a checkpoint"),
@@ -268,10 +257,7 @@ fn load(
     }
     let content = match checkpoint::decode(&content) {
         Ok(content) => content,
-        Err(error) if error.is_newer() => {
-            let file = holder(names, batch).map(|n| n.path.clone()).unwrap_or_default();
-            return Err(OpenError::Newer { file, offset: 0, what: format!("checkpoint: {error}") });
-        }
+        Err(error) if error.is_newer() => return Err(newer(error)),
         Err(error) => return Ok(Err(format!("its content: {error}"))),
     };
     let kept = StoredCheckpoint { at: end.at, batch, bytes: end.bytes };

@@ -7,11 +7,11 @@ use crate::options::Options;
 use crate::recovery::open::{ScanResult, TailBatch, WalOpener};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::salvage::{PieceKind, SalvagedItem as Part, damaged_copies_record, damaged_record};
+use crate::scan::salvage::{PieceKind, SalvagedItem as Part, damaged_record};
 use crate::scan::scanner::{SegmentSource, records_of};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
-use crate::state::log_state::ReplayedState;
+use crate::state::log_state::{ReplayedState, is_local};
 use crate::wal::Wal;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,6 +48,18 @@ fn last_of(batches: &[(Vec<u8>, Rewrite)], kinds: &[RecordKind]) -> BTreeMap<Par
         }
     }
     resets
+}
+
+/// The last entry that a record leaves as it is, with its generation if the record tells it. Returns `None` if the
+/// record affects no entry.
+fn last_unaffected(record: &RecordHeader) -> Option<(Index, Option<Generation>)> {
+    match record.kind {
+        kind if RESETS.contains(&kind) => Some((Index::ZERO, Some(Generation::ZERO))),
+        RecordKind::Truncate => Some((record.index, Some(record.generation))),
+        RecordKind::Lost | RecordKind::LostConfiguration => Some((record.index.prev(), None)),
+        kind if kind.is_entry() => Some((record.index.prev(), Some(record.prev_generation))),
+        _ => None,
+    }
 }
 
 impl WalOpener<'_, '_> {
@@ -200,8 +212,12 @@ impl WalOpener<'_, '_> {
         let mut rewound = BTreeSet::new();
         for (at, (bytes, again)) in batches.iter().enumerate() {
             let mut rewind =
-                |partition: PartitionId, index: Index, generation: Option<Generation>, wal: &mut Wal| {
-                    if wal.knows(partition) && rewound.insert(partition) {
+                |nth: usize, partition: PartitionId, keep: Option<(Index, Option<Generation>)>| {
+                    if let Some((index, generation)) = keep
+                        && !is_past(at, nth, partition)
+                        && wal.knows(partition)
+                        && rewound.insert(partition)
+                    {
                         before.push((partition, wal.last(partition)));
                         wal.forget_above(partition, index, generation);
                     }
@@ -213,53 +229,22 @@ impl WalOpener<'_, '_> {
                         match record.kind {
                             RecordKind::Moved => moved = record.index.0,
                             kind if kind.is_entry() && moved > 0 => moved -= 1,
-                            _ if is_past(at, nth, record.partition) => {}
-                            kind if RESETS.contains(&kind) => {
-                                rewind(record.partition, Index::ZERO, Some(Generation::ZERO), wal);
-                            }
-                            RecordKind::Truncate => {
-                                rewind(record.partition, record.index, Some(record.generation), wal);
-                            }
-                            RecordKind::Lost | RecordKind::LostConfiguration => {
-                                rewind(record.partition, record.index.prev(), None, wal)
-                            }
-                            kind if kind.is_entry() => {
-                                let before = Some(record.prev_generation);
-                                rewind(record.partition, record.index.prev(), before, wal);
-                            }
-                            _ => {}
+                            _ => rewind(nth, record.partition, last_unaffected(&record)),
                         }
                     }
                 }
                 Rewrite::Invalid(parts) => {
                     for (nth, part) in parts.iter().enumerate() {
-                        match &part.what {
-                            _ if is_past(at, nth, part.partition) => {}
-                            PieceKind::Control(record) | PieceKind::Base { record, .. }
-                                if RESETS.contains(&record.kind) =>
-                            {
-                                rewind(part.partition, Index::ZERO, Some(Generation::ZERO), wal);
+                        let keep = match &part.what {
+                            PieceKind::Control(record) | PieceKind::Base { record, .. } => {
+                                last_unaffected(record)
                             }
-                            PieceKind::Entry { record, moved: false, .. } => {
-                                let before = Some(record.prev_generation);
-                                rewind(part.partition, record.index.prev(), before, wal);
+                            PieceKind::Entry { record, moved, .. } => {
+                                last_unaffected(record).filter(|_| !moved)
                             }
-                            PieceKind::Damaged { first, moved: false, .. } => {
-                                rewind(part.partition, first.prev(), None, wal);
-                            }
-                            PieceKind::Control(record) if record.kind == RecordKind::Truncate => {
-                                rewind(part.partition, record.index, Some(record.generation), wal);
-                            }
-                            PieceKind::Control(record)
-                                if matches!(
-                                    record.kind,
-                                    RecordKind::Lost | RecordKind::LostConfiguration
-                                ) =>
-                            {
-                                rewind(part.partition, record.index.prev(), None, wal);
-                            }
-                            _ => {}
-                        }
+                            PieceKind::Damaged { first, moved, .. } => (!moved).then(|| (first.prev(), None)),
+                        };
+                        rewind(nth, part.partition, keep);
                     }
                 }
             }
@@ -288,10 +273,7 @@ impl WalOpener<'_, '_> {
                 let past = is_left_out(at, nth, record.partition, Some(record.kind));
                 match record.kind {
                     // These are written afresh when they are next due.
-                    RecordKind::Pad
-                    | RecordKind::Summary
-                    | RecordKind::CheckpointChunk
-                    | RecordKind::CheckpointEnd => {}
+                    kind if kind == RecordKind::Pad || is_local(kind) => {}
                     RecordKind::Moved => left = record.index.0,
                     kind if kind.is_entry() && left > 0 => {
                         left -= 1;
@@ -351,17 +333,7 @@ impl WalOpener<'_, '_> {
     ) -> Result<(), OpenError> {
         match &part.what {
             // Copies get their own markers. Checkpoints and summaries are written afresh when they are next due.
-            PieceKind::Control(record)
-                if matches!(
-                    record.kind,
-                    RecordKind::Moved
-                        | RecordKind::Summary
-                        | RecordKind::CheckpointChunk
-                        | RecordKind::CheckpointEnd
-                ) =>
-            {
-                Ok(())
-            }
+            PieceKind::Control(record) if record.kind == RecordKind::Moved || is_local(record.kind) => Ok(()),
             PieceKind::Control(record) => self.put_control(disk, wal, record),
             // If the payload is damaged, the record carries only its position.
             PieceKind::Base { offset, record } if record.payload_len > 0 => {
@@ -377,21 +349,17 @@ impl WalOpener<'_, '_> {
                 }
             }
             PieceKind::Damaged { first, last, generation, moved: false, kind } => {
-                let cluster = self.options.cluster_tag;
-                let mut record = damaged_record(part.partition, *first, *last, *generation, cluster);
-                if *kind == RecordKind::Configuration {
-                    record.kind = RecordKind::LostConfiguration;
-                }
-                self.put_control(disk, wal, &record)
+                let is_configuration = *kind == RecordKind::Configuration;
+                let kind = if is_configuration { RecordKind::LostConfiguration } else { RecordKind::Lost };
+                self.put_control(disk, wal, &damaged_record(kind, part.partition, *first, *last, *generation))
             }
             // A damaged copy falls back to an older copy. Without one, record the damage for the next opening too.
             PieceKind::Damaged { first, last, generation, moved: true, .. } => {
                 for index in first.0..=last.0 {
                     let index = Index(index);
                     if wal.is_damaged(part.partition, index) {
-                        let cluster = self.options.cluster_tag;
                         let record =
-                            damaged_copies_record(part.partition, index, index, *generation, cluster);
+                            damaged_record(RecordKind::LostCopies, part.partition, index, index, *generation);
                         self.put_control(disk, wal, &record)?;
                     }
                 }

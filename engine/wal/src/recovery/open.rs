@@ -151,40 +151,6 @@ pub(crate) struct ScannedDirectory {
     unknown: Vec<PathBuf>,
 }
 
-/// Opens the WAL in `options.dir`; see [`Wal::open`].
-pub(crate) fn open(
-    io: &mut dyn Io,
-    options: Options,
-    replay: &mut dyn Replay,
-    others: &mut Vec<Completion>,
-) -> Result<(Wal, RecoveryReport), OpenError> {
-    options.check()?;
-    let mut disk = BlockingDisk::new(io);
-    let report = RecoveryReport::default();
-    let mut opening = WalOpener { options: &options, replay, report, looks_only: false };
-    let began = disk.clock().now;
-    let result = opening.run(&mut disk);
-    opening.report.duration = disk.clock().now.since(began);
-    let report = opening.report;
-    if let Ok(wal) = &result {
-        // The window may have taken more than one segment.
-        for file in wal.open_files() {
-            disk.keep(file);
-        }
-    }
-    others.extend(disk.finish());
-    let wal = result?;
-    tracing::info!(
-        epoch = report.epoch,
-        segments = report.segments,
-        batches = report.batches,
-        rewritten = report.rewritten,
-        findings = report.findings.len(),
-        "WAL opened"
-    );
-    Ok((wal, report))
-}
-
 impl WalOpener<'_, '_> {
     /// Reads and judges the WAL, and writes nothing except quarantine copies. `judged` holds the result, which is
     /// partial after an error.
@@ -602,7 +568,7 @@ impl Wal {
         replay: &mut dyn Replay,
     ) -> Result<(Wal, RecoveryReport, Vec<Completion>), OpenError> {
         let mut others = Vec::new();
-        let (wal, report) = open(io, options, replay, &mut others)?;
+        let (wal, report) = Wal::open_beside(io, options, replay, &mut others)?;
         Ok((wal, report, others))
     }
 
@@ -617,6 +583,30 @@ impl Wal {
         replay: &mut dyn Replay,
         others: &mut Vec<Completion>,
     ) -> Result<(Wal, RecoveryReport), OpenError> {
-        open(io, options, replay, others)
+        options.check()?;
+        let mut disk = BlockingDisk::new(io);
+        let report = RecoveryReport::default();
+        let mut opening = WalOpener { options: &options, replay, report, looks_only: false };
+        let began = disk.clock().now;
+        let result = opening.run(&mut disk);
+        opening.report.duration = disk.clock().now.since(began);
+        let report = opening.report;
+        if let Ok(wal) = &result {
+            // The window may have taken more than one segment.
+            for file in wal.open_files() {
+                disk.keep(file);
+            }
+        }
+        others.extend(disk.finish());
+        let wal = result?;
+        tracing::info!(
+            epoch = report.epoch,
+            segments = report.segments,
+            batches = report.batches,
+            rewritten = report.rewritten,
+            findings = report.findings.len(),
+            "WAL opened"
+        );
+        Ok((wal, report))
     }
 }

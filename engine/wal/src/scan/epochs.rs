@@ -183,7 +183,6 @@ fn part(headers: &[SegmentHeader], epoch: u64, end: Option<Lsn>) -> Result<Epoch
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Incarnation, NodeId, ShardId};
 
     fn chain(headers: &[SegmentHeader], newest: u64) -> Result<EpochChain, ChainError> {
         super::chain(headers, newest, ScanStart::Beginning)
@@ -193,18 +192,7 @@ mod tests {
 
     /// A header of 1 MiB at `base` MiB.
     fn header(base: u64, epoch: u64, prev_epoch_end: u64) -> SegmentHeader {
-        SegmentHeader {
-            shard: ShardId(0),
-            store: Incarnation(1),
-            node: NodeId(1),
-            segment_seq: base + 1,
-            base: Lsn(base * MIB),
-            bytes: MIB,
-            epoch,
-            prev_epoch_end: Lsn(prev_epoch_end),
-            recycled: false,
-            durable: Lsn(0),
-        }
+        SegmentHeader { epoch, prev_epoch_end: Lsn(prev_epoch_end), ..SegmentHeader::nth(base, MIB) }
     }
 
     fn parts(chain: &EpochChain) -> Vec<(u64, Vec<usize>)> {

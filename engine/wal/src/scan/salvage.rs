@@ -171,32 +171,19 @@ fn good_entries(
     found
 }
 
-/// The record that tells the next epoch that no copy of these entries is left.
-pub(crate) fn damaged_copies_record(
-    partition: PartitionId,
-    first: Index,
-    last: Index,
-    generation: Generation,
-    cluster: u32,
-) -> RecordHeader {
-    let record = damaged_record(partition, first, last, generation, cluster);
-    RecordHeader { kind: RecordKind::LostCopies, ..record }
-}
-
 /// The record that reports a damaged run to the next epoch. `index` is its first entry, and the timestamp its length.
 pub(crate) fn damaged_record(
+    kind: RecordKind,
     partition: PartitionId,
     first: Index,
     last: Index,
     generation: Generation,
-    cluster: u32,
 ) -> RecordHeader {
     RecordHeader {
         index: first,
         generation,
         timestamp: ReplicatedMs(last.0.saturating_sub(first.0) + 1),
-        cluster,
-        ..RecordHeader::new(RecordKind::Lost, partition)
+        ..RecordHeader::new(kind, partition)
     }
 }
 
@@ -217,15 +204,10 @@ mod tests {
             index: Index(index),
             generation: Generation(2),
             prev_generation: Generation(2),
-            payload_len: payload.len() as u32,
-            payload_crc: crc32c::crc32c(payload),
             cluster: TAG,
             ..RecordHeader::new(RecordKind::Data, PartitionId(partition))
         };
-        let mut bytes = vec![0; header.record_bytes()];
-        header.encode(&mut bytes);
-        bytes[HEADER_BYTES..HEADER_BYTES + payload.len()].copy_from_slice(payload);
-        bytes
+        header.with_payload(payload)
     }
 
     fn span(partition: u64, a: u64, count: u32, offset: usize) -> Span {

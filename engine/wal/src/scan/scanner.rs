@@ -492,14 +492,9 @@ mod tests {
             index: Index(index),
             generation: Generation(1),
             prev_generation: Generation(1),
-            payload_len: 40,
-            payload_crc: crc32c::crc32c(&payload),
             ..RecordHeader::new(RecordKind::Data, PartitionId(1))
         };
-        let mut bytes = vec![0; header.record_bytes()];
-        header.encode(&mut bytes);
-        bytes[HEADER_BYTES..HEADER_BYTES + 40].copy_from_slice(&payload);
-        bytes
+        header.with_payload(&payload)
     }
 
     fn batch(records: &[Vec<u8>]) -> (BatchHeader, Vec<u8>) {
@@ -546,18 +541,7 @@ mod tests {
     #[test]
     fn a_batch_belongs_to_one_place_and_life() {
         let (header, _) = batch(&[]);
-        let segment = SegmentHeader {
-            shard: tidelog_types::ShardId(0),
-            store: Incarnation(1),
-            node: tidelog_types::NodeId(1),
-            segment_seq: 1,
-            base: Lsn(0),
-            bytes: 1 << 20,
-            epoch: 1,
-            prev_epoch_end: Lsn(0),
-            recycled: false,
-            durable: Lsn(0),
-        };
+        let segment = SegmentHeader::nth(0, 1 << 20);
         assert_eq!(belongs(&header, &segment, Lsn(8192)), Ok(()));
         let others = [
             (BatchHeader { store: Incarnation(2), ..header }, "store"),

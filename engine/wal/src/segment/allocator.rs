@@ -676,18 +676,7 @@ mod tests {
         fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Bench, Segment) {
             let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
             let options = Options { allocate_from, ..Options::new("wal", node, shard, store) };
-            let header = SegmentHeader {
-                shard,
-                store,
-                node,
-                segment_seq: 1,
-                base: Lsn(0),
-                bytes: SEGMENT_BYTES,
-                epoch: 1,
-                prev_epoch_end: Lsn(0),
-                recycled: false,
-                durable: Lsn(0),
-            };
+            let header = SegmentHeader::nth(0, SEGMENT_BYTES);
             let pool = tidelog_sim::World::new(1).node(1).buffers();
             let allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
             let mut bench = Bench { allocator, supported, ways: Vec::new() };
@@ -769,18 +758,7 @@ mod tests {
     /// Seed 5153: the retry stayed due, so the shard never slept.
     #[test]
     fn a_retry_ends_when_reclaimed_segments_have_made_it_needless() {
-        let header = SegmentHeader {
-            shard: ShardId(0),
-            store: Incarnation(7),
-            node: NodeId(1),
-            segment_seq: 1,
-            base: Lsn(0),
-            bytes: 1 << 20,
-            epoch: 1,
-            prev_epoch_end: Lsn(0),
-            recycled: false,
-            durable: Lsn(0),
-        };
+        let header = SegmentHeader::nth(0, 1 << 20);
         let spare = |n| Spare { file: FileId(n), path: PathBuf::new(), bytes: header.bytes, recycled: true };
         let free = (1..=4).map(spare).collect();
         let options = Options::new("wal", header.node, header.shard, header.store);

@@ -282,14 +282,11 @@ impl Fields<'_> {
 }
 
 #[cfg(test)]
-#[path = "../../tests/it/worked/mod.rs"]
-mod worked;
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use crate::format::SegmentHeader;
-    use tidelog_types::{Incarnation, Offset, ShardId};
+    use crate::worked;
+    use tidelog_types::Offset;
 
     const DOCUMENT: &str = include_str!("../../pages/checkpoint.txt");
 
@@ -297,19 +294,8 @@ mod tests {
     /// state.
     fn content() -> Vec<u8> {
         let mut files = SegmentTable::default();
-        for seq in [1, 2, 3] {
-            let header = SegmentHeader {
-                shard: ShardId(0),
-                store: Incarnation(0x1122_3344_5566_7788),
-                node: NodeId(1),
-                segment_seq: seq,
-                base: Lsn((seq - 1) * 0x40_0000),
-                bytes: 0x40_0000,
-                epoch: 2,
-                prev_epoch_end: Lsn(0),
-                recycled: false,
-                durable: Lsn(0),
-            };
+        for nth in 0..3 {
+            let header = SegmentHeader { epoch: 2, ..SegmentHeader::nth(nth, 0x40_0000) };
             files.insert(&header, "a.wal".into(), None);
         }
         let boundary = |offset, time| Boundary { offset: Offset(offset), time: ReplicatedMs(time) };

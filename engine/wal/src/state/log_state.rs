@@ -37,7 +37,8 @@ fn intact_payload(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
 
-fn is_local(kind: RecordKind) -> bool {
+/// Whether records of this kind are parts of checkpoints or summaries.
+pub(crate) fn is_local(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd | RecordKind::Summary)
 }
 
@@ -156,34 +157,10 @@ impl ReplayedState {
                 continue;
             }
             match record.kind {
-                kind if kind.is_entry() && moved > 0 => {
-                    let log = self.partitions.of(record.partition);
-                    moved -= 1;
-                    if record.index < log.low_water
-                        || log.generation_at(record.index) != Some(record.generation)
-                    {
-                        return Err(wrong("a moved entry is not one of the log: entries are lost"));
-                    }
-                    let lsn = batch.lsn.plus(offset as u64);
-                    log.relocate(&record, lsn, batch.lsn, &mut self.files);
-                    replay.moved(record.partition, &record.meta(), payload);
-                }
                 kind if kind.is_entry() => {
-                    let log = self.partitions.of(record.partition);
-                    if record.index != log.last.index.next() || record.prev_generation != log.last.generation
-                    {
-                        return Err(wrong("an entry does not follow the one before it: entries are lost"));
-                    }
                     let lsn = batch.lsn.plus(offset as u64);
-                    log.note(
-                        record.position(),
-                        Boundary::before(&record),
-                        lsn,
-                        record.record_bytes() as u32,
-                        batch.lsn,
-                        &mut self.files,
-                    );
-                    replay.entry(record.partition, &record.meta(), payload);
+                    self.entry(&record, payload, (lsn, batch.lsn), moved > 0, replay).map_err(wrong)?;
+                    moved = moved.saturating_sub(1);
                 }
                 kind => match self.control(batch.lsn, &record, payload, replay) {
                     Ok(()) if kind == RecordKind::HardState => _ = self.adopted.remove(&record.partition),
@@ -200,6 +177,34 @@ impl ReplayedState {
             }
         }
         Ok(records)
+    }
+
+    /// Replays an entry, or its `moved` copy, at `lsn` in the batch at `batch`. The error describes an inconsistency.
+    #[inline]
+    fn entry(
+        &mut self,
+        record: &RecordHeader,
+        payload: &[u8],
+        (lsn, batch): (Lsn, Lsn),
+        moved: bool,
+        replay: &mut dyn Replay,
+    ) -> Result<(), &'static str> {
+        let log = self.partitions.of(record.partition);
+        if moved {
+            if record.index < log.low_water || log.generation_at(record.index) != Some(record.generation) {
+                return Err("a moved entry is not one of the log: entries are lost");
+            }
+            log.relocate(record, lsn, batch, &mut self.files);
+            replay.moved(record.partition, &record.meta(), payload);
+        } else {
+            if record.index != log.last.index.next() || record.prev_generation != log.last.generation {
+                return Err("an entry does not follow the one before it: entries are lost");
+            }
+            let bytes = record.record_bytes() as u32; // within a batch
+            log.note(record.position(), Boundary::before(record), lsn, bytes, batch, &mut self.files);
+            replay.entry(record.partition, &record.meta(), payload);
+        }
+        Ok(())
     }
 
     /// Replays a control record. The error describes an inconsistency, or is `None` for an unknown kind.
@@ -354,41 +359,14 @@ impl ReplayedState {
             };
             match &part.what {
                 PieceKind::Entry { offset, record, moved } => {
-                    let log = self.partitions.of(partition);
-                    let lsn = at.plus(*offset as u64);
-                    let bytes = record.record_bytes() as u32; // within a batch
                     let payload = batch.bytes.get(offset + record.head_bytes()..).unwrap_or_default();
                     let payload = payload.get(..record.payload_len as usize).unwrap_or_default();
-                    if *moved {
-                        if record.index < log.low_water
-                            || log.generation_at(record.index) != Some(record.generation)
-                        {
-                            return Err(wrong(
-                                *offset,
-                                record.index,
-                                "a moved entry is not one of the log: entries are lost",
-                            ));
-                        }
-                        // The bytes between the records of an invalid batch may not be walkable, so no span grows here.
-                        log.relocate(record, lsn, Lsn(u64::MAX), &mut self.files);
-                        replay.moved(partition, &record.meta(), payload);
-                    } else {
-                        let follows = record.index == log.last.index.next()
-                            && record.prev_generation == log.last.generation;
-                        if !follows {
-                            let what = "an entry does not follow the one before it: entries are lost";
-                            return Err(wrong(*offset, record.index, what));
-                        }
-                        log.note(
-                            record.position(),
-                            Boundary::before(record),
-                            lsn,
-                            bytes,
-                            at,
-                            &mut self.files,
-                        );
-                        log.close();
-                        replay.entry(partition, &record.meta(), payload);
+                    // The bytes between the records of an invalid batch may not be walkable, so no span grows here.
+                    let place = (at.plus(*offset as u64), if *moved { Lsn(u64::MAX) } else { at });
+                    self.entry(record, payload, place, *moved, replay)
+                        .map_err(|what| wrong(*offset, record.index, what))?;
+                    if !moved {
+                        self.partitions.of(partition).close();
                     }
                 }
                 // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the

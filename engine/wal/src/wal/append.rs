@@ -245,12 +245,7 @@ impl Wal {
         partition: PartitionId,
         keep: Position,
     ) -> Result<(), Busy> {
-        let header = RecordHeader {
-            index: keep.index,
-            generation: keep.generation,
-            cluster: self.core.options.cluster_tag,
-            ..RecordHeader::new(RecordKind::Truncate, partition)
-        };
+        let header = self.header_at(RecordKind::Truncate, partition, keep);
         self.append_control(ticket, &header, |log, files| {
             assert!(keep.index <= log.last.index, "a truncation keeps an entry of the log");
             assert_eq!(
@@ -313,12 +308,7 @@ impl Wal {
         partition: PartitionId,
         covered: Position,
     ) -> Result<(), Busy> {
-        let header = RecordHeader {
-            index: covered.index,
-            generation: covered.generation,
-            cluster: self.core.options.cluster_tag,
-            ..RecordHeader::new(RecordKind::SnapshotMark, partition)
-        };
+        let header = self.header_at(RecordKind::SnapshotMark, partition, covered);
         self.append_control(ticket, &header, |log, _| {
             assert!(covered >= log.snapshot, "a snapshot mark never goes back");
             assert!(covered.index <= log.last.index, "a snapshot of this node covers entries of its log");
@@ -359,12 +349,7 @@ impl Wal {
         added: Position,
     ) -> Result<Ticket, Busy> {
         let ticket = Ticket(self.core.partitions.of(partition).ticket.0 + 1);
-        let header = RecordHeader {
-            index: added.index,
-            generation: added.generation,
-            cluster: self.core.options.cluster_tag,
-            ..RecordHeader::new(kind, partition)
-        };
+        let header = self.header_at(kind, partition, added);
         self.append_control(ticket, &header, |log, files| {
             if kind != RecordKind::Removed {
                 log.clear(files);
@@ -449,6 +434,17 @@ impl Wal {
         self.core.partitions.ids()
     }
 
+    /// The header of a control record that names the entry `at`.
+    const fn header_at(&self, kind: RecordKind, partition: PartitionId, at: Position) -> RecordHeader {
+        let cluster = self.core.options.cluster_tag;
+        RecordHeader {
+            index: at.index,
+            generation: at.generation,
+            cluster,
+            ..RecordHeader::new(kind, partition)
+        }
+    }
+
     fn append_unticketed(&mut self, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
         let core = &mut self.core;
         core.admit(RecordClass::Control)?;
@@ -481,18 +477,11 @@ impl Wal {
         refuse_oversized(base)?;
         let kind = if keeps { RecordKind::KnownBase } else { RecordKind::Base };
         let header = RecordHeader {
-            index: start.index,
-            generation: start.generation,
-            cluster: self.core.options.cluster_tag,
             payload_len: u32::try_from(base.len()).expect("a base is no longer than a record may be"),
             payload_crc: tidelog_types::checksum(base),
-            ..RecordHeader::new(kind, partition)
+            ..self.header_at(kind, partition, start)
         };
-        let mark = RecordHeader {
-            payload_len: 0,
-            payload_crc: 0,
-            ..RecordHeader { kind: RecordKind::SnapshotMark, ..header }
-        };
+        let mark = self.header_at(RecordKind::SnapshotMark, partition, start);
         let mark = snapshot.then_some(&mark);
         self.append_local(ticket, &header, base, mark, |log, files| {
             if keeps {
