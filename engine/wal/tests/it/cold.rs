@@ -1,12 +1,11 @@
 //! An idle log beside a busy one. Segments are reclaimed out of order, and the idle log is copied at most once.
 
 use crate::common::{DIR, NODE, Naming, Rig, batches, seeds, segments, tiny};
-use std::path::Path;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::{CrashPoint, Random, SimIo, World};
 use tidelog_types::{Generation, Monotonic, PartitionId, RecordHeader, RecordKind, Ticket};
-use tidelog_wal::{Options, Wal, inspect};
+use tidelog_wal::{Options, Wal};
 
 const IDLE: u64 = 7;
 const BUSY: u64 = 0;
@@ -114,23 +113,22 @@ fn an_idle_log_beside_a_busy_one_takes_little_more_than_its_size_and_is_copied_a
 /// Appends to both logs and trims the busy one. Returns `false` if the node is down.
 fn step(rig: &mut Rig, idle: usize, busy: usize) -> bool {
     for id in [IDLE].repeat(idle).into_iter().chain([BUSY].repeat(busy)) {
-        if rig.alive() && rig.failed.is_none() && rig.entry(id, &[id as u8; 4000]).is_err() {
+        if rig.works() && rig.entry(id, &[id as u8; 4000]).is_err() {
             rig.rest(Duration::from_millis(3));
         }
     }
     let last = rig.part(BUSY).last().index.0;
-    if rig.alive() && rig.failed.is_none() {
+    if rig.works() {
         rig.mark(BUSY, last);
         let _ = rig.low_water(BUSY, last);
     }
     rig.drain();
-    rig.alive() && rig.failed.is_none()
+    rig.works()
 }
 
 /// A WAL with one dense segment of the idle log, and many reclaimed ones behind it.
 fn with_a_gap(options: Options) -> Rig {
-    let mut rig = Rig::new(1, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, options);
     while rig.wal().stats().segments < 2 {
         step(&mut rig, 4, 0);
     }
@@ -150,8 +148,7 @@ fn the_summary_of_a_cold_segment_is_kept() {
         assert!(rig.wal().stats().disk_reads - before <= 2);
         rig.rest(Duration::from_millis(50));
         assert_eq!(rig.wal().scrubbed().rewritten, 0);
-        rig.world.crash(NODE);
-        rig.open().unwrap();
+        rig.crash_and_reopen();
     }
 }
 
@@ -167,10 +164,6 @@ fn a_lost_cold_segment_is_noticed() {
 /// No later batch says where the batches of a segment before a gap end.
 #[test]
 fn scrubbing_and_the_tools_find_lost_last_batches_before_a_gap_and_nothing_else() {
-    let verify = |rig: &mut Rig| {
-        rig.io = None;
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), Default::default()).unwrap()
-    };
     let scrub = |rig: &mut Rig| {
         rig.options.scrub_rate = 64 << 20;
         rig.open().unwrap();
@@ -179,14 +172,14 @@ fn scrubbing_and_the_tools_find_lost_last_batches_before_a_gap_and_nothing_else(
     };
     let mut rig = with_a_gap(tiny());
     rig.close();
-    assert_eq!(verify(&mut rig).findings, []);
+    assert_eq!(rig.verify().unwrap().findings, []);
     scrub(&mut rig);
     assert_eq!(rig.wal().scrubbed().last, "");
     rig.close();
     let cold = segments(&rig)[0].clone();
     let (_, offset, _) = batches(&mut rig)[3].clone();
     rig.world.write_raw(NODE, &cold, offset, &vec![0; (rig.options.segment_bytes - offset) as usize]);
-    let report = verify(&mut rig);
+    let report = rig.verify().unwrap();
     assert!(report.is_damaged() && report.lost > 0, "{report:?}");
     rig.foretold = false;
     scrub(&mut rig);
@@ -202,8 +195,7 @@ fn random_lives_of_an_idle_log_beside_a_busy_one() {
     for seed in seeds(3) {
         let _naming = Naming(seed);
         let mut random = Random::new(seed);
-        let mut rig = Rig::new(seed, Options { in_flight_max: 1 + seed as usize % 2, ..tiny() });
-        rig.open().unwrap();
+        let mut rig = Rig::opened(seed, Options { in_flight_max: 1 + seed as usize % 2, ..tiny() });
         let share = 1 + seed as usize % 3;
         (0..72 / share).for_each(|_| _ = step(&mut rig, share, 4));
         for _ in 0..8 {
@@ -242,17 +234,8 @@ fn a_summary_whose_segment_is_gone_is_rebuilt() {
     let mut rig = with_a_gap(Options { steady: false, ..tiny() });
     assert_eq!(rig.wal().scrubbed().rewritten, 0, "with space left, the summary keeps its segment");
     rig.close();
-    rig.io = None;
-    let mut host = None;
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), Default::default(), &mut |item| {
-        if let inspect::Item::Record { file, header, .. } = item
-            && (header.kind, header.index.0) == (RecordKind::Summary, 0)
-        {
-            host = Some(file.to_owned());
-        }
-    })
-    .unwrap();
-    assert!(rig.world.remove(NODE, host.expect("the summary keeps its segment")));
+    let host = rig.find(RecordKind::Summary).rfind(|(.., header)| header.index.0 == 0);
+    assert!(rig.world.remove(NODE, host.expect("the summary keeps its segment").0));
     rig.open().unwrap();
     assert!(rig.check_all());
     rig.rest(Duration::from_millis(50));

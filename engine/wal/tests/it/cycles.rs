@@ -1,13 +1,11 @@
 //! Cycles of crash and recovery. Everything acknowledged survives, and nothing appears that was not appended.
 
 use crate::common;
-use crate::common::{NODE, Naming, Rig, seeds, tiny, whole};
+use crate::common::{MOMENTS, NODE, Naming, Rig, seeds, tiny, whole};
 use std::time::Duration;
 use tidelog_io::IoErrorKind;
 use tidelog_sim::{CrashPoint, DiskFault, DiskFaults, Random, Rate};
 use tidelog_wal::{OpenError, Options};
-
-const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 
 #[test]
 fn a_log_is_written_closed_and_read_back() {
@@ -22,8 +20,7 @@ fn a_log_is_written_closed_and_read_back() {
     }
     rig.drain();
     rig.check_all();
-    rig.close();
-    let report = rig.open().unwrap();
+    let report = rig.reopen();
     assert!(!report.fresh);
     assert_eq!(report.findings, []);
     assert_eq!(report.rewritten, 0, "a closed WAL is proven to its end");
@@ -33,13 +30,11 @@ fn a_log_is_written_closed_and_read_back() {
 /// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks.
 #[test]
 fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
-    let mut rig = Rig::new(1, Options { checkpoint_every: 1 << 30, segment_bytes: 64 << 20, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, Options { checkpoint_every: 1 << 30, segment_bytes: 64 << 20, ..tiny() });
     let (begun, before) = (rig.time(), rig.wal().stats().batches);
     let mut entries = 0;
     while rig.time().since(begun) < Duration::from_secs(1) {
-        rig.entry(0, &[7; 100]).unwrap();
-        rig.drain();
+        rig.write(0, &[7; 100]);
         entries += 1;
         rig.mark(0, entries);
         rig.tick();
@@ -54,17 +49,14 @@ fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
 /// opening took the replica for the one that had left.
 #[test]
 fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
-    let mut rig = Rig::new(1, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, whole());
     rig.hard_state(0, 1, 0).unwrap();
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.drain();
+    rig.write(0, &[1; 100]);
     rig.join(0, (5, 1)).unwrap();
     rig.begin(0, 9, false, &[7; 50]).unwrap();
     rig.drain();
     for opening in 1..4 {
-        rig.world.crash(NODE);
-        rig.open().unwrap();
+        rig.crash_and_reopen();
         assert_eq!(rig.part(0).added, (5, 1), "opening {opening}");
     }
 }
@@ -72,15 +64,13 @@ fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
 /// Regression test: an opening rewrote a replica's `Left` record, but not its `Joined` record.
 #[test]
 fn a_replica_that_joined_and_left_is_still_that_replica() {
-    let mut rig = Rig::new(1, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, whole());
     rig.hard_state(0, 1, 0).unwrap();
     rig.join(0, (5, 1)).unwrap();
     rig.leave(0).unwrap();
     rig.drain();
     for opening in 1..4 {
-        rig.world.crash(NODE);
-        rig.open().unwrap();
+        rig.crash_and_reopen();
         assert_eq!(rig.part(0).added, (5, 1), "opening {opening}");
     }
 }
@@ -102,7 +92,7 @@ fn script(rig: &mut Rig) {
         |r| r.rest(Duration::from_millis(120)),
     ];
     for step in steps {
-        if !rig.alive() || rig.failed.is_some() {
+        if !rig.works() {
             return;
         }
         step(rig);
@@ -112,7 +102,7 @@ fn script(rig: &mut Rig) {
 /// A script that fills segments, so that rolls and the preparation of segments are among the crash points.
 fn rolling_script(rig: &mut Rig) {
     for i in 0..14u8 {
-        if !rig.alive() || rig.failed.is_some() {
+        if !rig.works() {
             return;
         }
         let _ = rig.entry(u64::from(i % 2), &vec![i; 20_000]);
@@ -125,15 +115,10 @@ fn rolling_script(rig: &mut Rig) {
 /// Crashes a script before, inside and after each of its operations, and recovers. With `again`, the recovery is
 /// crashed too.
 fn exhaust(options: &Options, script: fn(&mut Rig), seeds: u64, again: bool) {
-    let mut first = 0;
-    let boundaries = {
-        let mut rig = Rig::new(1, options.clone());
-        rig.open().unwrap();
-        let opened = rig.world.disk_ops(NODE);
-        script(&mut rig);
-        first = first.max(opened);
-        rig.world.disk_ops(NODE)
-    };
+    let mut rig = Rig::opened(1, options.clone());
+    let first = rig.world.disk_ops(NODE);
+    script(&mut rig);
+    let boundaries = rig.world.disk_ops(NODE);
     let mut crashes = 0;
     for boundary in 0..boundaries {
         for moment in MOMENTS {
@@ -154,8 +139,7 @@ fn exhaust(options: &Options, script: fn(&mut Rig), seeds: u64, again: bool) {
                 if again && boundary + 1 >= first {
                     recover_with_crashes(&mut rig, seed);
                 }
-                rig.close();
-                rig.open().unwrap();
+                rig.reopen();
             }
         }
     }
@@ -214,7 +198,7 @@ fn every_crash_point_of_outgrowing_the_first_segments() {
 fn every_crash_point_with_four_batches_in_flight() {
     let script = |rig: &mut Rig| {
         for i in 0..12u8 {
-            if !rig.alive() || rig.failed.is_some() {
+            if !rig.works() {
                 return;
             }
             let _ = rig.entry(u64::from(i % 3), &vec![i; 1500]);
@@ -235,8 +219,7 @@ fn every_crash_point_of_writing_a_long_window_again() {
     for moment in MOMENTS {
         let mut boundary = 0;
         loop {
-            let mut rig = Rig::new(boundary, options.clone());
-            rig.open().unwrap();
+            let mut rig = Rig::opened(boundary, options.clone());
             for i in 0..4u8 {
                 for _ in 0..3 {
                     rig.entry(0, &[i; 15_000]).unwrap();
@@ -267,12 +250,10 @@ fn every_crash_point_of_writing_a_long_window_again() {
 fn every_crash_point_of_an_opening_behind_one_that_was_not_confirmed() {
     // The last batch is the first one of a segment, and nothing proves it.
     let make = || {
-        let mut rig = Rig::new(1, whole());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(1, whole());
         let segments = rig.wal().stats().segments;
         while rig.wal().stats().segments < segments + 1 {
-            rig.entry(0, &[3; 9_000]).unwrap();
-            rig.drain();
+            rig.write(0, &[3; 9_000]);
         }
         rig.world.kill(NODE);
         rig.io = Some(rig.world.node(NODE));
@@ -336,7 +317,7 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
         }
         rig.world.set_disk_faults(NODE, faults.unwrap_or(DiskFaults::NONE));
         for _ in 0..random.below(120) {
-            if !rig.alive() || rig.failed.is_some() {
+            if !rig.works() {
                 break;
             }
             rig.random_step(&mut random, partitions, payload_max);
@@ -414,11 +395,10 @@ fn random_lives_with_disk_errors() {
 
 /// The number of segments at the WAL's end in which nothing was ever written.
 fn blanks(rig: &Rig) -> usize {
-    let ours = |f: &str| f.starts_with(common::DIR) && f.ends_with(".wal") && !f.contains("free-");
     let blank = |f: &str| {
         rig.world.durable_contents(NODE, f).is_some_and(|bytes| bytes.iter().skip(8192).all(|b| *b == 0))
     };
-    rig.world.files(NODE).iter().filter(|f| ours(&f.0) && blank(&f.0)).count()
+    common::segments(rig).iter().filter(|file| blank(file)).count()
 }
 
 /// Opening removes blank segments from the highest down, each durably before the next. It once removed them in any
@@ -448,8 +428,7 @@ fn every_crash_point_of_removing_several_blank_segments() {
         for step in 0.. {
             let moment = MOMENTS[step as usize % 3];
             let (mut rig, _) = crashed(boundary);
-            rig.io = None;
-            rig.io = Some(rig.world.node(NODE));
+            rig.io = Some(rig.boot());
             rig.world.crash_at(NODE, step, moment);
             if rig.open().is_ok() && rig.alive() {
                 break;

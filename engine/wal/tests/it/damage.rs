@@ -1,31 +1,27 @@
 //! Damage is distinguished from torn tails, reported and never served. Harmless damage is survived.
 
 use crate::common;
-use crate::common::{DIR, NODE, Rig, whole};
-use std::path::Path;
+use crate::common::{NODE, Rig, segments, whole};
 use std::time::Duration;
 use tidelog_io::{Foreground, Op};
 use tidelog_sim::Random;
 use tidelog_types::{Incarnation, Index, Lsn, NodeId, PartitionId, RecordKind, ShardId};
-use tidelog_wal::inspect::{self, Item};
+use tidelog_wal::inspect::Item;
 use tidelog_wal::{OpenError, Options, ReadError, Verdict};
 
 /// A closed WAL with several batches of two partitions, a truncation and a second epoch.
 fn closed_wal(seed: u64) -> Rig {
-    let mut rig = Rig::new(seed, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(seed, whole());
     for i in 0..6u8 {
         rig.entry(0, &vec![i; 100 + 300 * i as usize]).unwrap();
-        rig.entry(1, &[i; 10]).unwrap();
-        rig.drain();
+        rig.write(1, &[i; 10]);
     }
     rig.hard_state(1, 5, 3).unwrap();
     rig.truncate(1, 4).unwrap();
     rig.drain();
     rig.mark(0, 3);
     rig.rest(Duration::from_millis(130));
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
     for i in 0..3u8 {
         rig.records(1, &[(2 + u64::from(i), vec![i; 3000]), (3 + u64::from(i), vec![i; 70])]).unwrap();
         rig.drain();
@@ -34,29 +30,16 @@ fn closed_wal(seed: u64) -> Rig {
     rig
 }
 
-fn wal_files(rig: &Rig) -> Vec<(String, u64)> {
-    let mut files = rig.world.files(NODE);
-    files.retain(|f| f.0.starts_with(DIR) && f.0.ends_with(".wal") && !f.0.contains("free-"));
-    files
-}
-
 /// (file, offset, length, spans that matter) of every batch.
 fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, usize)> {
     let mut found = Vec::new();
-    let mut io = boot(rig);
-    inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| {
+    rig.walk(|item| {
         if let Item::Batch { file, offset, header, footer } = item {
             let own = footer.map_or(0, |f| f.own.iter().filter(|s| s.kind != RecordKind::HighWater).count());
             found.push((file.display().to_string(), offset, u64::from(header.total_len), own));
         }
-    })
-    .unwrap();
+    });
     found
-}
-
-fn boot(rig: &mut Rig) -> tidelog_sim::SimIo {
-    rig.io = None;
-    rig.world.node(NODE)
 }
 
 /// The outcome of opening a damaged WAL.
@@ -73,9 +56,7 @@ enum Outcome {
 /// Opens a damaged WAL, returns the outcome, and checks that `verify` agrees.
 fn outcome(rig: &mut Rig, what: &str) -> Outcome {
     let before = rig.world.files(NODE);
-    let verify =
-        |rig: &mut Rig| inspect::verify(&mut boot(rig), Path::new(DIR), inspect::InspectOptions::default());
-    let report = verify(rig);
+    let report = rig.verify();
     let result = rig.open(); // compares with the model if it opens
     match &result {
         Ok(_) => {
@@ -96,7 +77,7 @@ fn outcome(rig: &mut Rig, what: &str) -> Outcome {
             rig.heal();
             rig.check_all();
             rig.close();
-            let report = verify(rig).unwrap();
+            let report = rig.verify().unwrap();
             assert!(!report.is_damaged(), "{what}, healed: {} {:?}", report.lost, report.findings);
             rig.open().unwrap_or_else(|e| panic!("{what}, healed: {e}"));
             assert!(rig.lost.is_empty(), "{what}, healed: {:?}", rig.lost);
@@ -148,9 +129,7 @@ fn flipped_bits_are_named_and_healed() {
 /// partitions.
 #[test]
 fn a_slice_of_all_flipped_bytes_is_survived() {
-    let mut rig = closed_wal(20);
-    let list = batches(&mut rig);
-    drop(rig);
+    let list = batches(&mut closed_wal(20));
     let mut seen = [0u64; 2];
     for (at, (file, offset, len, _)) in list.iter().enumerate() {
         for place in (0..*len).skip((at + common::slice()) % common::SLICES).step_by(common::SLICES) {
@@ -214,10 +193,7 @@ fn lost_and_misdirected_batches_are_noticed() {
                 image[..from.len()].copy_from_slice(from);
             }
             rig.world.write_raw(NODE, file, *offset, &image);
-            let result = {
-                let mut io = boot(&mut rig);
-                inspect::verify(&mut io, Path::new(DIR), inspect::InspectOptions::default()).unwrap()
-            };
+            let result = rig.verify().unwrap();
             let verdicts: Vec<_> = result.findings.iter().map(|f| f.verdict).collect();
             if *records > 0 {
                 assert!(result.is_damaged() || verdicts == [Verdict::Superseded], "batch {at}: {verdicts:?}");
@@ -283,14 +259,9 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
         let (file, offset, len, _) = batches(&mut rig).last().unwrap().clone();
         assert_eq!(len, 8192, "the footer has a page of its own");
         rig.world.make_unreadable(NODE, &file, offset + page * 4096, 4096);
-        if page == 0 {
-            rig.open().unwrap();
-            assert_eq!(rig.part(1).hard_state, told, "its footer tells of it");
-        } else {
-            let opened = rig.open();
-            assert!(opened.is_ok(), "the records are whole: {opened:?}");
-            assert_eq!(rig.part(1).hard_state, told);
-        }
+        // Either its footer tells of it, or the records are whole.
+        rig.open().unwrap();
+        assert_eq!(rig.part(1).hard_state, told, "page {page}");
     }
 }
 
@@ -298,18 +269,18 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
 #[test]
 fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
     let (file, offset, len, _) = batches(&mut closed_wal(6)).last().unwrap().clone();
-    let next = |rig: &Rig| wal_files(rig).into_iter().find(|(name, _)| *name > file);
+    let next = |rig: &Rig| segments(rig).into_iter().find(|name| *name > file);
     for page in 1..4 {
         let mut rig = closed_wal(6);
         assert!(rig.world.make_unreadable(NODE, &file, offset + len + page * 4096, 4096));
-        let (behind, _) = next(&rig).expect("a segment that is ready");
+        let behind = next(&rig).expect("a segment that is ready");
         assert!(rig.world.make_unreadable(NODE, &behind, 8192 + page * 4096, 4096));
         assert_eq!(outcome(&mut rig, &format!("page {page}")), Outcome::Whole);
     }
     // Two unreadable pages may hide the next segment's first and only batch. One page cannot.
     for (pages, expected) in [(1, Outcome::Whole), (2, Outcome::Refused)] {
         let mut rig = closed_wal(6);
-        let (behind, _) = next(&rig).expect("a segment that is ready");
+        let behind = next(&rig).expect("a segment that is ready");
         assert!(rig.world.make_unreadable(NODE, &behind, 8192, pages * 4096));
         assert_eq!(outcome(&mut rig, "the first pages"), expected, "{pages}");
     }
@@ -319,11 +290,9 @@ fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
 #[test]
 fn the_first_batch_of_a_segment_that_is_not_there_at_all() {
     let make = || {
-        let mut rig = Rig::new(5, whole());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(5, whole());
         for i in 0..60u8 {
-            rig.entry(u64::from(i) % 2, &vec![i; 9000]).unwrap();
-            rig.drain();
+            rig.write(u64::from(i) % 2, &vec![i; 9000]);
         }
         rig.close();
         rig
@@ -344,11 +313,11 @@ fn the_first_batch_of_a_segment_that_is_not_there_at_all() {
 #[test]
 fn one_copy_of_a_segment_header_is_enough() {
     let mut rig = closed_wal(7);
-    let (file, _) = wal_files(&rig)[0].clone();
+    let file = segments(&rig)[0].clone();
     rig.world.flip(NODE, &file, 20);
     assert_eq!(outcome(&mut rig, "first copy"), Outcome::Whole);
     rig.close();
-    let (file, _) = wal_files(&rig)[0].clone();
+    let file = segments(&rig)[0].clone();
     rig.world.flip(NODE, &file, 20);
     rig.world.flip(NODE, &file, 4096 + 20);
     rig.world.flip(NODE, &file, 8);
@@ -357,27 +326,18 @@ fn one_copy_of_a_segment_header_is_enough() {
 
 #[test]
 fn a_missing_segment_is_no_end() {
-    let mut rig = Rig::new(8, whole());
-    rig.open().unwrap();
-    for i in 0..40u8 {
-        rig.entry(0, &[i; 20_000]).unwrap();
-        rig.drain();
-    }
-    rig.close();
-    let files = wal_files(&rig);
+    let make = || {
+        let mut rig = Rig::opened(8, whole());
+        rig.write_many(0, 40, 20_000);
+        rig.close();
+        rig
+    };
+    let files = segments(&make());
     assert!(files.len() >= 4);
     // All but the last two, which are the newest one and the one prepared after it.
-    for (file, _) in &files[..files.len() - 2] {
-        let mut rig = Rig::new(8, whole());
-        rig.open().unwrap();
-        for i in 0..40u8 {
-            rig.entry(0, &[i; 20_000]).unwrap();
-            rig.drain();
-        }
-        rig.close();
-        let mut io = boot(&mut rig);
-        Foreground::new(&mut io).run(Op::Remove { path: file.into() }).unwrap();
-        drop(io);
+    for file in &files[..files.len() - 2] {
+        let mut rig = make();
+        Foreground::new(&mut rig.boot()).run(Op::Remove { path: file.into() }).unwrap();
         let error = rig.open().unwrap_err();
         assert!(
             matches!(error, OpenError::Missing { .. } | OpenError::Lost { .. } | OpenError::Damaged(_)),
@@ -431,26 +391,19 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     assert_eq!(rig.lost, [((0, 2), true)].into());
     rig.entry(0, &[3; 10]).unwrap(); // the leader's next entry
     rig.drain();
-    rig.close();
-    let report = rig.open().unwrap();
+    let report = rig.reopen();
     assert_eq!((report.findings, rig.lost.len()), (vec![], 1), "the next epoch knows it by a record");
     rig.heal();
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
     assert!(rig.lost.is_empty());
     rig.check_all();
     // A lost entry that is truncated no longer counts.
     let mut rig = suspect_tail(Rig::new(11, whole()));
     rig.open().unwrap();
     rig.truncate(0, 1).unwrap();
-    rig.entry(0, &[4; 10]).unwrap();
-    rig.drain();
+    rig.write(0, &[4; 10]);
     rig.close();
-    assert!(
-        !inspect::verify(&mut boot(&mut rig), Path::new(DIR), inspect::InspectOptions::default())
-            .unwrap()
-            .is_damaged()
-    );
+    assert!(!rig.verify().unwrap().is_damaged());
     rig.open().unwrap();
     assert!(rig.lost.is_empty());
     rig.check_all();
@@ -460,8 +413,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
 /// and was never acknowledged.
 fn suspect_tail(mut rig: Rig) -> Rig {
     rig.open().unwrap();
-    rig.entry(0, &[1; 500]).unwrap();
-    rig.drain();
+    rig.write(0, &[1; 500]);
     rig.rest(Duration::from_millis(20)); // a sync marker proves it
     rig.entry(0, &[2; 5000]).unwrap();
     rig.hard_state(1, 9, 2).unwrap();
@@ -489,24 +441,20 @@ fn a_suspect_tail_is_set_aside_and_left_to_its_partitions() {
     let copy = finding.quarantined.as_ref().expect("set aside");
     assert_eq!(rig.world.read_raw(NODE, copy).unwrap()[..8192], torn);
     assert_eq!(rig.now[&1].hard_state, (9, 2), "its hard state is kept");
-    rig.world.crash(NODE);
-    assert_eq!(rig.open().unwrap().findings, [], "judged once");
+    assert_eq!(rig.crash_and_reopen().findings, [], "judged once");
     assert_eq!(rig.lost, [((0, 2), true)].into(), "the entry stays suspect until its partition decides");
     rig.truncate(0, 1).unwrap();
-    rig.entry(0, &[3; 10]).unwrap();
-    rig.drain();
-    rig.close();
-    rig.open().unwrap();
+    rig.write(0, &[3; 10]);
+    rig.reopen();
     assert!(rig.lost.is_empty() && rig.check_all());
 }
 
 #[test]
 fn the_quarantine_is_bounded() {
     let mut rig = Rig::new(12, whole());
-    for round in 0..20u64 {
+    for _ in 0..20 {
         rig.open().unwrap();
-        rig.entry(0, &[1; 500]).unwrap();
-        rig.drain();
+        rig.write(0, &[1; 500]);
         rig.rest(Duration::from_millis(20));
         rig.entry(0, &[2; 5000]).unwrap();
         rig.flush();
@@ -515,7 +463,6 @@ fn the_quarantine_is_bounded() {
         rig.world.kill(NODE);
         let (file, offset, _, _) = batches(&mut rig).last().unwrap().clone();
         rig.world.write_raw(NODE, &file, offset + 1024, &[0; 512]);
-        let _ = round;
     }
     rig.open().unwrap();
     let kept = rig.world.files(NODE).iter().filter(|f| f.0.contains("quarantine")).count();
@@ -550,22 +497,18 @@ fn a_read_never_serves_damage() {
 fn a_walk_shows_what_is_there() {
     let mut rig = closed_wal(14);
     let (mut segments, mut records, mut ends) = (0, Vec::new(), Vec::new());
-    let mut io = boot(&mut rig);
-    let report =
-        inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| match item {
-            Item::Segment { .. } => segments += 1,
-            Item::Batch { header, footer, .. } => {
-                ends.push(header.end());
-                assert_eq!(footer.map(|f| f.batch_seq), Some(header.batch_seq));
-            }
-            Item::Record { header, payload, lsn, .. } => {
-                assert_eq!(header.payload_len as usize, payload.len());
-                records.push((lsn, header.partition, header.index));
-            }
-            Item::Bad(f) => panic!("{f}"),
-        })
-        .unwrap();
-    drop(io);
+    let report = rig.walk(|item| match item {
+        Item::Segment { .. } => segments += 1,
+        Item::Batch { header, footer, .. } => {
+            ends.push(header.end());
+            assert_eq!(footer.map(|f| f.batch_seq), Some(header.batch_seq));
+        }
+        Item::Record { header, payload, lsn, .. } => {
+            assert_eq!(header.payload_len as usize, payload.len());
+            records.push((lsn, header.partition, header.index));
+        }
+        Item::Bad(f) => panic!("{f}"),
+    });
     assert_eq!(report.segments, segments);
     assert_eq!(report.epoch, 2);
     assert!(ends.windows(2).all(|w| w[0] < w[1]) && records.windows(2).all(|w| w[0].0 < w[1].0));
@@ -584,16 +527,12 @@ fn a_walk_shows_what_is_there() {
 #[test]
 fn a_base_that_is_damaged_still_says_where_the_log_begins() {
     for keeps in [false, true] {
-        let mut rig = Rig::new(4, whole());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(4, whole());
         rig.entry(0, &[1; 200]).unwrap();
-        rig.entry(0, &[2; 200]).unwrap();
-        rig.drain();
+        rig.write(0, &[2; 200]);
         rig.begin(0, if keeps { 1 } else { 40 }, keeps, &[7; 900]).unwrap();
-        rig.entry(0, &[3; 200]).unwrap();
-        rig.drain();
-        rig.entry(0, &[4; 200]).unwrap();
-        rig.drain();
+        rig.write(0, &[3; 200]);
+        rig.write(0, &[4; 200]);
         rig.close();
         let list = batches(&mut rig);
         let (file, offset) = list

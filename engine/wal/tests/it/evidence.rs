@@ -21,8 +21,7 @@ fn lived(options: &Options, lives: u64, entries: u8) -> (Rig, Vec<String>) {
     for life in 0..lives {
         rig.open().unwrap();
         for i in 0..entries {
-            rig.entry(0, &vec![i; 3000]).unwrap();
-            rig.drain();
+            rig.write(0, &vec![i; 3000]);
         }
         match life % 3 {
             0 => rig.close(),
@@ -84,12 +83,10 @@ fn no_written_segment_vanishes_in_silence() {
 /// that was never written.
 #[test]
 fn the_newest_segment_is_not_what_it_was_before() {
-    let mut rig = Rig::new(3, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, whole());
     let mut older = None;
     while rig.wal().stats().segments < 2 {
-        rig.entry(0, &[3; 3000]).unwrap();
-        rig.drain();
+        rig.write(0, &[3; 3000]);
         if older.is_none() {
             let file = segments(&rig).into_iter().rev().nth(1).unwrap();
             older = rig.world.read_raw(NODE, &file).map(|bytes| (file, bytes));

@@ -3,13 +3,13 @@
 
 use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
 use std::time::Duration;
-use tidelog_io::{Io, Wait};
+use tidelog_io::Wait;
 use tidelog_sim::{DiskFault, Random};
 use tidelog_wal::{BusyWhy, OpenError, Options, SlowBatchStats, SlowCause, Wal};
 
 fn script(rig: &mut Rig) {
     for i in 0..18u8 {
-        if !rig.alive() || rig.failed.is_some() {
+        if !rig.works() {
             return;
         }
         let _ = rig.entry(u64::from(i % 2), &vec![i; 16_000]);
@@ -33,8 +33,7 @@ fn a_fault_at_every_operation() {
 
 fn fail_each_operation(options: &Options) {
     let operations = {
-        let mut rig = Rig::new(1, options.clone());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(1, options.clone());
         script(&mut rig);
         assert!(rig.wal().stats().segments >= 2, "a segment is among the operations");
         rig.world.disk_ops(NODE)
@@ -80,10 +79,8 @@ fn fail_each_operation(options: &Options) {
 
 #[test]
 fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
-    let mut rig = Rig::new(2, tiny());
-    rig.open().unwrap();
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.drain();
+    let mut rig = Rig::opened(2, tiny());
+    rig.write(0, &[1; 100]);
     rig.world.fail_next(NODE, DiskFault::SyncError);
     rig.entry(0, &[2; 100]).unwrap();
     rig.flush();
@@ -101,8 +98,7 @@ fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
         assert!(report.rewritten >= 1);
     }
     let kept = rig.now.clone();
-    rig.world.crash(NODE);
-    rig.open().unwrap();
+    rig.crash_and_reopen();
     assert_eq!(rig.now, kept, "what an opening accepted stays");
 }
 
@@ -113,37 +109,22 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
 }
 
 fn fill_and_promise(options: &Options) {
-    let mut rig = Rig::new(3, options.clone());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, options.clone());
     rig.entry(0, &[1; 100]).unwrap();
     rig.hard_state(1, 1, 0).unwrap();
     rig.drain();
-    let used = rig.world.disk_used(NODE);
-    rig.world.set_capacity(NODE, Some(used + 64 * 1024));
+    rig.leave_space(64 * 1024);
     // Append entries until the WAL would have to roll into its reserve.
-    let mut tries = 0;
-    while !rig.full {
-        if let Err(e) = rig.entry(0, &[2; 30_000]) {
-            assert_ne!(e.why, BusyWhy::Failed);
-        }
-        tries += 1;
-        rig.drain();
-        rig.rest(Duration::from_millis(1));
-        assert!(tries < 200, "it never filled up");
-    }
+    rig.fill(&[2; 30_000], 200);
     assert!(rig.failed.is_none());
     assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, BusyWhy::Space);
     assert_eq!(rig.wal().room(), 0);
-    for generation in 2..8 {
-        rig.hard_state(1, generation, 1).unwrap();
-        rig.drain();
-    }
+    (0..6).for_each(|_| rig.vote_again(1));
     let left = rig.world.files(NODE).into_iter().filter(|f| f.0.ends_with(".tmp")).count();
     assert!(left <= 1, "what does not fit is removed");
 
     // A restart on the full disk still votes.
-    rig.world.crash(NODE);
-    let report = rig.open().unwrap();
+    let report = rig.crash_and_reopen();
     assert!(report.no_space);
     rig.tick();
     assert!(rig.full);
@@ -152,37 +133,25 @@ fn fill_and_promise(options: &Options) {
     rig.drain();
     assert!(rig.check_all());
 
-    // Space comes back, and the WAL resumes by itself.
+    resume_with_space(&mut rig);
+}
+
+/// Space comes back, and the WAL resumes by itself.
+fn resume_with_space(rig: &mut Rig) {
     rig.world.set_capacity(NODE, None);
-    let mut waited = 0;
-    while rig.full {
-        rig.rest(Duration::from_millis(500));
-        waited += 1;
-        assert!(waited < 40, "writing never resumed");
-    }
-    rig.entry(0, &[4; 30_000]).unwrap();
-    rig.drain();
-    rig.close();
-    rig.open().unwrap();
+    assert!(rig.await_space(), "writing never resumed");
+    rig.write(0, &[4; 30_000]);
+    rig.reopen();
     assert!(rig.check_all());
 }
 
 /// Entries that lead to a log start may use the reserve for work that frees space, but leave a segment for hard state.
 #[test]
 fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
-    let mut rig = Rig::new(5, tiny());
-    rig.open().unwrap();
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.drain();
+    let mut rig = Rig::opened(5, tiny());
+    rig.write(0, &[1; 100]);
     rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
-    let mut tries = 0;
-    while !rig.full {
-        let _ = rig.entry(0, &[2; 30_000]);
-        rig.drain();
-        rig.rest(Duration::from_millis(1));
-        tries += 1;
-        assert!(tries < 200, "it never filled up");
-    }
+    rig.fill(&[2; 30_000], 200);
     let entries = [(1, vec![3; 20_000])];
     assert_eq!(rig.records(0, &entries).unwrap_err().why, BusyWhy::Space);
     let mut taken = 0;
@@ -197,8 +166,7 @@ fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
         rig.hard_state(1, generation, 1).unwrap();
         rig.drain();
     }
-    rig.world.crash(NODE);
-    rig.open().unwrap();
+    rig.crash_and_reopen();
     assert_eq!(rig.now[&1].hard_state, (7, 1));
     assert!(rig.check_all());
 }
@@ -211,27 +179,17 @@ fn a_full_disk_is_opened_again_and_again() {
 }
 
 fn reopen_when_full(options: &Options) {
-    let mut rig = Rig::new(13, options.clone());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(13, options.clone());
     for partition in 0..3 {
         rig.entry(partition, &[1; 100]).unwrap();
     }
     // Too much for the epoch to be rewritten whole.
     for _ in 0..60 {
-        rig.entry(2, &[1; 20_000]).unwrap();
-        rig.drain();
+        rig.write(2, &[1; 20_000]);
         rig.rest(Duration::from_millis(1));
     }
-    let used = rig.world.disk_used(NODE);
-    rig.world.set_capacity(NODE, Some(used + 64 * 1024));
-    let mut tries = 0;
-    while !rig.full {
-        let _ = rig.entry(0, &[2; 20_000]);
-        tries += 1;
-        rig.drain();
-        rig.rest(Duration::from_millis(1));
-        assert!(tries < 200, "it never filled up");
-    }
+    rig.leave_space(64 * 1024);
+    rig.fill(&[2; 20_000], 200);
     let entries = rig.now[&0].entries.len();
     for life in 1..=12 {
         match life % 3 {
@@ -242,73 +200,44 @@ fn reopen_when_full(options: &Options) {
         let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
         assert!(report.no_space, "life {life}: {report:?}");
         assert!(rig.check_all());
-        let generation = rig.part(1).hard_state.0 + 1;
-        rig.hard_state(1, generation, 1).unwrap();
-        rig.drain();
+        rig.vote_again(1);
         rig.tick();
         assert!(rig.full, "life {life}");
     }
     assert_eq!(rig.now[&0].entries.len(), entries);
-    rig.world.set_capacity(NODE, None);
-    let mut waited = 0;
-    while rig.full {
-        rig.rest(Duration::from_millis(500));
-        waited += 1;
-        assert!(waited < 40, "writing never resumed");
-    }
-    rig.entry(0, &[4; 30_000]).unwrap();
-    rig.drain();
-    rig.close();
-    rig.open().unwrap();
-    assert!(rig.check_all());
+    resume_with_space(&mut rig);
 }
 
 /// Regression test. A node restarted on a full disk refused entries for ever after one segment's space had come back.
 /// Its active segment was empty, but all of it was reserved for votes.
 #[test]
 fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
-    let mut rig = Rig::new(14, Options { segment_bytes: 1 << 20, ..whole() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(14, Options { segment_bytes: 1 << 20, ..whole() });
     rig.hard_state(1, 1, 0).unwrap();
     // Too much for the epoch to be rewritten whole.
     for _ in 0..120 {
-        rig.entry(0, &[1; 20_000]).unwrap();
-        rig.drain();
+        rig.write(0, &[1; 20_000]);
         rig.rest(Duration::from_millis(1));
     }
-    let fill = |rig: &mut Rig| {
-        let mut tries = 0;
-        while !rig.full {
-            let _ = rig.entry(0, &[2; 20_000]);
-            tries += 1;
-            rig.drain();
-            rig.rest(Duration::from_millis(1));
-            assert!(tries < 1000, "it never filled up");
-        }
-    };
-    let used = rig.world.disk_used(NODE);
-    rig.world.set_capacity(NODE, Some(used + (64 << 10)));
-    fill(&mut rig);
+    rig.leave_space(64 << 10);
+    rig.fill(&[2; 20_000], 1000);
     for life in 0..4 {
         rig.world.crash(NODE);
         let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
         rig.tick();
         // The first epoch is too long to be rewritten. A later one that was rewritten has freed its segment.
         assert!(rig.full || life > 0 && report.rewritten > 10, "life {life}: {report:?}");
-        fill(&mut rig);
+        rig.fill(&[2; 20_000], 1000);
         let before = rig.part(0).entries.len();
-        let used = rig.world.disk_used(NODE);
-        rig.world.set_capacity(NODE, Some(used + (1 << 20) + (64 << 10)));
+        rig.leave_space((1 << 20) + (64 << 10));
         rig.rest(Duration::from_secs(3));
         assert!(!rig.full, "life {life}: {:?}", rig.wal().stats());
-        fill(&mut rig);
+        rig.fill(&[2; 20_000], 1000);
         assert!(rig.part(0).entries.len() > before + 10, "life {life}");
         // One segment always remains for this epoch's votes, and one for the next epoch.
         assert_eq!(rig.wal().stats().spares, 2, "life {life}");
         for _ in 0..3 {
-            let generation = rig.part(1).hard_state.0 + 1;
-            rig.hard_state(1, generation, 1).unwrap();
-            rig.drain();
+            rig.vote_again(1);
         }
         assert!(rig.check_all());
     }
@@ -320,8 +249,7 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
 fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
     let mut batches = 0;
     for at in 0..40 {
-        let mut rig = Rig::new(at, tiny());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(at, tiny());
         let number = rig.world.disk_ops(NODE) + at;
         rig.world.fail_at(NODE, number, DiskFault::NoSpace);
         for i in 0..30u8 {
@@ -336,21 +264,17 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
             continue;
         }
         batches += 1;
-        rig.close();
-        rig.open().unwrap();
+        rig.reopen();
         assert!(rig.check_all());
-        let until = rig.io.as_ref().unwrap().clock().now.after(Duration::from_secs(2));
+        let until = rig.time().after(Duration::from_secs(2));
         rig.wal().refuse_entries_until(until);
         rig.tick();
         assert!(rig.full);
         assert_eq!(rig.entry(0, b"later").unwrap_err().why, BusyWhy::Space);
-        let generation = rig.part(1).hard_state.0 + 1;
-        rig.hard_state(1, generation, 1).unwrap();
-        rig.drain();
+        rig.vote_again(1);
         rig.rest(Duration::from_secs(3));
         assert!(!rig.full, "the doubt is over");
-        rig.entry(0, b"now").unwrap();
-        rig.drain();
+        rig.write(0, b"now");
         assert!(rig.check_all());
     }
     assert!(batches > 5, "{batches}");
@@ -361,8 +285,7 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
 fn a_short_write_of_zeros_is_no_failure() {
     let mut shorts = 0;
     for at in 0..120 {
-        let mut rig = Rig::new(at, tiny());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(at, tiny());
         rig.world.fail_at(NODE, rig.world.disk_ops(NODE) + at, DiskFault::ShortWrite);
         for i in 0..60u8 {
             if rig.failed.is_some() {
@@ -399,8 +322,7 @@ fn a_disk_too_small_for_a_log_says_so() {
 
 #[test]
 fn control_records_fit_beside_any_bulk() {
-    let mut rig = Rig::new(5, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(5, tiny());
     rig.hard_state(0, 1, 0).unwrap();
     rig.hard_state(1, 1, 0).unwrap();
     let mut random = Random::new(5);
@@ -426,8 +348,7 @@ fn control_records_fit_beside_any_bulk() {
 
 #[test]
 fn rolls_never_wait_in_the_steady_state() {
-    let mut rig = Rig::new(6, Options { spares: 2, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(6, Options { spares: 2, ..tiny() });
     for i in 0..200u32 {
         rig.entry(0, &vec![i as u8; 9000]).expect("the next segment is ready");
         rig.drain();
@@ -439,10 +360,8 @@ fn rolls_never_wait_in_the_steady_state() {
 
 #[test]
 fn an_idle_wal_writes_a_sync_marker_and_is_then_quiet() {
-    let mut rig = Rig::new(7, tiny());
-    rig.open().unwrap();
-    rig.entry(0, &[1; 10]).unwrap();
-    rig.drain();
+    let mut rig = Rig::opened(7, tiny());
+    rig.write(0, &[1; 10]);
     rig.rest(Duration::from_millis(20));
     assert_eq!(rig.wal().stats().markers, 1);
     assert_eq!(rig.wal().deadline(), None);
@@ -452,8 +371,7 @@ fn an_idle_wal_writes_a_sync_marker_and_is_then_quiet() {
     assert_eq!(stats.markers, 2, "a hint is written in an idle WAL, too");
     rig.rest(Duration::from_secs(5));
     assert_eq!(rig.wal().stats(), stats, "and then nothing more");
-    rig.world.crash(NODE);
-    let report = rig.open().unwrap();
+    let report = rig.crash_and_reopen();
     assert_eq!(rig.marks.get(&0), Some(&1));
     assert_eq!(report.rewritten, 1, "only the hint was not proven");
 }
@@ -461,12 +379,8 @@ fn an_idle_wal_writes_a_sync_marker_and_is_then_quiet() {
 /// A write fails while a read hangs. The WAL is reopened without waiting for the read, however late it ends.
 #[test]
 fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
-    let mut rig = Rig::new(7, Options { cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
-    for i in 0..30u8 {
-        rig.entry(0, &[i; 3000]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(7, Options { cache_bytes_max: 0, ..tiny() });
+    rig.write_many(0, 30, 3000);
     rig.rest(Duration::from_millis(20));
     rig.world.slow_disk(NODE, 10_000_000);
     rig.start_read(0, 1, 1, 1 << 20);
@@ -474,36 +388,30 @@ fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     rig.world.fail_next(NODE, DiskFault::WriteError);
     rig.entry(0, &[9; 100]).unwrap();
     rig.flush();
-    let before = rig.io.as_ref().unwrap().clock().now;
+    let before = rig.time();
     while rig.failed.is_none() {
         rig.poll(Wait::Forever);
     }
     rig.close();
-    let took = rig.io.as_ref().unwrap().clock().now.since(before);
+    let took = rig.time().since(before);
     assert!(took < Duration::from_secs(5), "{took:?}");
     rig.open().unwrap();
     assert!(rig.check_all());
     // The read ends while a later epoch uses the ring.
     rig.rest(Duration::from_secs(3_000));
-    rig.entry(0, &[10; 100]).unwrap();
-    rig.drain();
+    rig.write(0, &[10; 100]);
     assert!(rig.check_all());
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
 }
 
 /// Regression test (simulator seed 143). One failed read of intact bytes was taken for damage, and a single voter
 /// stopped taking appends.
 #[test]
 fn a_read_that_fails_once_is_no_damage() {
-    let mut rig = Rig::new(6, whole());
-    rig.open().unwrap();
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.drain();
-    rig.close();
-    rig.open().unwrap();
-    rig.close();
-    rig.open().unwrap();
+    let mut rig = Rig::opened(6, whole());
+    rig.write(0, &[1; 100]);
+    rig.reopen();
+    rig.reopen();
     rig.world.fail_next(NODE, DiskFault::ReadError);
     assert!(rig.check_all());
     assert_eq!(rig.world.fault_counts()["read error"], 1);
@@ -512,8 +420,7 @@ fn a_read_that_fails_once_is_no_damage() {
 #[test]
 fn allocated_segments_take_their_space_without_being_written() {
     let opened = |options| {
-        let mut rig = Rig::new(4, options);
-        rig.open().unwrap();
+        let rig = Rig::opened(4, options);
         (rig.world.disk_used(NODE), rig.world.disk_written(NODE))
     };
     let ((used, written), (reserved, little)) = (opened(tiny()), opened(allocating()));
@@ -524,12 +431,10 @@ fn allocated_segments_take_their_space_without_being_written() {
 #[test]
 fn a_growing_wal_writes_zeros_only_for_small_batches() {
     let amplification = |payload_bytes| {
-        let mut rig = Rig::new(4, Options { allocate_from: 32 << 10, ..whole() });
-        rig.open().unwrap();
+        let mut rig = Rig::opened(4, Options { allocate_from: 32 << 10, ..whole() });
         let before = rig.world.disk_written(NODE);
         while rig.wal().stats().segments < 8 {
-            rig.entry(0, &vec![1; payload_bytes]).unwrap();
-            rig.drain();
+            rig.write(0, &vec![1; payload_bytes]);
         }
         assert!(rig.check_all());
         (rig.world.disk_written(NODE) - before) as f64 / rig.wal().stats().bytes as f64
@@ -540,8 +445,7 @@ fn a_growing_wal_writes_zeros_only_for_small_batches() {
 
 #[test]
 fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
-    let mut rig = Rig::new(4, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(4, whole());
     for stalls in [false, false, false, true] {
         rig.entry(0, b"x").unwrap();
         if stalls {
@@ -557,13 +461,11 @@ fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
 #[test]
 fn a_payload_above_the_limit_of_a_record_is_refused() {
     let options = Options { segment_bytes: 16 << 20, batch_bytes_max: 4 << 20, ..tiny() };
-    let mut rig = Rig::new(1, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, options);
     let largest = tidelog_types::limits::PAYLOAD_BYTES_MAX;
     assert_eq!(rig.entry(0, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
     assert_eq!(rig.begin(0, 5, false, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
     rig.entry(0, &vec![2; largest]).unwrap();
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
     assert_eq!(rig.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
 }

@@ -12,8 +12,7 @@ fn known(rig: &mut Rig) -> Vec<u64> {
 
 #[test]
 fn checkpoints_and_segments_stay_flat_while_partitions_come_and_go() {
-    let mut rig = Rig::new(1, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, tiny());
     let mut sizes = Vec::new();
     for round in 1..=120 {
         let ids = |round: u64| (0..20).map(move |n| 1 << 48 | (round * 20 + n));
@@ -30,25 +29,21 @@ fn checkpoints_and_segments_stay_flat_while_partitions_come_and_go() {
     assert!(sizes.iter().all(|(bytes, segments)| *bytes < 8000 && *segments <= 5), "{sizes:?}");
     rig.rest(Duration::from_millis(300));
     assert_eq!(rig.wal().deadline(), None, "no hint waits for a forgotten partition");
-    rig.world.crash(NODE);
-    assert!(rig.open().unwrap().checkpoint.is_some());
+    assert!(rig.crash_and_reopen().checkpoint.is_some());
     assert_eq!(known(&mut rig).len(), 20);
 }
 
 /// The mark is written as a record of partition 0, and must outlive that partition.
 #[test]
 fn an_opening_rewrites_the_mark_and_nothing_of_a_forgotten_partition() {
-    let mut rig = Rig::new(1, whole());
-    rig.open().unwrap();
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.drain();
+    let mut rig = Rig::opened(1, whole());
+    rig.write(0, &[1; 100]);
     rig.hard_state(0, 2, 1).unwrap();
     rig.catalog_mark(7).unwrap();
     rig.forget(0).unwrap();
     rig.drain();
     for _ in 0..3 {
-        rig.world.crash(NODE);
-        rig.open().unwrap();
+        rig.crash_and_reopen();
         assert_eq!((known(&mut rig), rig.wal().catalog_mark().index), (vec![], Index(7)));
     }
 }
@@ -56,10 +51,8 @@ fn an_opening_rewrites_the_mark_and_nothing_of_a_forgotten_partition() {
 #[test]
 fn damage_loses_neither_a_mark_nor_a_deletion_nor_the_fact_of_a_creation() {
     for damaged in [false, true] {
-        let mut rig = Rig::new(2, whole());
-        rig.open().unwrap();
-        rig.entry(0, &[1; 100]).unwrap();
-        rig.drain();
+        let mut rig = Rig::opened(2, whole());
+        rig.write(0, &[1; 100]);
         rig.catalog_mark(7).unwrap();
         rig.forget(0).unwrap();
         rig.wal().append_origin(PartitionId(9), b"origin").unwrap();
@@ -98,7 +91,7 @@ fn random_lives_with_forgotten_partitions() {
                 continue;
             }
             for step in 0..random.below(150) {
-                if !rig.alive() || rig.failed.is_some() {
+                if !rig.works() {
                     break;
                 }
                 match random.below(15) {

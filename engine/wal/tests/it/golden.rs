@@ -42,13 +42,6 @@ fn hard_state() -> RecordHeader {
     }
 }
 
-fn encode(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = vec![0; header.record_bytes()];
-    header.encode(&mut bytes);
-    bytes[header.head_bytes()..header.head_bytes() + payload.len()].copy_from_slice(payload);
-    bytes
-}
-
 /// The record at the start of `b`, from record.md alone: its fields by name, and its length.
 fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
     let extended = number(b, 14, 1) != 0;
@@ -80,7 +73,7 @@ fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
 #[test]
 fn record() {
     let (header, payload) = session_entry();
-    pinned(RECORD, 0, &encode(&header, &payload));
+    pinned(RECORD, 0, &header.with_payload(&payload));
 
     let (fields, payload, len) = decode_record(&example(RECORD, 0));
     assert_eq!(len, 192);
@@ -118,7 +111,7 @@ fn lost() {
         cluster: 0xc1a5_7e12,
         ..RecordHeader::new(RecordKind::Lost, PartitionId(3))
     };
-    pinned(RECORD, 1, &encode(&header, &[]));
+    pinned(RECORD, 1, &header.with_payload(&[]));
 
     let (fields, payload, len) = decode_record(&example(RECORD, 1));
     assert_eq!((payload.len(), len), (0, 64));
@@ -268,5 +261,5 @@ fn batch() {
     let header = BatchHeader::decode(&b).unwrap();
     let footer = Footer::decode(&b[header.footer_offset as usize..]).unwrap();
     assert_eq!((header.lsn, footer.lsn, footer.own.len()), (Lsn(0x40_4000), header.lsn, 2));
-    assert_eq!(encode(&hard_state(), &[]), b[128..192]);
+    assert_eq!(hard_state().with_payload(&[]), b[128..192]);
 }

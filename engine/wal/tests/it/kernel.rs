@@ -1,36 +1,14 @@
 //! The WAL on the machine's own kernel and disk, over both back-ends. Data loss is tested in the simulator.
 
+use crate::common::ReplayRecorder;
 use std::path::Path;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_types::{
-    EntryMeta, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
-    ShardId, Ticket,
+    Generation, Incarnation, Index, NodeId, PartitionId, RecordHeader, RecordKind, ShardId, Ticket,
 };
-use tidelog_wal::{LostEntries, Options, ReadId, Replay, Wal, WalEvent, inspect};
+use tidelog_wal::{Options, ReadId, Wal, WalEvent, inspect};
 
 const PARTITION: PartitionId = PartitionId(3);
-
-#[derive(Default)]
-struct Entries(Vec<(u64, Vec<u8>)>);
-
-impl Replay for Entries {
-    fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
-        assert_eq!(partition, PARTITION);
-        self.0.push((meta.position.index.0, payload.to_vec()));
-    }
-    fn truncate(&mut self, _: PartitionId, keep: Position) {
-        self.0.truncate(keep.index.0 as usize);
-    }
-    fn hard_state(&mut self, _: PartitionId, generation: Generation, _: Option<NodeId>) {
-        assert_eq!(generation, Generation(1));
-    }
-    fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, lost: LostEntries) {
-        panic!("nothing was damaged: {lost:?}");
-    }
-    fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
-}
 
 fn wait(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
     let (mut got, mut events) = (Vec::new(), Vec::new());
@@ -59,7 +37,7 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     let mut io = open_back_end(kind, &IoOptions::small()).unwrap();
     let io = io.as_mut();
     let first = Options { allocate_from, ..options(dir.path()) };
-    let (mut wal, report, _) = Wal::open(io, first, &mut Entries::default()).unwrap();
+    let (mut wal, report, _) = Wal::open(io, first, &mut ReplayRecorder::default()).unwrap();
     assert!(report.fresh);
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
@@ -99,12 +77,15 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     assert!(run.last > Index(10));
     wal.close(io);
 
-    let report = inspect::verify(io, &options(dir.path()).dir, inspect::InspectOptions::default()).unwrap();
+    let report = inspect::verify(io, &options(dir.path()).dir, Default::default()).unwrap();
     assert!(!report.is_damaged() && report.findings.is_empty(), "{report:?}");
-    let mut entries = Entries::default();
+    let mut entries = ReplayRecorder::default();
     let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut entries).unwrap();
     assert_eq!((report.findings.len(), report.rewritten), (0, 0));
-    assert_eq!(entries.0, (1..=count).map(|i| (i, payload(i))).collect::<Vec<_>>());
+    assert!(entries.lost.is_empty() && entries.state.len() == 1);
+    let part = &entries.state[&PARTITION.0];
+    assert_eq!(part.hard_state, (1, 0));
+    assert_eq!(part.entries, (1..=count).map(|i| (1, payload(i))).collect::<Vec<_>>());
     wal.close(io);
 }
 

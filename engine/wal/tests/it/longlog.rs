@@ -1,32 +1,23 @@
 //! Long-running WALs: checkpoints, summaries, recycled segments and moved records, with crashes at every step.
 
-use crate::common::scripts::{busy, busy_options, stream};
-use crate::common::{DIR, NODE, Naming, Rig, batches, judge, seeds, tiny, whole};
-use std::path::Path;
+use crate::common::scripts::{busy, busy_options, busy_to_the_end, stream};
+use crate::common::{MOMENTS, NODE, Naming, Rig, batches, checkpoints, judge, seeds, segments, tiny, whole};
 use std::time::Duration;
-use tidelog_io::{Io, Wait};
-use tidelog_sim::{CrashPoint, Random, Rate};
+use tidelog_io::Wait;
+use tidelog_sim::{Random, Rate};
 use tidelog_types::RecordKind;
-use tidelog_wal::{OpenError, Options, inspect};
-
-const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
-
-fn segments(rig: &Rig) -> usize {
-    let ours = |f: &str| f.starts_with(DIR) && f.ends_with(".wal") && !f.contains("free-");
-    rig.world.files(NODE).iter().filter(|f| ours(&f.0)).count()
-}
+use tidelog_wal::{OpenError, Options};
 
 #[test]
 fn a_log_that_is_let_go_stays_short() {
-    let mut rig = Rig::new(1, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, tiny());
     stream(&mut rig, 2, 400, 8);
     rig.rest(Duration::from_millis(200));
     let stats = rig.wal().stats();
     assert!(stats.checkpoints > 2, "{stats:?}");
     assert!(stats.reclaimed > 5, "{stats:?}");
     // Two checkpoints are kept, and a new one is written only after sixteen times its size of other data.
-    assert!(segments(&rig) <= 14, "{} segments of a WAL that keeps 24 entries", segments(&rig));
+    assert!(segments(&rig).len() <= 14, "{} segments of a WAL that keeps 24 entries", segments(&rig).len());
     assert!(rig.check_all());
     rig.close();
     let used = rig.world.disk_used(NODE);
@@ -36,10 +27,7 @@ fn a_log_that_is_let_go_stays_short() {
     assert!(report.bytes < used, "{} bytes read of {used}", report.bytes);
     assert!(rig.check_all());
     rig.close();
-    rig.io = None;
-    let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
-            .unwrap();
+    let report = rig.verify().unwrap();
     assert!(!report.is_damaged(), "{report:?}");
 }
 
@@ -47,53 +35,33 @@ fn a_log_that_is_let_go_stays_short() {
 #[test]
 fn old_segments_are_read_by_their_summaries() {
     // Keep the whole WAL, so that no segment is reclaimed.
-    let mut rig = Rig::new(2, Options { log_bytes_target: 1 << 40, steady: false, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(2, Options { log_bytes_target: 1 << 40, steady: false, ..tiny() });
     stream(&mut rig, 3, 150, 1 << 40);
     rig.rest(Duration::from_millis(100));
     let stats = rig.wal().stats();
     assert!(stats.summaries > 3 && stats.reclaimed == 0, "{stats:?}");
     assert!(rig.check_all());
-    rig.close();
-    let report = rig.open().unwrap();
+    let report = rig.reopen();
     assert!(report.checkpoint.is_some());
     assert!(rig.check_all());
     // A truncation reaches into old segments, and the entries appended after it are found.
     rig.hard_state(0, 2, 1).unwrap();
     rig.truncate(0, 5).unwrap();
     stream(&mut rig, 1, 3, 1 << 40);
-    assert!(rig.check_all());
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    assert!(rig.check_all());
+    rig.check_across_crash();
 }
 
 /// A summary is not essential: without it the segment itself is scanned.
 #[test]
 fn a_bad_summary_is_done_without() {
-    let mut rig = Rig::new(3, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, tiny());
     stream(&mut rig, 2, 120, 1 << 40);
     rig.rest(Duration::from_millis(100));
     rig.close();
-    let mut places = Vec::new();
-    rig.io = None;
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let inspect::Item::Record { file, offset, header, .. } = item
-                && header.kind == tidelog_types::RecordKind::Summary
-            {
-                places.push((file.display().to_string(), offset));
-            }
-        },
-    )
-    .unwrap();
+    let places = rig.find(RecordKind::Summary);
     assert!(places.len() > 2);
     rig.open().unwrap();
-    for (file, offset) in places {
+    for (file, offset, _) in places {
         assert!(rig.world.flip(NODE, &file, offset + 80));
     }
     assert!(rig.check_all());
@@ -103,77 +71,26 @@ fn a_bad_summary_is_done_without() {
 #[test]
 fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
     let damaged = |which: usize| {
-        let mut rig = Rig::new(4, tiny());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(4, tiny());
         stream(&mut rig, 2, 300, 8);
         rig.close();
-        let mut ends = Vec::new();
-        let mut named = (0, 0);
-        rig.io = None;
-        inspect::walk(
-            &mut rig.world.node(NODE),
-            Path::new(DIR),
-            inspect::InspectOptions::default(),
-            &mut |item| match item {
-                inspect::Item::Record { file, offset, header, .. }
-                    if header.kind == tidelog_types::RecordKind::CheckpointChunk =>
-                {
-                    ends.push((header.generation.0, file.display().to_string(), offset));
-                }
-                inspect::Item::Batch { header, .. } => {
-                    named = (header.checkpoint.0, header.older_checkpoint.0)
-                }
-                _ => {}
-            },
-        )
-        .unwrap();
-        assert!(named.0 > named.1 && named.1 > 0);
+        let named = checkpoints(&mut rig);
+        assert!(named.last.0 > named.last.1 && named.last.1 > 0);
         // The chunks of the newest checkpoints, identified by their positions.
-        let mut at: Vec<u64> = ends.iter().map(|e| e.0).collect();
+        let mut at: Vec<u64> = named.chunks.iter().rev().map(|chunk| chunk.0).collect();
         at.dedup();
-        for victim in at.iter().rev().take(which) {
-            for (_, file, offset) in ends.iter().filter(|e| e.0 == *victim) {
-                assert!(rig.world.flip(NODE, file, offset + 70));
-            }
-        }
+        at.truncate(which);
+        named.damage(&rig, &at);
         rig
     };
     let mut rig = damaged(1);
     let report = rig.open().unwrap();
     assert!(report.checkpoint.is_some());
     assert!(rig.check_all());
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
     let mut rig = damaged(usize::MAX);
     let error = rig.open().unwrap_err();
     assert!(matches!(error, OpenError::Checkpoint { .. }), "{error}");
-}
-
-/// The chunks of all checkpoints as (checkpoint position, file, offset), and the newest checkpoint that a batch names.
-fn checkpoints(rig: &mut Rig) -> (Vec<(u64, String, u64)>, Option<u64>) {
-    let (mut chunks, mut ends, mut named) = (Vec::new(), Vec::new(), 0);
-    rig.io = None;
-    let mut at = 0;
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| match item {
-            inspect::Item::Record { file, offset, header, .. } => match header.kind {
-                RecordKind::CheckpointChunk => {
-                    chunks.push((header.generation.0, file.display().to_string(), offset));
-                }
-                RecordKind::CheckpointEnd => ends.push((at, header.generation.0)),
-                _ => {}
-            },
-            inspect::Item::Batch { header, .. } => {
-                (at, named) = (header.lsn.0, header.checkpoint.0);
-            }
-            _ => {}
-        },
-    )
-    .unwrap();
-    (chunks, ends.iter().find(|end| end.0 == named).map(|end| end.1))
 }
 
 /// A segment is reclaimed only when durable batches name two checkpoints that do not need it, because the newest one
@@ -182,8 +99,7 @@ fn checkpoints(rig: &mut Rig) -> (Vec<(u64, String, u64)>, Option<u64>) {
 fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
     let mut crashes = 0;
     for reclaimed in 1..40 {
-        let mut rig = Rig::new(4, tiny());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(4, tiny());
         // Run step by step until that many segments were reclaimed.
         let mut last = 0;
         while rig.wal().stats().reclaimed < reclaimed {
@@ -201,18 +117,16 @@ fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
             }
         }
         // Run only until the segment's name is gone.
-        let names = segments(&rig);
-        let end = rig.io.as_ref().unwrap().clock().now.after(Duration::from_millis(3));
-        while segments(&rig) == names && rig.io.as_ref().unwrap().clock().now < end {
+        let names = segments(&rig).len();
+        let end = rig.time().after(Duration::from_millis(3));
+        while segments(&rig).len() == names && rig.time() < end {
             rig.poll(Wait::Until(end));
         }
         rig.world.crash(NODE);
-        let (chunks, named) = checkpoints(&mut rig);
-        let Some(victim) = named else { continue };
+        let named = checkpoints(&mut rig);
+        let Some(&victim) = named.at.get(&named.last.0) else { continue };
         crashes += 1;
-        for (_, file, offset) in chunks.iter().filter(|chunk| chunk.0 == victim) {
-            assert!(rig.world.flip(NODE, file, offset + 70));
-        }
+        named.damage(&rig, &[victim]);
         rig.open().unwrap_or_else(|e| panic!("{reclaimed} given back: {e}"));
         assert!(rig.check_all());
     }
@@ -223,8 +137,7 @@ fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
 #[test]
 fn quiet_partitions_pin_no_segments() {
     let options = Options { log_bytes_target: 1 << 20, ..tiny() };
-    let mut rig = Rig::new(5, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(5, options);
     for partition in 10..40 {
         rig.entry(partition, &[partition as u8; 200]).unwrap();
         rig.mark(partition, 1);
@@ -236,20 +149,13 @@ fn quiet_partitions_pin_no_segments() {
     let stats = rig.wal().stats();
     assert!(stats.moved_records >= 30, "{stats:?}");
     assert!(stats.reclaimed > 5, "{stats:?}");
-    assert!(segments(&rig) <= 12, "{} segments", segments(&rig));
+    assert!(segments(&rig).len() <= 12, "{} segments", segments(&rig).len());
     assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
+    rig.check_across_crash();
+    rig.reopen();
     assert!(rig.check_all());
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    assert!(rig.check_all());
-    rig.close();
-    rig.open().unwrap();
-    assert!(rig.check_all());
-    rig.io = None;
     rig.wal = None;
-    let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
-            .unwrap();
+    let report = rig.verify().unwrap();
     assert!(!report.is_damaged(), "{report:?}");
 }
 
@@ -260,8 +166,7 @@ fn quiet_partitions_pin_no_segments() {
 fn space_comes_back_long_before_the_budget_and_is_used_again() {
     let options =
         Options { segment_bytes: 2 << 20, batch_bytes_max: 256 << 10, checkpoint_every: 64 << 20, ..tiny() };
-    let mut rig = Rig::new(22, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(22, options);
     for partition in 10..30 {
         rig.entry(partition, &[partition as u8; 200]).unwrap();
         rig.mark(partition, 1);
@@ -271,18 +176,14 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
         let mut most = 0;
         for i in 0..entries / 8 {
             for n in 0..8 {
-                while rig.entry(0, &[(i + n) as u8; 20_000]).is_err() {
-                    rig.drain();
-                    rig.rest(Duration::from_millis(1));
-                }
+                rig.entry_when_ready(0, &[(i + n) as u8; 20_000]);
             }
             // The same batch releases them, or the size of a checkpoint would depend on its moment.
-            let last = rig.part(0).entries.len() as u64;
-            rig.mark(0, last);
+            let last = rig.mark_all(0);
             rig.low_water(0, last).unwrap();
             rig.drain();
             rig.rest(Duration::from_millis(1));
-            most = most.max(segments(rig));
+            most = most.max(segments(rig).len());
         }
         most
     };
@@ -296,65 +197,52 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
     assert!(most <= 16, "{most} segments of a WAL that keeps an entry");
     let payload = now.payload_bytes - stats.payload_bytes;
     assert!((after - before) * 100 <= payload * 160, "{} bytes written for {payload}", after - before);
-    assert!(rig.check_all());
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    assert!(rig.check_all());
+    rig.check_across_crash();
 }
 
 /// Regression test (simulation seed 2115). A segment that was one third live held up all later, nearly empty segments
 /// until the budget was used up. Segments that wait behind a fuller one must count as well.
 #[test]
 fn one_full_segment_holds_up_no_empty_ones() {
-    let mut rig = Rig::new(24, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(24, tiny());
     // Partition 1 keeps what it has: half of the first segments, and of the later ones next to nothing.
     for _ in 0..60 {
         rig.entry(1, &[1; 3000]).unwrap();
         stream(&mut rig, 1, 1, 2);
     }
-    let long = segments(&rig);
+    let long = segments(&rig).len();
     let mut most = 0;
     for _ in 0..60 {
         rig.entry(1, &[2; 100]).unwrap();
         stream(&mut rig, 1, 40, 2);
-        most = most.max(segments(&rig));
+        most = most.max(segments(&rig).len());
     }
     let stats = rig.wal().stats();
     assert!(stats.reclaimed > 80 && most <= 45, "{long} segments, then {most}: {stats:?}");
     assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
-    assert!(rig.check_all());
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    assert!(rig.check_all());
+    rig.check_across_crash();
 }
 
 /// Regression test. Each new segment had five old ones measured again, though nothing was removed from them. With
 /// thousands of partitions that took 8 % of the processor.
 #[test]
 fn segments_are_not_measured_again_while_nothing_is_removed() {
-    let mut rig = Rig::new(25, Options { log_bytes_target: 1 << 40, ..whole() });
-    rig.open().unwrap();
-    for i in 0..900u64 {
-        rig.entry(0, &[i as u8; 8000]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(25, Options { log_bytes_target: 1 << 40, ..whole() });
+    rig.write_many(0, 900, 8000);
     // Each segment is measured once, when it gets its summary.
-    let (stats, segments) = (rig.wal().stats(), segments(&rig) as u64);
+    let (stats, segments) = (rig.wal().stats(), segments(&rig).len() as u64);
     assert!(segments > 30 && (segments - 4..=segments).contains(&stats.measured), "{segments}: {stats:?}");
 }
 
 /// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_opened_when_they_are_read() {
-    let mut rig = Rig::new(23, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(23, whole());
     for i in 0..900u64 {
-        rig.entry(0, &[i as u8; 8000]).unwrap();
-        rig.drain();
+        rig.write(0, &[i as u8; 8000]);
         assert!(rig.world.open_files(NODE) <= rig.options.files_open_max(), "{}", rig.world.open_files(NODE));
     }
-    assert!(segments(&rig) > 30);
+    assert!(segments(&rig).len() > 30);
     assert!(rig.check_all(), "all of it is read");
     rig.flush();
     rig.rest(Duration::from_millis(20));
@@ -365,14 +253,10 @@ fn cold_segments_are_closed_and_opened_when_they_are_read() {
 #[test]
 fn snapshots_are_asked_for_before_much_is_moved() {
     let options = Options { log_bytes_target: 400 << 10, ..tiny() };
-    let mut rig = Rig::new(6, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(6, options);
     // More than one segment, so that few that hold nothing do not make it cheap to empty it.
     for i in 0..120 {
-        while rig.entry(0, &[i; 2500]).is_err() {
-            rig.drain();
-            rig.rest(Duration::from_millis(1));
-        }
+        rig.entry_when_ready(0, &[i; 2500]);
         if i % 8 == 7 {
             rig.drain();
         }
@@ -382,18 +266,14 @@ fn snapshots_are_asked_for_before_much_is_moved() {
             let _ = rig.entry(1, &[1; 3000]);
             rig.drain();
         }
-        let last = rig.part(1).entries.len() as u64;
-        rig.mark(1, last);
+        let last = rig.mark_all(1);
         let _ = rig.low_water(1, last);
         rig.drain();
         rig.rest(Duration::from_secs(6));
     }
     assert!(rig.wanted.iter().filter(|p| **p == 0).count() >= 3, "{:?}", rig.wanted);
     let stats = rig.wal().stats();
-    assert!(
-        stats.reclaimed > 0 && crate::common::segments(&rig)[0].ends_with("0000000000000000.wal"),
-        "{stats:?}"
-    );
+    assert!(stats.reclaimed > 0 && segments(&rig)[0].ends_with("0000000000000000.wal"), "{stats:?}");
     assert!(rig.check_all());
 }
 
@@ -402,14 +282,8 @@ fn snapshots_are_asked_for_before_much_is_moved() {
 fn every_crash_point_of_a_long_log() {
     let options = busy_options();
     let boundaries = {
-        let mut rig = Rig::new(1, options.clone());
-        rig.open().unwrap();
-        busy(&mut rig);
-        let stats = rig.wal().stats();
-        assert!(
-            stats.summaries > 0 && stats.checkpoints > 1 && stats.reclaimed > 1 && stats.moved_records > 0,
-            "{stats:?}"
-        );
+        let mut rig = Rig::opened(1, options.clone());
+        busy_to_the_end(&mut rig);
         rig.world.disk_ops(NODE)
     };
     let mut random = Random::new(9);
@@ -458,7 +332,7 @@ fn random_long_lives() {
                 continue;
             }
             for _ in 0..random.below(600) {
-                if !rig.alive() || rig.failed.is_some() {
+                if !rig.works() {
                     break;
                 }
                 rig.random_step(&mut random, 5, 4000);
@@ -467,7 +341,7 @@ fn random_long_lives() {
                 stream(&mut rig, 2, 30, 3);
             }
             match random.below(3) {
-                0 if rig.alive() && rig.failed.is_none() => rig.close(),
+                0 if rig.works() => rig.close(),
                 1 => rig.world.kill(NODE),
                 _ => rig.world.crash(NODE),
             }
@@ -483,8 +357,7 @@ fn random_long_lives() {
 #[test]
 fn full_batches_starve_nothing() {
     let options = Options { log_bytes_target: 1 << 20, ..tiny() };
-    let mut rig = Rig::new(7, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(7, options);
     for partition in 10..60 {
         rig.entry(partition, &[partition as u8; 100]).unwrap();
         rig.mark(partition, 1);
@@ -492,8 +365,7 @@ fn full_batches_starve_nothing() {
     rig.drain();
     for _ in 0..800 {
         while rig.entry(0, &[3; 4000]).is_ok() {}
-        let last = rig.part(0).entries.len() as u64;
-        rig.mark(0, last);
+        let last = rig.mark_all(0);
         rig.flush();
         if rig.wal().stats().in_flight > 0 {
             rig.poll(tidelog_io::Wait::Forever);
@@ -512,22 +384,15 @@ fn full_batches_starve_nothing() {
 /// meanwhile may record the loss as permanent, as a segment's summary once did.
 #[test]
 fn what_comes_back_is_not_lost_any_more() {
-    let mut rig = Rig::new(21, whole());
-    rig.open().unwrap();
-    for i in 0..12u8 {
-        rig.entry(0, &[i; 9000]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(21, whole());
+    rig.write_many(0, 12, 9000);
     rig.close();
     let (file, offset, _) = batches(&mut rig)[6].clone();
     rig.world.flip(NODE, &file, offset + 5000);
     rig.open().unwrap();
     assert_eq!(rig.lost.len(), 1);
     // The segment is not among the newest any more.
-    for i in 0..80u8 {
-        rig.entry(1, &[i; 9000]).unwrap();
-        rig.drain();
-    }
+    rig.write_many(1, 80, 9000);
     assert!(rig.wal().stats().segments > 4 && rig.wal().stats().summaries > 0, "{:?}", rig.wal().stats());
     rig.check_all();
     rig.close();
@@ -542,10 +407,7 @@ fn what_comes_back_is_not_lost_any_more() {
     assert!(!summed_up(&mut rig, &file));
     rig.open().unwrap();
     rig.heal();
-    for i in 0..80u8 {
-        rig.entry(1, &[i; 9000]).unwrap();
-        rig.drain();
-    }
+    rig.write_many(1, 80, 9000);
     rig.check_all();
     rig.close();
     assert!(summed_up(&mut rig, &file));
@@ -555,20 +417,5 @@ fn what_comes_back_is_not_lost_any_more() {
 
 /// Whether there is a summary of a segment.
 fn summed_up(rig: &mut Rig, segment: &str) -> bool {
-    rig.io = None;
-    let mut found = false;
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let inspect::Item::Record { header, .. } = item {
-                let of = header.kind == RecordKind::Summary
-                    && segment.contains(&format!("{:016x}", header.index.0));
-                found |= of;
-            }
-        },
-    )
-    .unwrap();
-    found
+    rig.find(RecordKind::Summary).any(|(.., header)| segment.contains(&format!("{:016x}", header.index.0)))
 }

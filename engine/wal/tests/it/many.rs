@@ -1,7 +1,7 @@
 //! Ten thousand partitions on one WAL, nearly all of them idle. Appends, opening and reclaiming work, and an idle
 //! partition costs little memory.
 
-use crate::common::{NODE, Rig, tiny};
+use crate::common::{Rig, tiny};
 use std::time::Duration;
 use tidelog_io::conformance::{CountingAllocator, allocated};
 use tidelog_wal::Options;
@@ -25,10 +25,7 @@ fn held(rig: &mut Rig) -> usize {
 /// Appends this many large entries to the busy partition, which keeps only a few.
 fn stream(rig: &mut Rig, entries: u64) {
     for i in 0..entries {
-        while rig.entry(BUSY, &vec![i as u8; 60_000]).is_err() {
-            rig.drain();
-            rig.rest(Duration::from_millis(1));
-        }
+        rig.entry_when_ready(BUSY, &vec![i as u8; 60_000]);
         let last = rig.part(BUSY).entries.len() as u64;
         if i % 4 == 3 {
             rig.drain();
@@ -48,8 +45,7 @@ fn ten_thousand_partitions() {
         log_bytes_target: 32 << 20,
         ..tiny()
     };
-    let mut rig = Rig::new(1, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, options);
     for partition in 0..PARTITIONS {
         while rig.entry(partition, &partition.to_le_bytes()).is_err() {
             rig.drain();
@@ -57,8 +53,7 @@ fn ten_thousand_partitions() {
         rig.mark(partition, 1);
     }
     rig.drain();
-    rig.close();
-    let report = rig.open().unwrap();
+    let report = rig.reopen();
     assert!(report.records >= 2 * PARTITIONS, "a hard state and an entry each: {report:?}");
 
     // The busy partition's traffic ages the segments of all others. Less than a quarter of their segment is live, so
@@ -75,14 +70,12 @@ fn ten_thousand_partitions() {
     assert!(stats.segments <= 12, "{stats:?}");
     assert!(rig.check_all());
 
-    rig.world.crash(NODE);
-    let report = rig.open().unwrap();
+    let report = rig.crash_and_reopen();
     assert!(report.checkpoint.is_some(), "{report:?}");
     assert!(report.bytes < 64 << 20, "{report:?}");
     assert_eq!(rig.now.len() as u64, PARTITIONS + 1);
     assert!(rig.check_all());
-    rig.entry(7, b"awake").unwrap();
-    rig.drain();
+    rig.write(7, b"awake");
     rig.rest(Duration::from_millis(200));
 
     let with_all = held(&mut rig);

@@ -1,12 +1,11 @@
 //! Copies that the caller appends: existing entries, rewritten unchanged at the WAL's end.
 
-use crate::common::{DIR, NODE, Rig, kept, tiny, whole};
-use std::path::Path;
+use crate::common::{NODE, Rig, kept, tiny, whole};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{CrashPoint, WriteShape};
 use tidelog_types::{EntryMeta, Index, PartitionId, RecordKind, record};
-use tidelog_wal::{Options, inspect};
+use tidelog_wal::Options;
 
 /// Entries read from the WAL, in the form in which a peer would send them.
 #[derive(Clone)]
@@ -45,28 +44,14 @@ fn put_durably(rig: &mut Rig) -> bool {
 
 /// The copies of an entry as (file, offset of the record), in WAL order.
 fn places(rig: &mut Rig, partition: u64, index: u64) -> Vec<(String, u64)> {
-    rig.io = None;
-    let mut found = Vec::new();
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let inspect::Item::Record { file, offset, header, .. } = item
-                && (header.kind, header.partition.0, header.index.0) == (RecordKind::Data, partition, index)
-            {
-                found.push((file.display().to_string(), offset));
-            }
-        },
-    )
-    .unwrap();
-    found
+    let copies =
+        rig.find(RecordKind::Data).filter(|(.., it)| (it.partition.0, it.index.0) == (partition, index));
+    copies.map(|(file, offset, _)| (file, offset)).collect()
 }
 
 fn ten_entries(rig: &mut Rig) {
     for i in 0..10u8 {
-        rig.entry(u64::from(i % 2), &vec![i; 700]).unwrap();
-        rig.drain();
+        rig.write(u64::from(i % 2), &vec![i; 700]);
     }
 }
 
@@ -74,8 +59,7 @@ fn ten_entries(rig: &mut Rig) {
 /// the log still has with the same generation are written.
 #[test]
 fn what_is_gone_when_it_is_put_is_dropped() {
-    let mut rig = Rig::new(1, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, whole());
     ten_entries(&mut rig);
     let copies = read(&mut rig, 0, 1, 5);
     assert_eq!(put(&mut rig, 0, &copies), 5, "all of them are there");
@@ -107,27 +91,21 @@ fn what_is_gone_when_it_is_put_is_dropped() {
     assert_eq!(rig.wal().stats().batches, before.batches, "nothing is written for nothing");
     assert_eq!(rig.wal().stats().moved_records, before.moved_records);
 
-    assert!(rig.check_all());
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    assert!(rig.check_all());
-    rig.close();
-    rig.open().unwrap();
+    rig.check_across_crash();
+    rig.reopen();
     assert!(rig.check_all());
 }
 
 /// Of two equal copies the later one counts, at once and after a restart. Damage to the earlier one has no effect.
 #[test]
 fn the_later_copy_counts() {
-    let mut rig = Rig::new(2, whole());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(2, whole());
     ten_entries(&mut rig);
     let copies = read(&mut rig, 1, 2, 3);
     assert_eq!(put(&mut rig, 1, &copies), 2);
     assert!(put_durably(&mut rig));
     // A later batch proves the copies durable.
-    rig.entry(0, &[99; 10]).unwrap();
-    rig.drain();
+    rig.write(0, &[99; 10]);
     rig.rest(Duration::from_millis(20));
     rig.close();
     let at = places(&mut rig, 1, 2);
@@ -148,8 +126,7 @@ fn the_later_copy_counts() {
     rig.open().unwrap();
     assert!(rig.lost.is_empty(), "the earlier one is still there, and counts: {:?}", rig.lost);
     assert!(rig.check_all());
-    rig.close();
-    rig.open().unwrap();
+    rig.reopen();
     assert!(rig.lost.is_empty() && rig.check_all());
 }
 
@@ -158,8 +135,7 @@ fn the_later_copy_counts() {
 #[test]
 fn every_crash_point_of_putting_copies() {
     let prepared = || {
-        let mut rig = Rig::new(3, whole());
-        rig.open().unwrap();
+        let mut rig = Rig::opened(3, whole());
         ten_entries(&mut rig);
         let copies = read(&mut rig, 0, 2, 4);
         (rig, copies)
@@ -219,12 +195,8 @@ fn every_crash_point_of_putting_copies() {
 
 #[test]
 fn what_moves_at_this_moment_is_read_a_moment_later() {
-    let mut rig = Rig::new(9, Options { cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
-    for i in 0..4u8 {
-        rig.entry(0, &[i; 300]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(9, Options { cache_bytes_max: 0, ..tiny() });
+    rig.write_many(0, 4, 300);
     let copies = read(&mut rig, 0, 1, 2);
     assert_eq!(put(&mut rig, 0, &copies), 2);
     // The copies are in the growing batch now, so neither on the disk nor in the cache.

@@ -7,11 +7,10 @@
 //!
 //! Each test runs one [`slice`] of its points. `.ci/long` runs the other slices.
 
-use crate::common::scripts::{busy, busy_options};
-use crate::common::{NODE, Rig, SLICES, judge, slice};
+use crate::common::scripts::{busy, busy_options, busy_to_the_end};
+use crate::common::{MOMENTS, NODE, Rig, SLICES, judge, slice};
 use tidelog_sim::{CrashPoint, WriteShape};
 
-const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 /// Writes that change at most this many sectors are torn in every way.
 const SECTORS_MAX: u32 = 8;
 /// The number of random tears for larger writes and for other operations.
@@ -52,12 +51,7 @@ fn points() -> Vec<Point> {
     let mut rig = Rig::new(1, busy_options());
     rig.world.watch_writes(NODE);
     rig.open().unwrap();
-    busy(&mut rig);
-    let stats = rig.wal().stats();
-    assert!(
-        stats.summaries > 0 && stats.checkpoints > 1 && stats.reclaimed > 1 && stats.moved_records > 0,
-        "{stats:?}"
-    );
+    busy_to_the_end(&mut rig);
     let shapes = rig.world.take_writes(NODE);
     let mut out = Vec::new();
     for boundary in 0..rig.world.disk_ops(NODE) {

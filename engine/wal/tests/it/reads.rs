@@ -2,7 +2,7 @@
 
 use crate::common;
 use crate::common::{Rig, tiny};
-use tidelog_io::{Io, Wait};
+use tidelog_io::Wait;
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::{Options, ReadError, ReadId, Sweep, Wal};
 
@@ -18,8 +18,7 @@ fn cached(
 
 #[test]
 fn batches_in_flight_are_served_whatever_the_budget() {
-    let mut rig = Rig::new(1, Options { in_flight_max: 4, cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, Options { in_flight_max: 4, cache_bytes_max: 0, ..tiny() });
     rig.entry(0, &[9; 200]).unwrap();
     assert!(cached(rig.wal(), 0, 1, 1, 1 << 20).is_none(), "not in a submitted batch yet");
     for i in 0..4u8 {
@@ -34,16 +33,14 @@ fn batches_in_flight_are_served_whatever_the_budget() {
         rig.check_run(partition, &run);
     }
     rig.drain();
-    rig.entry(2, b"x").unwrap();
-    rig.drain();
+    rig.write(2, b"x");
     assert!(cached(rig.wal(), 0, 1, 99, 1 << 20).is_none(), "nothing is kept beyond the budget");
     assert!(rig.check_all(), "then the disk has it");
 }
 
 #[test]
 fn runs_respect_bounds_and_give_at_least_one() {
-    let mut rig = Rig::new(2, Options { cache_bytes_max: 1 << 20, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(2, Options { cache_bytes_max: 1 << 20, ..tiny() });
     for i in 0..60u64 {
         rig.entry(i % 3, &vec![i as u8; 10 + (i as usize * 97) % 2000]).unwrap();
         if i % 7 == 0 {
@@ -73,17 +70,15 @@ fn runs_respect_bounds_and_give_at_least_one() {
 
 #[test]
 fn a_cut_that_races_a_read_wins() {
-    let mut rig = Rig::new(
+    let mut rig = Rig::opened(
         3,
         Options { cache_bytes_max: 0, batch_bytes_max: 128 << 10, segment_bytes: 1 << 20, ..tiny() },
     );
-    rig.open().unwrap();
     for i in 0..20u8 {
         rig.entry(0, &[i; 2000]).unwrap();
     }
     rig.drain();
-    rig.entry(1, b"evicts it").unwrap();
-    rig.drain();
+    rig.write(1, b"evicts it");
     assert!(cached(rig.wal(), 0, 1, 1, 100).is_none());
     let (all, gone) = (rig.start_read(0, 1, 20, 1 << 20), rig.start_read(0, 8, 12, 1 << 20));
     assert_eq!(rig.wal().stats().reads, 2);
@@ -129,11 +124,10 @@ fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
 fn amplification(readers: u64, paced: bool) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
-    let mut rig = Rig::new(
+    let mut rig = Rig::opened(
         9,
         Options { cache_bytes_max: 2 << 20, batch_bytes_max: 128 << 10, segment_bytes: 4 << 20, ..tiny() },
     );
-    rig.open().unwrap();
     for round in 0..ENTRIES {
         for partition in 0..PARTITIONS {
             let payload = vec![(round + partition) as u8; 1000];
@@ -181,12 +175,8 @@ fn amplification(readers: u64, paced: bool) -> u64 {
 
 #[test]
 fn a_read_from_the_disk_ends_in_front_of_what_is_in_flight() {
-    let mut rig = Rig::new(5, Options { cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
-    for i in 0..4u8 {
-        rig.entry(0, &[i; 500]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(5, Options { cache_bytes_max: 0, ..tiny() });
+    rig.write_many(0, 4, 500);
     rig.world.fail_next(common::NODE, tidelog_sim::DiskFault::Stall(1_000_000_000));
     rig.entry(0, &[9; 500]).unwrap();
     rig.flush();
@@ -206,18 +196,14 @@ fn a_read_from_the_disk_ends_in_front_of_what_is_in_flight() {
 
 #[test]
 fn reads_in_flight_are_bounded() {
-    let mut rig = Rig::new(4, Options { cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
-    for i in 0..4u8 {
-        rig.entry(0, &[i; 500]).unwrap();
-        rig.drain();
-    }
+    let mut rig = Rig::opened(4, Options { cache_bytes_max: 0, ..tiny() });
+    rig.write_many(0, 4, 500);
     for _ in 0..200 {
         rig.start_read(0, 1, 2, 1 << 20);
     }
     assert_eq!(rig.wal().stats().reads, 64);
     while rig.reads.len() < 200 {
-        rig.poll(Wait::Until(rig.io.as_ref().unwrap().clock().now));
+        rig.poll(Wait::Until(rig.time()));
         rig.tick();
     }
     let busy = rig.reads.values().filter(|r| matches!(r, Err(ReadError::Busy))).count();

@@ -1,13 +1,9 @@
 //! Reclaiming on a full disk, and the checkpoint that an opening begins with.
 
 use crate::common::scripts::stream;
-use crate::common::{DIR, NODE, Rig, batches, tiny};
-use std::collections::BTreeMap;
-use std::path::Path;
+use crate::common::{DIR, NODE, Rig, batches, checkpoints, tiny};
 use std::time::Duration;
-use tidelog_io::Io;
-use tidelog_types::RecordKind;
-use tidelog_wal::{OpenError, Options, inspect};
+use tidelog_wal::{OpenError, Options};
 
 /// The bases of the segments, ascending.
 fn segments(rig: &Rig) -> Vec<u64> {
@@ -20,53 +16,9 @@ fn segments(rig: &Rig) -> Vec<u64> {
     bases
 }
 
-/// The checkpoints that the WAL's batches name or contain.
-#[derive(Default, Debug)]
-struct Named {
-    /// The checkpoint that the first batch of the newest written segment names, by the batch that ends it.
-    first: u64,
-    /// The two checkpoints that the last batch names.
-    last: (u64, u64),
-    /// The position of each checkpoint whose end record exists, by the batch that ends it.
-    at: BTreeMap<u64, u64>,
-    /// The chunks, as (checkpoint position, file, offset).
-    chunks: Vec<(u64, String, u64)>,
-}
-
-fn named(rig: &mut Rig) -> Named {
-    rig.io = None;
-    rig.wal = None;
-    let (mut named, mut batch) = (Named::default(), 0);
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| match item {
-            inspect::Item::Batch { header, offset, .. } => {
-                batch = header.lsn.0;
-                named.last = (header.checkpoint.0, header.older_checkpoint.0);
-                if offset == 8192 {
-                    named.first = header.checkpoint.0;
-                }
-            }
-            inspect::Item::Record { header, file, offset, .. } => match header.kind {
-                RecordKind::CheckpointEnd => _ = named.at.insert(batch, header.generation.0),
-                RecordKind::CheckpointChunk => {
-                    named.chunks.push((header.generation.0, file.display().to_string(), offset));
-                }
-                _ => {}
-            },
-            _ => {}
-        },
-    )
-    .unwrap();
-    named
-}
-
 /// A WAL on a full disk. An idle partition's entry lies in its second segment.
 fn full_wal(options: Options) -> Rig {
-    let mut rig = Rig::new(1, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, options);
     for i in 0..40 {
         rig.entry(0, &[i; 6000]).unwrap();
         if segments(&rig)[1] < rig.wal().stats().bytes && rig.part(9).entries.is_empty() {
@@ -75,16 +27,8 @@ fn full_wal(options: Options) -> Rig {
         rig.mark(0, u64::from(i) + 1);
         rig.drain();
     }
-    let used = rig.world.disk_used(NODE);
-    rig.world.set_capacity(NODE, Some(used + 64 * 1024));
-    let mut tries = 0;
-    while !rig.full {
-        let _ = rig.entry(0, &[7; 6000]);
-        rig.drain();
-        rig.rest(Duration::from_millis(1));
-        tries += 1;
-        assert!(tries < 2000, "it never filled up");
-    }
+    rig.leave_space(64 * 1024);
+    rig.fill(&[7; 6000], 2000);
     rig
 }
 
@@ -93,8 +37,7 @@ fn full_wal(options: Options) -> Rig {
 fn let_go(rig: &mut Rig, quiet: bool) {
     let parts: &[u64] = if quiet { &[0, 9] } else { &[0] };
     for &partition in parts {
-        let last = rig.part(partition).entries.len() as u64;
-        rig.mark(partition, last);
+        let last = rig.mark_all(partition);
         rig.drain();
         rig.low_water(partition, if partition == 0 { last } else { last + 1 }).unwrap();
     }
@@ -123,7 +66,7 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
                 let_go(&mut rig, quiet);
                 rig.rest(Duration::from_millis(wait));
                 rig.world.crash(NODE);
-                let named = named(&mut rig);
+                let named = checkpoints(&mut rig);
                 let oldest = segments(&rig)[0];
                 let what = format!("{every} KiB, quiet {quiet}, {wait} ms, {bad} bad: {named:x?}");
                 let at = named.at.get(&named.first).copied();
@@ -139,9 +82,7 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
                 let whole = at.is_some_and(|at| named.chunks.iter().filter(|c| c.0 == at).count() >= 3);
                 kinds[usize::from(at.is_some()) + usize::from(whole)] += 1;
                 let kept = [named.last.0, named.last.1].map(|batch| named.at[&batch]);
-                for (_, file, offset) in named.chunks.iter().filter(|c| kept[..bad].contains(&c.0)) {
-                    assert!(rig.world.flip(NODE, file, offset + 70));
-                }
+                named.damage(&rig, &kept[..bad]);
                 let before = rig.world.files(NODE);
                 let opened = rig.open();
                 if bad == 2 {
@@ -167,14 +108,12 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
 /// As long as everything is there, no checkpoint is needed.
 #[test]
 fn an_opening_without_a_good_checkpoint_reads_everything() {
-    let mut rig = Rig::new(1, tiny());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, tiny());
     for i in 0..200u8 {
-        rig.entry(u64::from(i % 2), &vec![i; 6000]).unwrap();
-        rig.drain();
+        rig.write(u64::from(i % 2), &vec![i; 6000]);
     }
     rig.close();
-    let named = named(&mut rig);
+    let named = checkpoints(&mut rig);
     assert!(named.last.1 > 0 && segments(&rig)[0] == 0, "{named:x?}");
     for (_, file, offset) in &named.chunks {
         assert!(rig.world.flip(NODE, file, offset + 70));
@@ -198,8 +137,7 @@ fn filled_up(hard_states: u64) -> Rig {
     rig.saves = true;
     // One last batch releases everything, if it fits.
     for partition in [0, 9] {
-        let last = rig.part(partition).entries.len() as u64;
-        rig.mark(partition, last);
+        let last = rig.mark_all(partition);
         let _ = rig.low_water(partition, last + 1);
     }
     rig.drain();
@@ -210,8 +148,8 @@ fn filled_up(hard_states: u64) -> Rig {
 /// filling the WAL meanwhile.
 fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
     let oldest = segments(rig)[0];
-    let end = rig.io.as_ref().unwrap().clock().now.after(most);
-    while rig.io.as_ref().unwrap().clock().now < end {
+    let end = rig.time().after(most);
+    while rig.time() < end {
         if segments(rig)[0] != oldest {
             return true;
         }
@@ -227,19 +165,9 @@ fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
 
 /// Whether there is room for one more batch, after the last one or in a later segment.
 fn has_room(rig: &mut Rig) -> bool {
-    let (mut end, mut newest) = (0, 0);
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let inspect::Item::Batch { header, offset, .. } = item {
-                (end, newest) = (header.end().0, header.lsn.0 - offset);
-            }
-        },
-    )
-    .unwrap();
-    end + 8192 <= newest + tiny().segment_bytes || segments(rig).iter().any(|base| *base > newest)
+    let (_, offset, last) = batches(rig).pop().unwrap();
+    let newest = last.lsn.0 - offset;
+    last.end().0 + 8192 <= newest + tiny().segment_bytes || segments(rig).iter().any(|base| *base > newest)
 }
 
 /// If there is no room for a batch that names the newest checkpoint, a segment must be reclaimed without one. Otherwise
@@ -260,11 +188,11 @@ fn what_goes_when_there_is_no_room_for_a_batch() {
                 continue;
             }
             rig.world.crash(NODE);
-            let named = named(&mut rig);
+            let named = checkpoints(&mut rig);
             let room = has_room(&mut rig);
             let newest = named.at[&named.last.0];
-            for (_, file, offset) in named.chunks.iter().filter(|c| damaged && c.0 == newest) {
-                assert!(rig.world.flip(NODE, file, offset + 70));
+            if damaged {
+                named.damage(&rig, &[newest]);
             }
             // An opening needs a segment of its own.
             rig.world.set_capacity(NODE, None);
@@ -287,17 +215,11 @@ fn what_goes_when_there_is_no_room_for_a_batch() {
 /// Restores the space, and checks that the WAL accepts entries and reclaims segments.
 fn goes_on(rig: &mut Rig, what: &str) {
     rig.world.set_capacity(NODE, None);
-    let mut waited = 0;
     rig.rest(Duration::from_millis(500));
-    while rig.full {
-        rig.rest(Duration::from_millis(500));
-        waited += 1;
-        assert!(waited < 40, "{what}: writing never resumed");
-    }
+    assert!(rig.await_space(), "{what}: writing never resumed");
     let before = rig.wal().stats().reclaimed;
     for partition in [0, 9] {
-        let last = rig.part(partition).entries.len() as u64;
-        rig.mark(partition, last);
+        let last = rig.mark_all(partition);
         rig.drain();
         rig.low_water(partition, last + 1).unwrap();
     }
@@ -308,8 +230,7 @@ fn goes_on(rig: &mut Rig, what: &str) {
         // A checkpoint comes when sixteen times the length of the last one was written.
         rig.entry(0, &[i as u8; 6000]).unwrap_or_else(|e| panic!("{what}: {e}"));
         rig.drain();
-        let last = rig.part(0).entries.len() as u64;
-        rig.mark(0, last);
+        let last = rig.mark_all(0);
         rig.low_water(0, last).unwrap();
         rig.drain();
     }
@@ -320,19 +241,21 @@ fn goes_on(rig: &mut Rig, what: &str) {
     assert!(rig.check_all());
 }
 
+/// A WAL with a scrubber, which has taken `entries` and then had a `rest`.
+fn scrubbed(entries: u64, rest: Duration) -> Rig {
+    let options = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny() };
+    let mut rig = Rig::opened(13, options);
+    stream(&mut rig, 1, entries, 4);
+    rig.rest(rest);
+    rig
+}
+
 /// Two consecutive batches are unreadable, so nothing says what the first held. Recoverable entries are repaired, and
 /// two checkpoints are begun after the damage. The next opening starts from one of them, although its segment's first
 /// batch names an older one.
 #[test]
 fn an_opening_begins_behind_what_nothing_tells_of() {
-    let scrubbed = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny() };
-    let make = |entries: u64| {
-        let mut rig = Rig::new(13, scrubbed.clone());
-        rig.open().unwrap();
-        stream(&mut rig, 1, entries, 4);
-        rig.rest(Duration::from_millis(20));
-        rig
-    };
+    let make = |entries| scrubbed(entries, Duration::from_millis(20));
     let (mut older, mut opened) = (0, 0);
     for entries in (120..200).step_by(7) {
         let mut rig = make(entries);
@@ -371,14 +294,7 @@ fn an_opening_begins_behind_what_nothing_tells_of() {
 /// Regression: the scrubber looked for a successor that tells where the segment ends, and skipped the segment.
 #[test]
 fn the_newest_segment_is_scrubbed_when_it_is_exactly_full() {
-    let make = |entries: u64| {
-        let options = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny() };
-        let mut rig = Rig::new(13, options);
-        rig.open().unwrap();
-        stream(&mut rig, 1, entries, 4);
-        rig.rest(Duration::from_secs(1));
-        rig
-    };
+    let make = |entries| scrubbed(entries, Duration::from_secs(1));
     let ends_full = |entries: u64| {
         let mut rig = make(entries);
         rig.close();
@@ -398,16 +314,13 @@ fn the_newest_segment_is_scrubbed_when_it_is_exactly_full() {
 /// reclaimed at once. Nothing else runs in this test that could free space later.
 #[test]
 fn a_start_gives_back_the_segment_of_a_start_that_added_little() {
-    let mut rig = Rig::new(1, tiny());
-    rig.open().unwrap();
-    rig.entry(0, b"first").unwrap();
-    rig.drain();
+    let mut rig = Rig::opened(1, tiny());
+    rig.write(0, b"first");
     let mut after = Vec::new();
     for _ in 0..12 {
         rig.world.kill(NODE);
         rig.open().unwrap();
-        rig.entry(0, b"one more").unwrap();
-        rig.drain();
+        rig.write(0, b"one more");
         after.push(segments(&rig).len());
     }
     assert!(after[11] <= after[1], "segments after each start: {after:?}");

@@ -3,12 +3,11 @@
 use crate::common::scripts::stream;
 use crate::common::{DIR, NODE, Rig, tiny};
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
-use tidelog_io::{Io, Wait};
+use tidelog_io::Wait;
 use tidelog_sim::{CrashPoint, DiskFault};
 use tidelog_types::RecordKind;
-use tidelog_wal::inspect::{self, Item};
+use tidelog_wal::inspect::Item;
 use tidelog_wal::{Options, ScrubStats};
 
 /// The first pass sees an empty WAL, and the next one begins after this time.
@@ -25,8 +24,7 @@ fn long_wal(options: &Options) -> Rig {
 }
 
 fn long_wal_of(seed: u64, options: &Options) -> Rig {
-    let mut rig = Rig::new(seed, options.clone());
-    rig.open().unwrap();
+    let mut rig = Rig::opened(seed, options.clone());
     for i in 0..150u64 {
         rig.entry(i % 3, &vec![i as u8; 300 + (i as usize * 97) % 6000]).unwrap();
         if i % 2 == 0 {
@@ -66,10 +64,8 @@ fn layout(options: &Options) -> Vec<Batch> {
 }
 
 fn batches(rig: &mut Rig) -> Vec<Batch> {
-    rig.io = None;
-    let mut io = rig.world.node(NODE);
     let mut batches = Vec::new();
-    inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| {
+    rig.walk(|item| {
         if let Item::Batch { file, offset, header, footer } = item {
             batches.push(Batch {
                 file: file.display().to_string(),
@@ -79,8 +75,7 @@ fn batches(rig: &mut Rig) -> Vec<Batch> {
                 kinds: footer.map_or(vec![], |f| f.own.iter().map(|s| s.kind).collect()),
             });
         }
-    })
-    .unwrap();
+    });
     batches
 }
 
@@ -110,10 +105,7 @@ fn whole_again(rig: &mut Rig, what: &str) {
     let after = stats(rig);
     assert_eq!((after.lost, after.moved), (before.lost, before.moved), "{what}: found twice");
     rig.close();
-    rig.io = None;
-    let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
-            .unwrap();
+    let report = rig.verify().unwrap();
     assert!(!report.is_damaged(), "{what}: {} {:?}", report.lost, report.findings);
     rig.open().unwrap_or_else(|e| panic!("{what}: {e}"));
     assert!(rig.lost.is_empty(), "{what}: {:?}", rig.lost);
@@ -131,10 +123,7 @@ fn a_log_without_damage_has_no_findings() {
     assert!(found.bytes > bytes / 2, "it read {} bytes of segments of {bytes}", found.bytes);
     // The ends of earlier epochs are not damage.
     for life in 0..4u8 {
-        for i in 0..20 {
-            rig.entry(0, &vec![i; 5000]).unwrap();
-            rig.drain();
-        }
+        rig.write_many(0, 20, 5000);
         if life % 2 == 0 {
             rig.close()
         } else {
@@ -231,8 +220,7 @@ fn a_bad_copy_of_a_header_is_written_again() {
             assert_eq!(stats(&mut rig).superseded, 1, "it is not found again");
             // Now the other copy may be damaged.
             rig.world.flip(NODE, file, (1 - copy) * 4096 + 33);
-            rig.close();
-            rig.open().unwrap();
+            rig.reopen();
             rig.check_all();
         }
     }
@@ -267,8 +255,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
         }
         for _ in 0..6 {
             if rig.alive() {
-                rig.entry(0, &[8; 100]).unwrap();
-                rig.drain();
+                rig.write(0, &[8; 100]);
             }
         }
         crashed += u64::from(!rig.alive());
@@ -300,8 +287,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
         let left = u64::from(page[..4096] != page[4096..8192]);
         failed += left;
         // Nothing depends on the repair. The WAL continues, and the next pass finds the damage again.
-        rig.entry(0, b"on").unwrap();
-        rig.drain();
+        rig.write(0, b"on");
         pass(&mut rig);
         rig.rest(Duration::from_millis(20));
         assert_eq!(stats(&mut rig).rewritten, left);
@@ -314,20 +300,9 @@ fn a_copy_of_a_header_that_could_not_be_written() {
 /// The pieces of all summaries as (file, offset of the record), by segment.
 fn summaries(rig: &mut Rig) -> BTreeMap<u64, Vec<(String, u64)>> {
     let mut found: BTreeMap<u64, Vec<(String, u64)>> = BTreeMap::new();
-    rig.io = None;
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let Item::Record { file, offset, header, .. } = item
-                && header.kind == RecordKind::Summary
-            {
-                found.entry(header.index.0).or_default().push((file.display().to_string(), offset));
-            }
-        },
-    )
-    .unwrap();
+    for (file, offset, header) in rig.find(RecordKind::Summary) {
+        found.entry(header.index.0).or_default().push((file, offset));
+    }
     found
 }
 
@@ -385,10 +360,9 @@ fn segment(base: u64) -> String {
 #[test]
 fn a_bad_summary_of_a_segment_with_a_bad_page() {
     let options = scrubbed();
-    let all = layout(&options);
     let mut rig = long_wal(&options);
     rig.close();
-    let summed = summaries(&mut rig);
+    let (all, summed) = (batches(&mut rig), summaries(&mut rig));
     let (mut lost, mut tried) = (0, 0);
     for (base, places) in &summed {
         let inside: Vec<&Batch> = all.iter().filter(|batch| batch.file == segment(*base)).collect();
@@ -431,8 +405,7 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
 #[test]
 fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
     let is_there = |rig: &Rig| rig.world.files(NODE).iter().any(|file| file.0 == segment(0));
-    let mut rig = Rig::new(12, Options { scrub_rate: 0, steady: false, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(12, Options { scrub_rate: 0, steady: false, ..tiny() });
     for partition in 10..30 {
         while rig.entry(partition, &[partition as u8; 500]).is_err() {
             rig.drain();
@@ -467,10 +440,7 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
         rig.rest(Duration::from_secs(6));
     }
     assert!(!is_there(&rig), "{:?}", rig.wal().stats());
-    rig.check_all();
-    rig.world.crash(NODE);
-    rig.open().unwrap();
-    rig.check_all();
+    rig.check_across_crash();
 }
 
 /// A summary is rebuilt from a segment with an unreadable truncation. The later entries must replace the truncated
@@ -478,10 +448,9 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
 #[test]
 fn a_summary_of_a_segment_with_an_unreadable_cut() {
     let options = scrubbed();
-    let all = layout(&options);
     let mut rig = long_wal(&options);
     rig.close();
-    let summed = summaries(&mut rig);
+    let (all, summed) = (batches(&mut rig), summaries(&mut rig));
     let cut = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
     let (_, places) = summed.iter().find(|(base, _)| segment(**base) == cut.file).expect("it is summed up");
     for place in [9, 128 + 9, cut.footer + 10] {
@@ -526,23 +495,8 @@ fn a_promise_in_a_bad_batch_is_written_again() {
     pass(&mut rig);
     assert!(stats(&mut rig).last.contains(&holder.file));
     rig.close();
-    rig.io = None;
-    let mut hard_states = Vec::new();
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let Item::Record { header, .. } = item
-                && header.kind == RecordKind::HardState
-                && header.partition.0 == 1
-            {
-                hard_states.push(header.generation.0);
-            }
-        },
-    )
-    .unwrap();
-    assert_eq!(hard_states.last(), Some(&5));
+    let newest = rig.find(RecordKind::HardState).rfind(|(.., header)| header.partition.0 == 1);
+    assert_eq!(newest.unwrap().2.generation.0, 5);
     rig.open().unwrap();
 }
 
@@ -551,17 +505,16 @@ fn the_rate_is_kept() {
     let rate = 1u64 << 20;
     let options = Options { scrub_rate: rate, scrub_every: Duration::from_secs(1), ..tiny() };
     let mut rig = long_wal(&options);
-    let now = |rig: &Rig| rig.io.as_ref().unwrap().clock().now;
     let passes = rig.wal().scrubbed().passes;
     while rig.wal().scrubbed().passes == passes {
         rig.rest(Duration::from_millis(1));
     }
-    let (start, mut bytes) = (now(&rig), 0);
+    let (start, mut bytes) = (rig.time(), 0);
     while rig.wal().scrubbed().passes == passes + 1 {
         bytes = bytes.max(rig.wal().scrubbed().bytes);
         rig.rest(Duration::from_millis(1));
     }
-    let took = now(&rig).since(start);
+    let took = rig.time().since(start);
     let least = Duration::from_nanos(bytes * 1_000_000_000 / rate);
     assert!(took >= least, "{bytes} bytes in {took:?}");
     assert!(took < 4 * least, "{bytes} bytes in {took:?}: it does come on");
@@ -571,16 +524,15 @@ fn the_rate_is_kept() {
 fn it_goes_on_beside_a_log_that_is_never_idle() {
     let mut rig = long_wal(&Options { scrub_every: Duration::from_secs(1), ..scrubbed() });
     for partition in 1..3 {
-        let last = rig.part(partition).entries.len() as u64;
-        rig.mark(partition, last);
+        let last = rig.mark_all(partition);
         rig.low_water(partition, last + 1).unwrap();
     }
     rig.drain();
     let before = rig.wal().scrubbed().passes;
-    let end = rig.io.as_ref().unwrap().clock().now.after(Duration::from_secs(60));
+    let end = rig.time().after(Duration::from_secs(60));
     let mut appended = 0;
     while rig.wal().scrubbed().passes < before + 2 {
-        assert!(rig.io.as_ref().unwrap().clock().now < end, "{:?}", rig.wal().scrubbed());
+        assert!(rig.time() < end, "{:?}", rig.wal().scrubbed());
         // The next batch is submitted when the previous one completes.
         if rig.entry(0, &[1; 900]).is_ok() {
             appended += 1;

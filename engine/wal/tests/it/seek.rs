@@ -30,8 +30,7 @@ fn a_read_at_any_offset_or_time_takes_one_read_beside_the_data() {
         steady: false,
         ..tiny()
     };
-    let mut rig = Rig::new(1, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(1, options);
     rig.hard_state(0, 1 << 20, 0).unwrap();
     // Each generation has a span of its own, so a summary has several pieces of this partition.
     let mut generation = 0;
@@ -47,8 +46,7 @@ fn a_read_at_any_offset_or_time_takes_one_read_beside_the_data() {
         rig.rest(Duration::from_millis(200));
         assert_eq!(most_reads(&mut rig, 0, 37), 2);
         assert!(most_reads(&mut rig, 1, 1) <= 2);
-        rig.close();
-        assert!(rig.open().unwrap().checkpoint.is_some());
+        assert!(rig.reopen().checkpoint.is_some());
     }
     let (end, _) = keys(rig.part(0).last());
     let beyond = rig.read_at(0, Seek::Offset(Offset(end.0 + 3)), 1);
@@ -57,8 +55,7 @@ fn a_read_at_any_offset_or_time_takes_one_read_beside_the_data() {
 
 #[test]
 fn moved_and_trimmed_entries_are_found() {
-    let mut rig = Rig::new(2, Options { cache_bytes_max: 0, ..tiny() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(2, Options { cache_bytes_max: 0, ..tiny() });
     for _ in 0..12 {
         (0..5).for_each(|_| _ = rig.entry(7, &[7; 100]));
         scripts::stream(&mut rig, 1, 8, 2);
@@ -70,16 +67,14 @@ fn moved_and_trimmed_entries_are_found() {
     for _ in 0..2 {
         assert!(most_reads(&mut rig, 7, 1) <= 2);
         assert_eq!(rig.read_at(7, Seek::Offset(Offset(0)), 1).unwrap().first, Index(8), "the first one kept");
-        rig.world.crash(NODE);
-        rig.open().unwrap();
+        rig.crash_and_reopen();
     }
 }
 
 /// The summary still has the truncated entries, with lower offsets than the new ones.
 #[test]
 fn a_search_ignores_the_truncated_entries_of_a_summary() {
-    let mut rig = Rig::new(3, Options { cache_bytes_max: 0, steady: false, ..whole() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, Options { cache_bytes_max: 0, steady: false, ..whole() });
     while rig.wal().stats().summaries < 1 {
         let _ = rig.entry(0, &[1; 100]);
         rig.drain();
@@ -97,11 +92,9 @@ fn a_search_ignores_the_truncated_entries_of_a_summary() {
 
 #[test]
 fn a_search_never_skips_a_damaged_entry_that_may_be_its_target() {
-    let mut rig = Rig::new(4, Options { cache_bytes_max: 0, ..whole() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(4, Options { cache_bytes_max: 0, ..whole() });
     for _ in 0..9 {
-        rig.entry(0, &[1; 500]).unwrap();
-        rig.drain();
+        rig.write(0, &[1; 500]);
     }
     rig.close();
     let (file, offset, _) = batches(&mut rig)[5].clone();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 use tidelog_sim::CrashPoint;
 use tidelog_types::{Index, PartitionId, RecordKind, record};
-use tidelog_wal::inspect::{self, InspectOptions};
+use tidelog_wal::inspect::{self};
 use tidelog_wal::{Options, ReadError};
 
 /// Idle partitions whose entries are moved, and that append again after the moves.
@@ -19,7 +19,7 @@ fn busy(rig: &mut Rig, seed: u64) {
         }
         rig.drain();
         stream(rig, 1, 90 + 10 * (seed % 4), 2);
-        if !rig.alive() || rig.failed.is_some() {
+        if !rig.works() {
             return;
         }
         rig.rest(Duration::from_millis(20 + round));
@@ -33,9 +33,7 @@ fn prepared(seed: u64) -> Rig {
         spares: 1 + (seed % 2) as usize,
         ..busy_options()
     };
-    let mut rig = Rig::new(seed, options);
-    rig.open().unwrap();
-    rig
+    Rig::opened(seed, options)
 }
 
 /// A moved copy was the first record of its partition that `verify` saw. It set the log's end, so the next ordinary
@@ -47,9 +45,7 @@ fn a_moved_copy_does_not_say_where_a_log_ends() {
         busy(&mut rig, seed);
         rig.drain();
         rig.close();
-        rig.io = None;
-        let report =
-            inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), InspectOptions::default()).unwrap();
+        let report = rig.verify().unwrap();
         assert!(
             report.stopped.is_none() && !report.is_damaged(),
             "seed {seed}: {:?} {:?}",
@@ -63,27 +59,17 @@ fn a_moved_copy_does_not_say_where_a_log_ends() {
 
 /// (file, offset, length, entries copied, epoch, whether its footer is good) of every batch.
 fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
-    rig.io = None;
-    let mut found: Vec<(String, u64, u64, u64, u64, bool)> = Vec::new();
-    let _ =
-        inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), InspectOptions::default(), &mut |item| {
-            match item {
-                inspect::Item::Batch { file, offset, header, footer } => {
-                    found.push((
-                        file.display().to_string(),
-                        offset,
-                        u64::from(header.total_len),
-                        0,
-                        header.epoch,
-                        footer.is_some(),
-                    ));
-                }
-                inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
-                    found.last_mut().unwrap().3 += header.index.0;
-                }
-                _ => {}
-            }
-        });
+    let mut found = Vec::new();
+    let _ = inspect::walk(&mut rig.boot(), Path::new(DIR), Default::default(), &mut |item| match item {
+        inspect::Item::Batch { file, offset, header, footer } => {
+            let len = u64::from(header.total_len);
+            found.push((file.display().to_string(), offset, len, 0, header.epoch, footer.is_some()));
+        }
+        inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
+            found.last_mut().unwrap().3 += header.index.0;
+        }
+        _ => {}
+    });
     found
 }
 
@@ -147,14 +133,12 @@ fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
 /// failed at the next entry, and so on for each of them.
 #[test]
 fn a_failed_read_names_all_that_a_bad_header_hides() {
-    let mut rig = Rig::new(3, Options { cache_bytes_max: 0, ..common::whole() });
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, Options { cache_bytes_max: 0, ..common::whole() });
     rig.hard_state(0, 1, 1).unwrap();
     let entries: Vec<_> = (0..40u8).map(|i| (1, vec![0xA0 + i % 16; 300])).collect();
     rig.records(0, &entries).unwrap();
     rig.drain();
-    rig.entry(1, &[1; 10]).unwrap();
-    rig.drain();
+    rig.write(1, &[1; 10]);
     let run = rig.read(0, 1, 1, 1).unwrap();
     let (bytes, meta) =
         (run.pieces.concat(), record::records(&run.pieces[0]).next().unwrap().unwrap().1.meta());
@@ -187,17 +171,14 @@ fn a_segment_that_was_cut_short() {
     // The live entries of the first segment are not moved.
     let base = prepared(3).options;
     let options = Options { scrub_rate, scrub_every, log_bytes_target: 1 << 40, steady: false, ..base };
-    let mut rig = Rig::new(3, options);
-    rig.open().unwrap();
+    let mut rig = Rig::opened(3, options);
     for partition in 10..16 {
-        rig.entry(partition, &[7; 3000]).unwrap();
-        rig.drain();
+        rig.write(partition, &[7; 3000]);
     }
     stream(&mut rig, 1, 150, 2);
     rig.rest(Duration::from_millis(100));
     let file = common::segments(&rig)[0].clone();
-    rig.close();
-    let report = rig.open().unwrap();
+    let report = rig.reopen();
     assert!(report.findings.is_empty(), "{:?}", report.findings);
     assert!(report.checkpoint.is_some(), "it is old");
     rig.close();

@@ -1,8 +1,6 @@
 //! The rules that must hold after any crash.
 
-use super::{DIR, NODE, Rig, kept};
-use std::path::Path;
-use tidelog_wal::inspect;
+use super::{Rig, kept};
 
 /// Checks the rules that must hold after any crash. Each opening also compares the WAL with the model.
 pub fn judge(mut rig: Rig, what: &str) {
@@ -14,11 +12,8 @@ pub fn judge(mut rig: Rig, what: &str) {
     assert_eq!(kept(&rig.now), before, "{what}: recovering again gives the same state");
     assert!(rig.check_all());
     rig.close();
-    rig.io = None;
     rig.wal = None;
-    let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
-            .unwrap();
+    let report = rig.verify().unwrap();
     // The only damage is the entries that the crash left undecided, which `verify` counts as lost.
     let lost = rig.lost.len() as u64;
     assert_eq!(report.lost, lost, "{what}: {report:?}");

@@ -1,6 +1,6 @@
 //! A WAL on the simulated disk, with a model of what it was given and what it acknowledged.
 
-#![allow(dead_code, unreachable_pub, unused_imports)] // each test file uses its part
+#![allow(unreachable_pub)]
 
 mod judge;
 mod model;
@@ -11,7 +11,7 @@ mod told;
 
 pub use judge::judge;
 pub use model::{Act, Part, State, brief, kept};
-pub use reading::{batches, segments};
+pub use reading::{batches, checkpoints, segments};
 pub use told::ReplayRecorder;
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use model::apply;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, Wait};
-use tidelog_sim::{SimIo, World};
+use tidelog_sim::{CrashPoint, SimIo, World};
 use tidelog_types::{
     BatchHead, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId, Position,
     RecordHeader, RecordKind, ReplicatedMs, ShardId, Ticket,
@@ -30,6 +30,7 @@ use tidelog_wal::{Busy, OpenError, Options, RecordRun, RecoveryReport, Wal, WalE
 pub const NODE: u64 = 1;
 pub const DIR: &str = "/data/wal";
 pub const STORE: u64 = 0x5eed;
+pub const MOMENTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
 
 /// One of the WAL's calls that append a peer's records.
 pub type TakeRecords = fn(&mut Wal, Ticket, PartitionId, &Bytes, &[EntryMeta]) -> Result<(), Busy>;
@@ -113,8 +114,6 @@ fn foretold(
         (Ok((_, report, _)), Ok(said)) => {
             assert!(said.stopped.is_none(), "invariant 23: it opens; the tools say {:?}", said.stopped);
             assert_eq!(said.epoch + 1, report.epoch.min(said.epoch + 1), "invariant 23: epochs");
-            let mut lost = BTreeMap::<u64, u64>::new();
-            told.lost.keys().for_each(|at| *lost.entry(at.0).or_default() += 1);
             let ours = told.lost.iter().filter(|(at, _)| at.1 >= told.state[&at.0].low).count() as u64;
             assert!(
                 said.lost + said.suspect >= ours,
@@ -351,12 +350,7 @@ impl Rig {
         self.wal.as_mut().expect("the WAL is open")
     }
 
-    fn header(&mut self, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
-        let last = self.part(partition).last();
-        Self::header_behind(last, partition, generation, payload)
-    }
-
-    fn header_behind(last: Position, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
+    fn header(last: Position, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
         let (offset, timestamp) = keys(Position::new(last.index.next(), Generation(generation)));
         RecordHeader {
             index: last.index.next(),
@@ -386,7 +380,7 @@ impl Rig {
             self.hard_state(partition, 1, 0)?;
         }
         let generation = self.part(partition).hard_state.0;
-        let header = self.header(partition, generation, payload);
+        let header = Self::header(self.part(partition).last(), partition, generation, payload);
         let ticket = self.ticket(partition);
         let result = match header.index.0 % 2 {
             0 => self.wal().append_entry(ticket, header, payload),
@@ -410,12 +404,8 @@ impl Rig {
         let (mut bytes, mut metas) = (Vec::new(), Vec::new());
         let mut prev = self.part(partition).last();
         for (generation, payload) in entries {
-            let header = Self::header_behind(prev, partition, *generation, payload);
-            let start = bytes.len();
-            bytes.resize(start + header.record_bytes(), 0);
-            header.encode(&mut bytes[start..]);
-            let at = start + header.head_bytes();
-            bytes[at..at + payload.len()].copy_from_slice(payload);
+            let header = Self::header(prev, partition, *generation, payload);
+            bytes.extend(header.with_payload(payload));
             metas.push(header.meta());
             prev = header.position();
         }
@@ -443,10 +433,8 @@ impl Rig {
         for (partition, index) in std::mem::take(&mut self.lost).into_keys() {
             let part = self.part(partition).clone();
             let (generation, payload) = part.entries[index as usize - 1].clone();
-            let header = Self::header_behind(part.position(index - 1), partition, generation, &payload);
-            let mut bytes = vec![0; header.record_bytes()];
-            header.encode(&mut bytes);
-            bytes[header.head_bytes()..][..payload.len()].copy_from_slice(&payload);
+            let header = Self::header(part.position(index - 1), partition, generation, &payload);
+            let bytes = header.with_payload(&payload);
             let ticket = self.ticket(partition);
             let id = PartitionId(partition);
             while self.wal().append_repair(ticket, id, &bytes, &[header.meta()]).is_err() {
@@ -543,16 +531,13 @@ impl Rig {
         if !self.lost.is_empty() || !self.saves {
             // Write no checkpoint, because the next opening finds lost entries only by reading the WAL.
             wal.flush(io);
-            if wal.stats().batches > before {
-                self.batches.push(self.acts.len());
-            }
-            return;
+        } else {
+            let (now, marks) = (&self.now, &self.marks);
+            wal.flush_saving(io, &mut |partition, out| {
+                let part = now.get(&partition.0).cloned().unwrap_or_default();
+                part.save(marks.get(&partition.0).copied().unwrap_or(0), out);
+            });
         }
-        let (now, marks) = (&self.now, &self.marks);
-        wal.flush_saving(io, &mut |partition, out| {
-            let part = now.get(&partition.0).cloned().unwrap_or_default();
-            part.save(marks.get(&partition.0).copied().unwrap_or(0), out);
-        });
         if wal.stats().batches > before {
             self.batches.push(self.acts.len());
         }

@@ -1,27 +1,22 @@
 //! Reading the log, and comparing with the model.
 
 use super::{DIR, NODE, Rig, keys};
+use std::collections::BTreeMap;
 use std::path::Path;
 use tidelog_io::Wait;
-use tidelog_types::{Index, Offset, PartitionId, record};
+use tidelog_sim::SimIo;
+use tidelog_types::{Index, Offset, PartitionId, RecordHeader, RecordKind, record};
 use tidelog_wal::format::BatchHeader;
-use tidelog_wal::{ReadError, ReadId, RecordRun, Seek, inspect};
+use tidelog_wal::{OpenError, ReadError, ReadId, RecordRun, Seek, inspect};
 
 /// The batches of a closed WAL, as (file, offset, header).
 pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
-    rig.io = None;
     let mut found = Vec::new();
-    inspect::walk(
-        &mut rig.world.node(NODE),
-        Path::new(DIR),
-        inspect::InspectOptions::default(),
-        &mut |item| {
-            if let inspect::Item::Batch { file, offset, header, .. } = item {
-                found.push((file.display().to_string(), offset, *header));
-            }
-        },
-    )
-    .unwrap();
+    rig.walk(|item| {
+        if let inspect::Item::Batch { file, offset, header, .. } = item {
+            found.push((file.display().to_string(), offset, *header));
+        }
+    });
     found
 }
 
@@ -33,7 +28,81 @@ pub fn segments(rig: &Rig) -> Vec<String> {
     files
 }
 
+/// The checkpoints that the WAL's batches name or contain.
+#[derive(Default, Debug)]
+pub struct Checkpoints {
+    /// The checkpoint that the first batch of the newest written segment names, by the batch that ends it.
+    pub first: u64,
+    /// The two checkpoints that the last batch names.
+    pub last: (u64, u64),
+    /// The position of each checkpoint whose end record exists, by the batch that ends it.
+    pub at: BTreeMap<u64, u64>,
+    /// The chunks, as (checkpoint position, file, offset).
+    pub chunks: Vec<(u64, String, u64)>,
+}
+
+pub fn checkpoints(rig: &mut Rig) -> Checkpoints {
+    rig.wal = None;
+    let (mut named, mut batch) = (Checkpoints::default(), 0);
+    rig.walk(|item| match item {
+        inspect::Item::Batch { header, offset, .. } => {
+            batch = header.lsn.0;
+            named.last = (header.checkpoint.0, header.older_checkpoint.0);
+            if offset == 8192 {
+                named.first = header.checkpoint.0;
+            }
+        }
+        inspect::Item::Record { header, file, offset, .. } => match header.kind {
+            RecordKind::CheckpointEnd => _ = named.at.insert(batch, header.generation.0),
+            RecordKind::CheckpointChunk => {
+                named.chunks.push((header.generation.0, file.display().to_string(), offset));
+            }
+            _ => {}
+        },
+        _ => {}
+    });
+    named
+}
+
+impl Checkpoints {
+    /// Flips a bit in every chunk of the checkpoints at these positions.
+    pub fn damage(&self, rig: &Rig, positions: &[u64]) {
+        for (_, file, offset) in self.chunks.iter().filter(|chunk| positions.contains(&chunk.0)) {
+            assert!(rig.world.flip(NODE, file, offset + 70));
+        }
+    }
+}
+
 impl Rig {
+    /// Ends the node's process, and starts another one.
+    pub fn boot(&mut self) -> SimIo {
+        self.io = None;
+        self.world.node(NODE)
+    }
+
+    /// Verifies the directory in a new process.
+    pub fn verify(&mut self) -> Result<inspect::Report, OpenError> {
+        inspect::verify(&mut self.boot(), Path::new(DIR), Default::default())
+    }
+
+    /// Visits everything in the directory, in a new process.
+    pub fn walk(&mut self, mut visit: impl FnMut(inspect::Item<'_>)) -> inspect::Report {
+        inspect::walk(&mut self.boot(), Path::new(DIR), Default::default(), &mut visit).unwrap()
+    }
+
+    /// The records of one kind that a walk finds, as (file, offset, header).
+    pub fn find(&mut self, kind: RecordKind) -> std::vec::IntoIter<(String, u64, RecordHeader)> {
+        let mut found = Vec::new();
+        self.walk(|item| {
+            if let inspect::Item::Record { file, offset, header, .. } = item
+                && header.kind == kind
+            {
+                found.push((file.display().to_string(), offset, *header));
+            }
+        });
+        found.into_iter()
+    }
+
     /// Starts a read; the result is in `reads` under the number returned.
     pub fn start_read(&mut self, partition: u64, first: u64, last: u64, bytes_max: usize) -> u64 {
         self.next_read += 1;

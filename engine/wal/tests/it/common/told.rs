@@ -12,8 +12,6 @@ pub struct ReplayRecorder {
     /// Entries whose bytes are lost: (partition, index), and whether that is only suspected.
     pub lost: BTreeMap<(u64, u64), bool>,
     pub marks: BTreeMap<u64, u64>,
-    pub entries: u64,
-    pub checkpoints: u64,
     /// Bases whose bytes are lost.
     pub lost_bases: u64,
     /// The origins of created partitions, or `None` if their bytes are lost.
@@ -22,7 +20,6 @@ pub struct ReplayRecorder {
 
 impl Replay for ReplayRecorder {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
-        self.entries += 1;
         let part = self.state.entry(partition.0).or_default();
         assert_eq!(meta.position.index, part.last().index.next(), "replay is dense");
         assert_eq!(meta.prev_generation, part.last().generation);
@@ -85,7 +82,6 @@ impl Replay for ReplayRecorder {
         self.lost_bases += u64::from(base.is_none());
     }
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]) {
-        self.checkpoints += 1;
         let (part, mark) = Part::load(state);
         assert!(self.state.insert(partition.0, part).is_none(), "a checkpoint comes first");
         if mark > 0 {
