@@ -1,7 +1,10 @@
 //! Values that the unit tests share.
 
+use crate::{Config, Configuration, RestoredState};
+use core::time::Duration;
 use tidelog_types::{
-    BatchHead, Control, EntryMeta, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionKey,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordKind, ReplicatedMs, SessionKey, WallMs,
 };
 
 /// Returns a data entry without a session, whose predecessor is of generation `prev`. Its timestamp is ten times its
@@ -35,4 +38,45 @@ pub(crate) fn session(key: u128) -> Control {
 /// Returns a log start that releases the entries below `first`.
 pub(crate) fn log_start(first: u64) -> Control {
     Control::LogStart { index: Index(first), offset: Offset(first.saturating_sub(1)) }
+}
+
+/// Returns the settings of a single voter.
+pub(crate) fn config() -> Config {
+    Config {
+        node: NodeId(1),
+        partition: PartitionId(0),
+        configuration: Configuration::new(vec![NodeId(1)]),
+        election_timeout: Duration::from_millis(100),
+        stall_timeout: Duration::from_millis(200),
+        heartbeat: Duration::from_millis(10),
+        in_flight_messages_max: 1,
+        in_flight_bytes_max: 1,
+        uncommitted_entries_max: 3,
+        uncommitted_bytes_max: 1000,
+        session_expiry: Duration::from_secs(3600),
+        fences_kept: 1024,
+        seed: 0,
+    }
+}
+
+/// Returns a log of generation 1, whose replica has voted for node 3.
+pub(crate) fn two_entries() -> RestoredState {
+    let mut r = RestoredState::new();
+    r.hard_state(Generation(1), Some(NodeId(3)));
+    r.entry(&entry(1, 1, 0));
+    r.entry(&entry(2, 1, 1));
+    assert_eq!(r.check(), Ok(()));
+    r
+}
+
+pub(crate) fn position(index: u64, generation: u64) -> Position {
+    Position::new(Index(index), Generation(generation))
+}
+
+pub(crate) fn at(ms: u64) -> Monotonic {
+    Monotonic(ms * 1_000_000)
+}
+
+pub(crate) fn clock(ms: u64) -> Clock {
+    Clock { now: at(ms), wall: WallMs(ms) }
 }

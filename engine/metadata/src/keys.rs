@@ -157,7 +157,12 @@ fn conflict(before: Option<&Value>, expected: Option<u64>) -> Option<Outcome> {
 mod tests {
     use super::*;
 
-    fn put(keys: &mut Keys, key: &str, value: &str, expected: Option<u64>) -> Outcome {
+    fn put(
+        keys: &mut Keys,
+        key: impl Into<Vec<u8>>,
+        value: impl Into<Vec<u8>>,
+        expected: Option<u64>,
+    ) -> Outcome {
         keys.put(key.into(), value.into(), expected, 0, Default::default())
     }
 
@@ -182,34 +187,23 @@ mod tests {
             Outcome::Refused(why) => assert!(why.contains(expected), "{why}"),
             other => panic!("{other:?}"),
         };
+        refused(put(&mut keys, vec![], vec![], None), "a key has 1 to 1024 bytes, and this one has 0");
+        refused(put(&mut keys, vec![1; 1025], vec![], None), "this one has 1025");
         refused(
-            keys.put(vec![], vec![], None, 0, Default::default()),
-            "a key has 1 to 1024 bytes, and this one has 0",
-        );
-        refused(keys.put(vec![1; 1025], vec![], None, 0, Default::default()), "this one has 1025");
-        refused(
-            keys.put(vec![1], vec![0; VALUE_BYTES_MAX + 1], None, 0, Default::default()),
+            put(&mut keys, vec![1], vec![0; VALUE_BYTES_MAX + 1], None),
             "a value has at most 24576 bytes",
         );
         let mut last = 0u32;
-        while let Outcome::Done { .. } =
-            keys.put(last.to_be_bytes().to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default())
-        {
+        while let Outcome::Done { .. } = put(&mut keys, last.to_be_bytes(), vec![0; VALUE_BYTES_MAX], None) {
             last += 1;
         }
         assert!(
             u64::from(last) * VALUE_BYTES_MAX as u64 > SPACE_BYTES_MAX - (64 << 10) - u64::from(last) * 68
         );
-        refused(
-            keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default()),
-            "the key space is full",
-        );
-        let smaller = keys.put(0u32.to_be_bytes().to_vec(), vec![], None, 0, Default::default());
+        refused(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), "the key space is full");
+        let smaller = put(&mut keys, 0u32.to_be_bytes(), vec![], None);
         assert!(matches!(smaller, Outcome::Done { .. }), "who makes a value smaller is not refused");
         assert!(matches!(keys.delete(&1u32.to_be_bytes(), None), Outcome::Done { .. }));
-        assert!(matches!(
-            keys.put(b"more".to_vec(), vec![0; VALUE_BYTES_MAX], None, 0, Default::default()),
-            Outcome::Done { .. }
-        ));
+        assert!(matches!(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), Outcome::Done { .. }));
     }
 }

@@ -459,11 +459,11 @@ mod tests {
         for number in 0..40u8 {
             space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0, Default::default());
         }
+        let ask = |query| answer(&PartitionMap::bootstrap([], 3), &space, &Leases::default(), &query);
         let (mut behind, mut seen, mut answers) = (None, Vec::new(), 0);
         loop {
             let query = Query::List { prefix: b"b".to_vec(), behind: behind.take() };
-            let bytes =
-                answer(&PartitionMap::bootstrap([], 3), &space, &Leases::default(), &query).unwrap().encode();
+            let bytes = ask(query).unwrap().encode();
             assert!(bytes.len() <= ANSWER_BYTES_MAX);
             let Some(Answer::Keys { version: 40, keys, more }) = Answer::decode(&bytes) else { panic!() };
             seen.extend(keys.iter().map(|view| view.key[1]));
@@ -474,12 +474,7 @@ mod tests {
             behind = keys.last().map(|view| view.key.clone());
         }
         assert!(answers > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
-        let get = |key: &[u8]| match answer(
-            &PartitionMap::bootstrap([], 3),
-            &space,
-            &Leases::default(),
-            &Query::Get(key.to_vec()),
-        ) {
+        let get = |key: &[u8]| match ask(Query::Get(key.to_vec())) {
             Some(Answer::Keys { keys, .. }) => keys.first().map(|view| (view.value.len(), view.version)),
             _ => None,
         };

@@ -91,13 +91,6 @@ impl PartitionEntry {
         self.initial.contains(&(node, directory)) && self.members.has(node)
     }
 
-    /// The nodes of the initial replicas, in ascending order.
-    pub fn initial_voters(&self) -> Vec<NodeId> {
-        let mut voters: Vec<NodeId> = self.initial.iter().map(|(node, _)| *node).collect();
-        voters.sort_unstable();
-        voters
-    }
-
     /// The node that was chosen as its first leader.
     pub fn preferred(&self) -> Option<NodeId> {
         self.initial.first().map(|(node, _)| *node)

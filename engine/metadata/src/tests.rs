@@ -7,6 +7,13 @@ fn core() -> Core {
     Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
 }
 
+/// Returns the state that a snapshot of `saved` restores.
+fn restored(saved: &Core) -> Core {
+    let mut core = core();
+    core.restore(&mut saved.save()).unwrap();
+    core
+}
+
 /// The state, and the index of its last entry.
 struct Log(Core, u64);
 
@@ -68,9 +75,7 @@ fn nodes_with_full_disks_are_known() {
     let mut log = Log::new();
     let full = |log: &Log| log.0.answer(&Query::FullNodes);
     log.apply(&Command::ReportDisk { node: NodeId(2), full: true });
-    let mut restored = core();
-    restored.restore(&mut log.0.save()).unwrap();
-    assert_eq!(restored, log.0);
+    assert_eq!(restored(&log.0), log.0);
     assert_eq!(full(&log), Some(Answer::FullNodes(vec![NodeId(2)])));
     log.apply(&Command::ReportDisk { node: NodeId(2), full: false });
     assert_eq!(full(&log), Some(Answer::FullNodes(vec![])));
@@ -147,9 +152,7 @@ fn leases_from_before_a_recovery_are_over() {
     let (_, core) = apply(after, Command::Expire(vec![(part, 1)]));
     assert!(core.assignments().iter().all(|decided| decided.to == Some(other)));
     assert_eq!(core.assignments().len(), 2);
-    let mut restored = super::Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3);
-    restored.restore(&mut core.save()).unwrap();
-    assert_eq!(restored, core);
+    assert_eq!(restored(&core), core);
 }
 
 #[test]
@@ -184,11 +187,10 @@ fn versions_that_the_core_has_lost_are_not_given_again() {
     let mut put = |generation, value: &str, expected| {
         let at = Position::new(Index(1), Generation(generation));
         let value = value.as_bytes().to_vec();
-        let (outcome, before) = (
+        (
             core.apply(at, &Command::Put { key: b"k".to_vec(), value, expected, lease: 0 }.encode()),
             core.clone(),
-        );
-        (outcome, before)
+        )
     };
     assert_eq!(put(1, "zero", None).0, Outcome::Done { version: 1 });
     // Versions 2 to 4 are lost.
@@ -222,9 +224,7 @@ fn free_resources_are_forgotten_when_there_is_no_room() {
     }
     assert_eq!(log.0.granted().newest(resource), kept, "what is held is not forgotten");
     assert!(log.0.granted().newest(task_id("mistyped 0", 7)) == 0 && log.0.granted().last() > kept);
-    let mut restored = core();
-    restored.restore(&mut log.0.save()).unwrap();
-    assert_eq!(restored, log.0);
+    assert_eq!(restored(&log.0), log.0);
 
     // A held resource is never evicted for a new name.
     let mut held = 0;
@@ -582,9 +582,7 @@ proptest! {
             at.generation.0 += match event { 0 => 1 << 16, 1 => 1, _ => 0 };
             let payload = if event == 2 { Command::Assign(steady.assignments()).encode() } else { payload };
             if event >= 12 {
-                let mut saved = restarted.save();
-                restarted = core();
-                restarted.restore(&mut saved).unwrap();
+                restarted = restored(&restarted);
             }
             let (outcome, mut result) = (steady.apply(at, &payload), Vec::new());
             outcome.encode(&mut result);
@@ -667,9 +665,7 @@ proptest! {
             for (_, lease) in leases.behind(0) {
                 prop_assert!(lease.keys.iter().all(|key| keys.values.get(key).is_some()));
             }
-            let mut restored = core();
-            restored.restore(&mut log.0.save()).unwrap();
-            prop_assert_eq!(&restored, &log.0);
+            prop_assert_eq!(&restored(&log.0), &log.0);
         }
     }
 }

@@ -349,12 +349,7 @@ mod tests {
         let wrong = Err(NotFound { again: false, why: "it was started without --join".into() });
         assert_eq!((ask(0, None), ask(100, Some(wrong))), (Err(true), Err(false)));
         assert_eq!(ask(5000, None), Err(true), "it is looked for");
-        let statement = tidelog_metadata::Statement {
-            number: 1,
-            address: address.clone(),
-            zone: String::new(),
-            key: None,
-        };
+        let statement = tidelog_metadata::Statement { address: address.clone(), ..stated(3).statement };
         let found = DiscoveredNode { waits: Some(Incarnation(7)), statement };
         assert_eq!(ask(5100, Some(Ok(found.clone()))), Ok(found));
     }

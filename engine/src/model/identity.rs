@@ -227,25 +227,20 @@ pub(crate) mod tests {
 
     #[test]
     fn round_trip() {
-        let unbootstrapped = Identity { bootstrapped: None, wal_epoch: 0, ..sample() };
-        assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
-        assert_eq!(Identity::decode(&unbootstrapped.encode()), Ok(unbootstrapped));
-        let by_inode = Identity { place: Some(FileIdentity { inode: 9, born_ns: None }), ..sample() };
-        assert_eq!(Identity::decode(&by_inode.encode()), Ok(by_inode));
         let confirmed = Position::new(Index(7), Generation(3));
-        let older = ExclusionReason::Older { by: NodeId(9) };
-        for excluded in [
-            ExclusionReason::Lacks { partition: PartitionId(4), confirmed },
-            ExclusionReason::Replaced,
-            older,
+        let excluded = |why| Identity { excluded: Some(why), ..sample() };
+        for identity in [
+            sample(),
+            Identity { bootstrapped: None, wal_epoch: 0, ..sample() },
+            Identity { place: Some(FileIdentity { inode: 9, born_ns: None }), ..sample() },
+            excluded(ExclusionReason::Lacks { partition: PartitionId(4), confirmed }),
+            excluded(ExclusionReason::Replaced),
+            excluded(ExclusionReason::Older { by: NodeId(9) }),
+            Identity { joined: true, ..sample() },
+            Identity { skip_eras: 4, ..sample() },
         ] {
-            let excluded = Identity { excluded: Some(excluded), ..sample() };
-            assert_eq!(Identity::decode(&excluded.encode()), Ok(excluded));
+            assert_eq!(Identity::decode(&identity.encode()), Ok(identity));
         }
-        let joined = Identity { joined: true, ..sample() };
-        assert_eq!(Identity::decode(&joined.encode()), Ok(joined));
-        let adopted = Identity { skip_eras: 4, ..sample() };
-        assert_eq!(Identity::decode(&adopted.encode()), Ok(adopted));
     }
 
     #[test]

@@ -56,23 +56,16 @@ mod tests {
     /// Two nodes know the core up to different commands. The one that is behind takes the earlier holder for the present one.
     #[test]
     fn an_earlier_holder_of_a_forgotten_resource_is_refused_also_by_a_node_that_is_behind() {
-        let (mut core, mut index) = (Core::bootstrap([], 1), 0);
-        let mut grant = |resource: &str, holder: &str| {
-            index += 1;
-            let (resource, holder) = (resource.to_owned(), holder.to_owned());
-            let command = Command::Grant { resource, holder, time_ms: 5000 };
-            let at = Position::new(Index(index), Generation(1));
-            let Outcome::Granted { lease: token, resource } = core.apply(at, &command.encode()) else {
-                panic!("not granted")
-            };
-            let granted = core.granted().clone();
-            index += 1;
-            core.apply(Position::new(Index(index), Generation(1)), &Command::Revoke(token).encode());
-            (Fence { resource, token }, granted)
+        let mut core = History(vec![Core::bootstrap([], 1)], 1);
+        let mut grant = |resource, holder| {
+            let fence = core.grant(resource, holder);
+            let granted = core.0.last().unwrap().granted().clone();
+            core.apply(&Command::Revoke(fence.token));
+            (fence, granted)
         };
-        let (first, behind) = grant("disk", "a");
-        let (second, up_to_date) = grant("disk", "b");
-        let (other, later) = grant("printer", "a");
+        let (first, behind) = grant(0, 0);
+        let (second, up_to_date) = grant(0, 1);
+        let (other, later) = grant(1, 0);
 
         // The log had `second`, and has forgotten it.
         assert_eq!(check_token(first, 0, second.token, &behind), FenceCheck::Unheard);

@@ -578,6 +578,11 @@ mod tests {
         });
     }
 
+    fn removable_below(replica: &Replica, repairer: &Repairer) -> Index {
+        let applier = &Applier::new(None, Index(10));
+        RetentionView { replica, applier, repairer, copies: &LazyBox::NONE }.removable_below()
+    }
+
     /// The index below which a snapshot up to `covered` releases a log that has these entries behind its ten records.
     fn released_by(covered: u64, controls: &[Control]) -> Index {
         let replica = follower(|log| {
@@ -594,13 +599,7 @@ mod tests {
             }
             log.snapshot_mark(Position::new(Index(covered), Generation(1)));
         });
-        RetentionView {
-            replica: &replica,
-            applier: &Applier::new(None, Index(10)),
-            repairer: &Repairer::default(),
-            copies: &LazyBox::NONE,
-        }
-        .removable_below()
+        removable_below(&replica, &Repairer::default())
     }
 
     #[test]
@@ -616,13 +615,7 @@ mod tests {
     fn a_snapshot_removes_nothing_of_a_log_that_waits_for_its_settings() {
         let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
         replica.environment_mut().expects_settings = true;
-        let view = RetentionView {
-            replica: &replica,
-            applier: &Applier::new(None, Index(10)),
-            repairer: &Repairer::default(),
-            copies: &LazyBox::NONE,
-        };
-        assert_eq!(view.removable_below(), Index(1));
+        assert_eq!(removable_below(&replica, &Repairer::default()), Index(1));
     }
 
     /// Seed 766852096: the snapshot also released the deletion's own entry.
@@ -645,13 +638,7 @@ mod tests {
             let range = DamagedRange { first, last, generation: Generation(1) };
             replica.handle(CLOCK, Input::Damaged(range), &mut Default::default());
             (2..=3).for_each(|peer| repairer.note_peer_lacks(&replica, NodeId(peer), first));
-            RetentionView {
-                replica: &replica,
-                applier: &Applier::new(None, Index(10)),
-                repairer: &repairer,
-                copies: &LazyBox::NONE,
-            }
-            .removable_below()
+            removable_below(&replica, &repairer)
         };
         assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [5, 1, 1].map(Index));
     }

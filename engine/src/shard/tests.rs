@@ -4,9 +4,9 @@ mod batches;
 mod logs;
 
 use crate::model::options::Options;
-use crate::request::{Batch, Level, Read, Reply, Request, RequestError, Start, Write};
+use crate::request::{Batch, Reply, Request, RequestError, Start, Write};
 use crate::services::TURN_BYTES_MAX;
-use crate::snapshot::tests::{P, Process, keep, options};
+use crate::snapshot::tests::{P, Process, keep, options, read};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -54,17 +54,8 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     for _ in 0..3 {
         process.append(&vec![7; MIB]).unwrap();
     }
-    let read = || {
-        Request::Read(Read::Records {
-            partition: P,
-            from: Start::First,
-            to: None,
-            bytes_max: 4 * MIB as u32,
-            level: Level::Local,
-            wait_policy: Default::default(),
-        })
-    };
-    let mut reads: Vec<_> = (0..60).map(|_| process.inbox.request(read())).collect();
+    let mut reads: Vec<_> =
+        (0..60).map(|_| process.inbox.request(read(Start::First, 4 * MIB as u32))).collect();
     let mut append = Some(process.inbox.request(append_of(Bytes::from_static(b"between the reads"))));
     let cx = &mut Context::from_waker(Waker::noop());
     while !reads.is_empty() {
@@ -105,7 +96,7 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
             drop(process.inbox.request(append_of(Bytes::from_static(b"two"))));
             process.wait = Wait::No;
             process.run_for(Duration::from_secs(5)).unwrap();
-            assert_eq!(process.node.shard().disk.health.failures(), 1, "the WAL was reopened");
+            assert_eq!(process.failures(), 1, "the WAL was reopened");
         }
         assert_eq!(process.node.shard().meter.read(None).pauses, 0, "start {start}");
     }

@@ -15,7 +15,8 @@ use crate::model::state_machine::{self, Applied, Entry, Results, Snapshot, State
 use crate::model::transport::NoTransport;
 use crate::node::Node;
 use crate::request::{
-    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response, Write,
+    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response, Start,
+    Write,
 };
 use crate::shard::Turn;
 use bytes::Bytes;
@@ -114,10 +115,6 @@ pub(crate) struct Process {
 
 impl Process {
     /// Opens the node, and waits until everything is applied. Returns `None` if the machine lost power meanwhile.
-    fn open(world: &World, keep: RetentionOptions, machines: bool) -> Option<Result<Process, Error>> {
-        Process::open_with(world, options(keep), machines)
-    }
-
     pub(crate) fn open_with(
         world: &World,
         options: Options,
@@ -178,7 +175,7 @@ impl Process {
         assert!(replica.marks().low_water <= covered, "invariant 10: {:?}, {covered}", replica.marks());
     }
 
-    fn ask(&mut self, request: Request) -> Option<Response> {
+    pub(crate) fn ask(&mut self, request: Request) -> Option<Response> {
         let mut answer = self.inbox.request(request);
         loop {
             match answer.poll(&mut Context::from_waker(Waker::noop())) {
@@ -209,10 +206,7 @@ impl Process {
                     return Some(covered.index);
                 }
                 Poll::Ready(other) => panic!("{other:?}"),
-                Poll::Pending => {
-                    let at = self.append(&payload(acked.len()))?;
-                    acked.push(at.0);
-                }
+                Poll::Pending => append_all(self, acked, 1)?,
             }
         }
     }
@@ -229,6 +223,24 @@ impl Process {
         self.trim(self.node.status().partitions[0].end.0).unwrap();
     }
 
+    fn ask_snapshot(&mut self) -> Response {
+        self.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap()
+    }
+
+    /// Cuts the power.
+    pub(crate) fn crash(self, world: &World) {
+        world.crash(1);
+    }
+
+    /// The failures of the WAL that count against the disk.
+    pub(crate) fn failures(&self) -> usize {
+        self.node.shard().disk.health.failures()
+    }
+
+    fn marked_file(&self) -> String {
+        files::name(self.node.shard().replica(P).unwrap().log().snapshot())
+    }
+
     fn low_water(&self) -> u64 {
         self.node.shard().replica(P).map_or(0, |r| r.marks().low_water.0)
     }
@@ -238,15 +250,7 @@ impl Process {
     }
 
     fn read(&mut self, from: u64) -> Option<Response> {
-        let from = Offset(from).into();
-        self.ask(Request::Read(Read::Records {
-            partition: P,
-            from,
-            to: None,
-            bytes_max: 1 << 20,
-            level: Level::Local,
-            wait_policy: Default::default(),
-        }))
+        self.ask(read(Offset(from).into(), 1 << 20))
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) -> Option<()> {
@@ -256,6 +260,11 @@ impl Process {
         }
         Some(())
     }
+}
+
+pub(crate) fn read(from: Start, bytes_max: u32) -> Request {
+    let (level, wait_policy) = (Level::Local, Default::default());
+    Request::Read(Read::Records { partition: P, from, to: None, bytes_max, level, wait_policy })
 }
 
 fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {
@@ -293,11 +302,11 @@ fn snapshots(world: &World) -> Vec<String> {
 }
 
 fn opened(world: &World, keep: RetentionOptions) -> Process {
-    Process::open(world, keep, true).expect("it has power").expect("it opens")
+    Process::open_with(world, options(keep), true).expect("it has power").expect("it opens")
 }
 
 fn refused(world: &World) -> String {
-    match Process::open(world, keep(), true).expect("it has power") {
+    match Process::open_with(world, options(keep()), true).expect("it has power") {
         Ok(_) => panic!("it opens"),
         Err(error) => error.to_string(),
     }
@@ -319,14 +328,8 @@ fn a_restart_begins_from_the_snapshot() {
     let mut process = opened(&world, keep());
     let mut acked = Vec::new();
     append_all(&mut process, &mut acked, 60).unwrap();
-    let session = match process
-        .ask(Request::Write(Write::OpenSession {
-            partition: P,
-            key: SessionKey(7),
-            terms: Default::default(),
-        }))
-        .unwrap()
-    {
+    let open = Write::OpenSession { partition: P, key: SessionKey(7), terms: Default::default() };
+    let session = match process.ask(Request::Write(open)).unwrap() {
         Ok(Reply::SessionOpened { session, .. }) => session,
         other => panic!("{other:?}"),
     };
@@ -344,8 +347,7 @@ fn a_restart_begins_from_the_snapshot() {
     assert!(process.read(kept).unwrap().is_ok());
     assert_eq!(snapshots(&world).len(), 1);
 
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     let mut process = opened(&world, keep());
     whole(&process, &acked);
     assert_eq!((process.covered(), process.low_water()), (covered.0, covered.0 + 1));
@@ -363,9 +365,9 @@ fn a_restart_begins_from_the_snapshot() {
     let next = process.snapshot(&mut acked).unwrap();
     assert!(next > covered);
     process.run_for(Duration::from_millis(50)).unwrap();
-    assert_eq!(snapshots(&world), [files::name(process.node.shard().replica(P).unwrap().log().snapshot())]);
+    assert_eq!(snapshots(&world), [process.marked_file()]);
     process.run_for(Duration::from_millis(50)).unwrap();
-    let same = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+    let same = process.ask_snapshot();
     assert!(matches!(same, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{same:?}");
 }
 
@@ -388,8 +390,7 @@ impl Script {
         self.covered = process.snapshot(&mut self.acked)?.0;
         for _ in 0..20 {
             self.low_water = process.low_water();
-            let at = process.append(&payload(self.acked.len()))?;
-            self.acked.push(at.0);
+            append_all(process, &mut self.acked, 1)?;
         }
         self.low_water = process.low_water();
         self.boundaries.1 = world.disk_ops(1);
@@ -420,7 +421,7 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
             drop(process);
             // Crash once more during the recovery, then recover fully.
             world.crash_at(1, boundary % 7, moment);
-            let again = Process::open(&world, keep(), true);
+            let again = Process::open_with(&world, options(keep()), true);
             if let Some(process) = again {
                 let mut process = process.expect("it opens");
                 while process.append(b"until the power goes").is_some() {}
@@ -431,7 +432,7 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
             let what = format!("boundary {boundary} {moment:?}");
             assert!(process.covered() >= script.covered, "{what}: an answered snapshot counts");
             assert!(process.low_water() >= script.low_water, "{what}: low-water went back (invariant 2)");
-            let marked = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
+            let marked = process.marked_file();
             assert_eq!(snapshots(&world), [marked], "{what}: what is not marked is removed");
             if process.covered() > script.covered {
                 new += 1
@@ -453,14 +454,13 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
     let world = World::new(3);
     let mut process = opened(&world, keep());
     append_all(&mut process, &mut Vec::new(), 60).unwrap();
-    let covered = match process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
+    let covered = match process.ask_snapshot() {
         Ok(Reply::Admin(AdminReply::Snapshot { covered, .. })) => covered,
         other => panic!("{other:?}"),
     };
     process.trim_all();
     assert_eq!(process.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     let path = DataDir::new(DIR).snapshots(P).join(files::name(covered));
     let bytes = world.read_raw(1, &path).expect("the file").len();
     assert!(bytes > 40 * PAGE_BYTES);
@@ -484,7 +484,7 @@ fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let world = World::new(4);
     let options = Options { retention_bytes: Some(50_000), ..options(keep()) };
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    match process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap() {
+    match process.ask_snapshot() {
         Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
             assert!(why.contains("has no state machine"), "{why}")
         }
@@ -502,8 +502,7 @@ fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let end = process.node.shard().replica(P).unwrap().marks().last;
     assert!(end.0 <= last.0 + 2, "an idle log makes no entries of its own: {last} {end}");
     let low = process.low_water();
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     assert_eq!(process.low_water(), low);
     assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
@@ -545,7 +544,6 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
     append_all(&mut process, &mut acked, 60).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
     assert!(process.covered() > 20 && process.low_water() == process.covered() + 1, "{}", process.covered());
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     whole(&opened(&world, keep), &acked);
 }

@@ -2,16 +2,15 @@
 //!
 //! Tests begin in the order of their names, so the other modules run while a call hangs here.
 
+use crate::fixtures::{config, poll};
 use crate::states::Store;
 use std::sync::Arc;
-use std::task::{Context, Waker};
 use tempfile::TempDir;
-use tidelog::config::Config;
 use tidelog::{Engine, EngineError, Error, Event, Level, LogOptions, MachineFactory, Offset, PartitionId};
 
 fn open(dir: &TempDir, machines: MachineFactory) -> Engine {
-    let mut config = Config::single(dir.path());
-    (config.cluster.partitions, config.wal.segment_size, config.wal.spare_segments) = (2, 16 << 20, 1);
+    let mut config = config(dir.path());
+    config.cluster.partitions = 2;
     Engine::open_with(config, machines).unwrap()
 }
 
@@ -28,7 +27,7 @@ fn entries_that_come_during_a_call_form_one_batch_and_a_barrier_waits_for_it() {
     (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
     let (mut barrier, query) = (log.read_barrier(Level::Linearizable), log.query("", Level::Linearizable));
     (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
-    let early = std::pin::Pin::new(&mut barrier).poll(&mut Context::from_waker(Waker::noop()));
+    let early = poll(&mut barrier);
     store.release();
     assert!(early.is_pending(), "{early:?}");
     assert_eq!((barrier.wait().unwrap(), query.wait().unwrap()), (Offset(100), "100".into()));

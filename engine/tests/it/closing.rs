@@ -1,11 +1,12 @@
 //! The end of a node whose disk hangs, on a simulated disk.
 
+use crate::fixtures::poll;
 use crate::turned::{NODE, Turned};
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::{Options, Turn};
-use tidelog::{Appended, EngineError, Error, Pending};
+use tidelog::{Appended, EngineError, Error};
 use tidelog_sim::World;
 
 struct Stopped {
@@ -13,10 +14,6 @@ struct Stopped {
     answered: (Duration, Result<Appended, Error>),
     /// When the node ended, and how.
     ended: (Duration, Result<(), EngineError>),
-}
-
-fn poll(pending: &mut Pending<Appended>) -> Poll<Result<Appended, Error>> {
-    std::pin::Pin::new(pending).poll(&mut Context::from_waker(Waker::noop()))
 }
 
 /// Stops a node with an append in flight, on a disk that hangs for `hangs`.

@@ -1,5 +1,6 @@
 //! Deadlines of waits: the outcome that they report, and what they leave behind.
 
+use crate::fixtures::poll;
 use crate::turned::{NODE, Turned, options};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -31,7 +32,7 @@ fn a_read_whose_time_is_up_had_no_effect_and_costs_the_disk_nothing() {
     let mut node = Turned::open(World::new(2), uncached);
     let log = node.log();
     let at = node.run(log.append("a")).unwrap();
-    let reads = |node: &Turned| node.node().shard().wal().unwrap().stats().reads;
+    let reads = |node: &Turned| node.node.shard().wal().unwrap().stats().reads;
     node.world.hang_disk(NODE, 10 * SECOND);
     for _ in 0..10 {
         let error = log.read_page(at.offsets, Level::Local).wait_timeout(AT_ONCE).unwrap_err();
@@ -55,8 +56,7 @@ fn the_wait_for_a_leader_has_a_deadline_too() {
 #[test]
 fn every_wait_is_a_future_that_can_be_spawned() {
     fn spawnable<T: Future + Send>(future: T) {
-        let mut future = Box::pin(future);
-        let _ = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let _ = poll(future);
     }
     let node = Turned::open(World::new(4), options());
     let log = node.log();
@@ -78,7 +78,7 @@ fn dropped_tails_give_up_their_places() {
     let parked = |node: &tidelog::internal::Node| {
         node.status().bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound")
     };
-    let (limit, began) = (parked(node.node()).limit, node.now());
+    let (limit, began) = (parked(&node.node).limit, node.now());
     let mut cx = Context::from_waker(Waker::noop());
     for _ in 0..limit / 500 + 2 {
         let mut tails = Vec::from_iter((0..500).map(|_| log.tail(Start::End)));
@@ -90,7 +90,7 @@ fn dropped_tails_give_up_their_places() {
             }
             node.turn_at_once();
         }
-        assert!(parked(node.node()).used >= 500, "the tails wait");
+        assert!(parked(&node.node).used >= 500, "the tails wait");
     }
     assert!(node.now().since(began) < Duration::from_secs(20), "no read has ended by its deadline");
 }

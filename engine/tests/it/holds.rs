@@ -6,9 +6,7 @@ use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::Options;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{
-    Appended, Error, Index, Level, LocalReplica, Offset, PartitionName, PartitionStatus, RequestError,
-};
+use tidelog::{Appended, Error, Index, Level, LocalReplica, Offset, PartitionStatus, RequestError};
 use tidelog_sim::World;
 
 /// Counts entries.
@@ -41,11 +39,7 @@ impl Node {
         set(&mut config);
         let mut options = Options::from(&config);
         (options.wal.segment_size, options.scrub.rate) = (SEGMENT, 0);
-        let turned = Turned::open_with(
-            World::new(1),
-            options,
-            Box::new(|_: &PartitionName| Some(Box::new(Counter(0)))),
-        );
+        let turned = Turned::open_with(World::new(1), options, tidelog::machines(|_| Some(Counter(0))));
         Node { log: turned.log(), turned }
     }
 

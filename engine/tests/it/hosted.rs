@@ -1,12 +1,13 @@
 //! Shards that the test's own thread turns, as a host that sleeps in `ppoll(2)`.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
+use crate::fixtures::poll;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use tidelog::config::{BackEnd, Config};
 use tidelog::{Engine, EngineError, Next, Opening, PartitionId, Shard, no_machines};
@@ -49,7 +50,7 @@ impl Host {
     fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         loop {
-            if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            if let Poll::Ready(value) = poll(&mut future) {
                 return value;
             }
             self.turn();
@@ -113,7 +114,7 @@ fn no_turn_waits_for_a_disk_that_hangs_while_the_wal_opens() {
         }
         (0..10).for_each(|_| host.turn());
         host.idle();
-        assert!(pin!(&mut opening).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(poll(&mut opening).is_pending());
         assert!(held.into_iter().all(HeldFile::release), "the turns returned while the files hung");
         let engine = host.run(opening).unwrap();
         host.close(&engine);

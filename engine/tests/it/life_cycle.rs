@@ -1,6 +1,6 @@
 //! How a node ends inside a program, in each order in which its handles may be used and dropped.
 
-use std::io::{Cursor, Read, Result};
+use crate::fixtures::{config, drain, on_shard, poll};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -8,44 +8,18 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::state_machine::StateMachine;
 use tidelog::{Engine, EngineError, Error, Event, Level, PartitionId, PartitionName, RequestError, Role};
 use tidelog::{UnavailableReason, no_machines};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn config(dir: &Path) -> Config {
-    let mut config = Config::single(dir);
-    config.wal.segment_size = 16 << 20;
-    config.wal.spare_segments = 1;
-    config
-}
-
 fn open(dir: &TempDir) -> Engine {
     Engine::open(config(dir.path())).unwrap()
 }
 
-/// A state machine that calls its function for each entry.
-struct Calling<F>(F);
-
-impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for Calling<F> {
-    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
-        batch.iter().flat_map(Entry::records).for_each(&mut self.0);
-        Ok(())
-    }
-    fn runs_on_shard(&self) -> bool {
-        true
-    }
-    fn snapshot(&mut self) -> Result<Snapshot> {
-        Ok(Box::new(Cursor::new(Vec::new())))
-    }
-    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
-        Ok(())
-    }
-}
-
-fn open_with(dir: &TempDir, mut apply: impl FnMut(&[u8]) + Send + 'static) -> Engine {
-    let mut machine = Some(Box::new(Calling(move |payload: &[u8]| apply(payload))) as Box<dyn StateMachine>);
+fn open_with(dir: &TempDir, apply: impl FnMut(&[u8]) + Send + 'static) -> Engine {
+    let mut machine = Some(on_shard(apply));
     Engine::open_with(config(dir.path()), Box::new(move |_: &PartitionName| machine.take())).unwrap()
 }
 
@@ -53,17 +27,13 @@ fn open_with(dir: &TempDir, mut apply: impl FnMut(&[u8]) + Send + 'static) -> En
 fn close_waits_though_another_thread_is_in_join() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let (joining, joined) = (engine.clone(), mpsc::channel());
-    let told = joined.0;
-    std::thread::spawn(move || {
-        let outcome = joining.join();
-        told.send(outcome.is_ok()).unwrap();
-    });
+    let (joining, (tell, joined)) = (engine.clone(), mpsc::channel());
+    std::thread::spawn(move || tell.send(joining.join().is_ok()).unwrap());
     engine.replica(PartitionId(0)).append("a").wait().unwrap();
     engine.close().unwrap();
     // The directory is free as soon as close() is back, whoever else waited.
     let again = open(&dir);
-    assert!(joined.1.recv_timeout(PATIENCE).unwrap());
+    assert!(joined.recv_timeout(PATIENCE).unwrap());
     // Closing and joining can be repeated.
     engine.close().unwrap();
     engine.join().unwrap();
@@ -114,9 +84,7 @@ fn what_is_queued_when_the_node_ends_is_answered() {
                         break;
                     }
                 }
-                while queue.in_flight() > 0 {
-                    queue.wait(None, &mut done);
-                }
+                drain(&mut queue);
                 ended.send(()).unwrap();
             });
         }
@@ -171,11 +139,7 @@ fn handles_do_not_keep_the_engine_open() {
     closed(log.append("b").wait().unwrap_err());
     closed(log.wait_for_leader().wait_timeout(PATIENCE).unwrap_err());
     queue.append(&log, 1, "c").unwrap();
-    let mut done = Vec::new();
-    while queue.in_flight() > 0 {
-        queue.wait(Some(PATIENCE), &mut done);
-    }
-    closed(done.remove(0).outcome.unwrap_err());
+    closed(drain(&mut queue).remove(0).outcome.unwrap_err());
     assert!(matches!(events.last(), Some(Event::Stopped { why: None })));
     again.close().unwrap();
 }
@@ -291,9 +255,8 @@ fn a_pending_answer_is_a_future_that_can_be_spawned() {
     let log = engine.replica(PartitionId(0));
     drop(spawnable(log.wait_for_leader()));
     let mut pending = Box::pin(spawnable(log.append("a")));
-    let mut cx = Context::from_waker(Waker::noop());
     let answer = loop {
-        if let Poll::Ready(answer) = pending.as_mut().poll(&mut cx) {
+        if let Poll::Ready(answer) = poll(&mut pending) {
             break answer;
         }
         std::thread::yield_now();

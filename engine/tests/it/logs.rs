@@ -9,8 +9,8 @@ use tidelog::internal::Options;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{
     AppendOptions, At, Batch, BusyReason, Error, Fence, InvalidReason, Level, LocalReplica, LogChange,
-    LogOptions, MachineFactory, Offset, PartitionId, PartitionName, Record, ReplicatedMs, RequestError,
-    Sequence, SessionKey, SessionRef, Start, TailError, TailEvent, no_machines,
+    LogOptions, MachineFactory, Offset, PartitionId, Record, ReplicatedMs, RequestError, Sequence,
+    SessionKey, SessionRef, Start, TailError, TailEvent, no_machines,
 };
 use tidelog_sim::World;
 use tidelog_types::{BatchHead, Era, RecordHeader, RecordKind};
@@ -382,9 +382,7 @@ struct OffsetRecorder(Arc<Mutex<Vec<u64>>>);
 
 impl OffsetRecorder {
     fn factory(self) -> MachineFactory {
-        Box::new(move |name: &PartitionName| {
-            (name.log.as_str() == "wal").then(|| Box::new(self.clone()) as Box<dyn StateMachine>)
-        })
+        tidelog::machines(move |name| (name.log.as_str() == "wal").then(|| self.clone()))
     }
 }
 

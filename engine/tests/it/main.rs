@@ -5,6 +5,7 @@ mod closing;
 mod deadlines;
 mod doors;
 mod events;
+mod fixtures;
 mod golden;
 mod holds;
 mod hosted;

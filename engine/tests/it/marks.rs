@@ -1,15 +1,14 @@
 //! Marks through the public interface: what an embedder may conclude from them when an answer is there.
 #![allow(clippy::disallowed_methods)] // real time, on a real disk: nothing here is replayed
 
+use crate::fixtures::config;
 use std::future::{Future, IntoFuture};
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
-use tidelog::config::Config;
 use tidelog::{Engine, LocalReplica, PartitionId, SessionKey};
 
 /// A waker that reads the marks when its owner is woken. It runs on the waking thread, in the middle of the turn that
@@ -39,13 +38,6 @@ fn answer<T>(log: &LocalReplica, asked: impl IntoFuture<Output = T>) -> (T, Opti
         }
         std::thread::park();
     }
-}
-
-fn config(dir: &Path) -> Config {
-    let mut config = Config::single(dir);
-    config.wal.segment_size = 16 << 20;
-    config.wal.spare_segments = 1;
-    config
 }
 
 #[test]

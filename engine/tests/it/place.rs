@@ -20,6 +20,13 @@ fn start(world: &World, options: Options) -> Result<(), String> {
     opened.map(drop).map_err(|error| error.to_string())
 }
 
+/// A world whose node has run once.
+fn started(seed: u64) -> World {
+    let world = World::new(seed);
+    start(&world, options()).unwrap();
+    world
+}
+
 fn load(world: &World) -> LoadedIdentity {
     let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR));
     world.crash(NODE);
@@ -34,8 +41,7 @@ fn adopted(world: &World, apply: bool) -> (bool, bool) {
 
 #[test]
 fn a_copy_is_refused_until_it_is_adopted_and_is_not_touched() {
-    let world = World::new(1);
-    start(&world, options()).unwrap();
+    let world = started(1);
     start(&world, options()).unwrap();
     let original = world.disk_image(NODE);
     world.put_copy(NODE, &original);
@@ -57,8 +63,7 @@ fn a_copy_is_refused_until_it_is_adopted_and_is_not_touched() {
 
 #[test]
 fn the_key_turns_the_check_off() {
-    let world = World::new(1);
-    start(&world, options()).unwrap();
+    let world = started(1);
     world.put_copy(NODE, &world.disk_image(NODE));
     start(&world, Options { place_checked: false, ..options() }).unwrap();
     assert!(start(&world, options()).is_err(), "the file still names the place where it was written");
@@ -81,8 +86,7 @@ fn without_a_birth_the_inode_decides() {
         assert_eq!(start(&world, options()).is_ok(), written.inode == found.inode);
         taken += u32::from(written.inode == found.inode);
         // If the file system records birth times, a copy never has the place of the original.
-        let world = World::new(1);
-        start(&world, options()).unwrap();
+        let world = started(1);
         for _ in 0..copies {
             world.put_copy(NODE, &world.disk_image(NODE));
         }
@@ -113,8 +117,7 @@ fn an_empty_directory_is_created_only_by_order() {
 #[test]
 fn a_directory_of_an_earlier_format_is_refused_and_not_touched() {
     for version in 1..=3 {
-        let world = World::new(1);
-        start(&world, options()).unwrap();
+        let world = started(1);
         let mut page = load(&world).found.identity.encode();
         page[12] = version;
         let crc = crc32c::crc32c(&page[12..]);
@@ -137,8 +140,7 @@ fn a_directory_of_an_earlier_format_is_refused_and_not_touched() {
 
 #[test]
 fn moving_within_a_file_system_keeps_the_place() {
-    let world = World::new(1);
-    start(&world, options()).unwrap();
+    let world = started(1);
     let mut io = world.node(NODE);
     let mut fg = Foreground::new(&mut io);
     for (from, to) in [("identity", "aside"), ("aside", "identity")] {
@@ -154,8 +156,7 @@ fn moving_within_a_file_system_keeps_the_place() {
 /// could run as a member, and wait for a bootstrap again after a power loss.
 #[test]
 fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on_it() {
-    let world = World::new(6);
-    start(&world, options()).unwrap();
+    let world = started(6);
     // `None` while a power loss may undo the rename.
     let durable = || {
         let bytes = world.durable_contents(NODE, Path::new(DIR).join("identity"))?;
@@ -182,8 +183,7 @@ fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on
 /// without what it had confirmed since. The identity records how often the WAL was opened.
 #[test]
 fn a_log_older_than_its_identity_is_refused_until_people_say_that_it_is_the_newest() {
-    let world = World::new(3);
-    start(&world, options()).unwrap();
+    let world = started(3);
     let older = world.disk_image(NODE);
     start(&world, options()).unwrap();
     let newest = world.read_raw(NODE, "/data/n/identity").unwrap();
@@ -203,8 +203,7 @@ fn a_log_older_than_its_identity_is_refused_until_people_say_that_it_is_the_newe
 /// Recording the opening of the WAL needs space, but a node with a full disk must still vote.
 #[test]
 fn a_start_on_a_full_disk_notes_nothing_and_goes_on() {
-    let world = World::new(4);
-    start(&world, options()).unwrap();
+    let world = started(4);
     start(&world, options()).unwrap();
     let before = load(&world).found.identity.wal_epoch;
     world.set_capacity(NODE, Some(world.disk_used(NODE)));

@@ -1,5 +1,6 @@
 //! The result of a state machine reaches the caller that appended the entry, and nobody else.
 
+use crate::fixtures::{config, drain};
 use crate::turned::{self, Turned, Work};
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -63,17 +64,17 @@ impl StateMachine for Echo {
     }
 }
 
+/// The state machine of partition 0.
+fn factory(echo: &Echo) -> tidelog::MachineFactory {
+    let echo = echo.clone();
+    tidelog::machines(move |name| (name.id == PartitionId(0)).then(|| echo.clone()))
+}
+
 /// Two partitions; the first has a state machine.
 fn open(dir: &Path, echo: &Echo) -> Engine {
-    let mut config = Config::single(dir);
+    let mut config = config(dir);
     config.cluster.partitions = 2;
-    config.wal.segment_size = 16 << 20;
-    config.wal.spare_segments = 1;
-    let echo = echo.clone();
-    let factory = move |name: &PartitionName| {
-        (name.id == PartitionId(0)).then(|| Box::new(echo.clone()) as Box<dyn StateMachine>)
-    };
-    Engine::open_with(config, Box::new(factory)).unwrap()
+    Engine::open_with(config, factory(echo)).unwrap()
 }
 
 fn text(done: &Appended) -> Option<String> {
@@ -90,15 +91,11 @@ fn many_appends_in_flight_each_get_their_own_result() {
         .map(|thread| {
             let (log, mut queue) = (log.clone(), engine.request_queue(EACH as usize));
             std::thread::spawn(move || {
-                let mut done = Vec::new();
                 for tag in 0..EACH {
                     queue.append(&log, tag, format!("{thread}/{tag}")).unwrap();
                 }
-                while queue.in_flight() > 0 {
-                    queue.wait(None, &mut done);
-                }
                 let of = |tag| format!("{thread}/{tag}");
-                done.into_iter().map(|d| (d.outcome.unwrap(), of(d.tag))).collect::<Vec<_>>()
+                drain(&mut queue).into_iter().map(|d| (d.outcome.unwrap(), of(d.tag))).collect::<Vec<_>>()
             })
         })
         .collect();
@@ -129,9 +126,7 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
 #[test]
 fn a_retry_gets_the_result_until_its_entry_is_applied() {
     let echo = Echo { each: Duration::from_millis(2), on_shard: true, ..Echo::default() };
-    let own = echo.clone();
-    let machines = Box::new(move |_: &PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>));
-    let mut node = Turned::open_working(World::new(1), turned::options(), machines, &echo.work);
+    let mut node = Turned::open_working(World::new(1), turned::options(), factory(&echo), &echo.work);
     let log = node.log();
     let session = node.run(log.open_session(SessionKey(7))).unwrap();
     let append =
@@ -181,10 +176,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     for tag in 0..100 {
         queue.append(&log, tag, if tag == 10 { "fatal" } else { "more" }).unwrap();
     }
-    let mut done = Vec::new();
-    while queue.in_flight() > 0 {
-        queue.wait(None, &mut done);
-    }
+    let mut done = drain(&mut queue);
     done.sort_by_key(|d| d.tag);
     assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_some())));
     for behind in &done[10..] {
@@ -221,10 +213,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
 #[test]
 fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
     let echo = Echo::default();
-    let machine = echo.clone();
-    let machines =
-        Box::new(move |_: &PartitionName| Some(Box::new(machine.clone()) as Box<dyn StateMachine>));
-    let mut node = Turned::open_with(World::new(1), turned::options(), machines);
+    let mut node = Turned::open_with(World::new(1), turned::options(), factory(&echo));
     let mut buffer = tidelog::BufferPool::new(0).take(20_001);
     buffer.truncate(20_001);
     buffer.fill(7);

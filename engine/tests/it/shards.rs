@@ -1,10 +1,10 @@
 //! A node with several shards inside a program: its threads, its WALs, its end.
 
+use crate::fixtures::{drain, on_shard};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot};
 use tidelog::{Engine, EngineError, PartitionId, PartitionName, StateMachine};
 
 const SHARDS: u32 = 4;
@@ -50,9 +50,7 @@ fn what_several_threads_append_is_there_after_a_restart() {
                             }
                         }
                     }
-                    while queue.in_flight() > 0 {
-                        queue.wait(None, &mut done);
-                    }
+                    done.extend(drain(&mut queue));
                     assert!(done.iter().all(|done| done.outcome.is_ok()));
                     40 * PARTITIONS
                 })
@@ -131,31 +129,13 @@ fn the_number_of_shards_stays() {
     assert!(said.contains("`identity-0001` is missing"), "{said}");
 }
 
-/// A state machine that waits at a barrier for another one.
-struct Meets(Arc<Barrier>);
-
-impl StateMachine for Meets {
-    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
-        self.0.wait();
-        Ok(())
-    }
-    fn runs_on_shard(&self) -> bool {
-        true
-    }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
-        Ok(Box::new(std::io::empty()))
-    }
-    fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> state_machine::Result<()> {
-        Ok(())
-    }
-}
-
 #[test]
 fn state_machines_of_different_shards_run_at_the_same_time() {
     let dir = tempfile::tempdir().unwrap();
     let both = Arc::new(Barrier::new(2));
     let machines = move |partition: &PartitionName| {
-        (partition.number < 2).then(|| Box::new(Meets(Arc::clone(&both))) as Box<dyn StateMachine>)
+        let both = Arc::clone(&both);
+        (partition.number < 2).then(|| on_shard(move |_| _ = both.wait()))
     };
     let engine = Engine::open_with(config(dir.path(), 2), Box::new(machines)).unwrap();
     let [one, other] = [0, 1].map(|p| engine.replica(PartitionId(p)).append("together"));
@@ -164,29 +144,11 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
     engine.close().unwrap();
 }
 
-/// Fails at its first entry.
-struct Fails;
-
-impl StateMachine for Fails {
-    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
-        panic!("it cannot go on")
-    }
-    fn runs_on_shard(&self) -> bool {
-        true
-    }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
-        Ok(Box::new(std::io::empty()))
-    }
-    fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> state_machine::Result<()> {
-        Ok(())
-    }
-}
-
 #[test]
 fn a_shard_that_fails_ends_the_node_and_frees_the_directory() {
     let dir = tempfile::tempdir().unwrap();
     let machines = |partition: &PartitionName| {
-        (partition.id == PartitionId(3)).then(|| Box::new(Fails) as Box<dyn StateMachine>)
+        (partition.id == PartitionId(3)).then(|| on_shard(|_| panic!("it cannot go on")))
     };
     let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(machines)).unwrap();
     engine.replica(PartitionId(0)).append("kept").wait().unwrap();

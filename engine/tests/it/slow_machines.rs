@@ -1,12 +1,12 @@
 //! A state machine on the shard that takes its time holds up its own partition, and neither the others nor the node's end.
 
+use crate::fixtures::on_shard;
 use crate::turned::{self, Turned, Work};
-use std::io::{Cursor, Read, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidelog::internal::Options;
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::state_machine::StateMachine;
 use tidelog::{Completed, PartitionId, PartitionName, RequestQueue};
 use tidelog_sim::World;
 
@@ -19,25 +19,16 @@ struct Slow {
 }
 
 impl Slow {
+    fn machine(&self) -> Box<dyn StateMachine> {
+        let slow = self.clone();
+        on_shard(move |_| {
+            slow.work.spend(slow.each);
+            slow.applied.fetch_add(1, Ordering::Relaxed);
+        })
+    }
+
     fn applied(&self) -> u64 {
         self.applied.load(Ordering::Relaxed)
-    }
-}
-
-impl StateMachine for Slow {
-    fn apply(&mut self, _: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
-        self.work.spend(self.each);
-        self.applied.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
-    fn runs_on_shard(&self) -> bool {
-        true
-    }
-    fn snapshot(&mut self) -> Result<Snapshot> {
-        Ok(Box::new(Cursor::new(Vec::new())))
-    }
-    fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {
-        Ok(())
     }
 }
 
@@ -45,9 +36,7 @@ impl StateMachine for Slow {
 fn open(world: &World, each: Duration) -> (Turned, Slow) {
     let slow = Slow { each, ..Slow::default() };
     let own = slow.clone();
-    let machines = move |name: &PartitionName| {
-        (name.id == PartitionId(0)).then(|| Box::new(own.clone()) as Box<dyn StateMachine>)
-    };
+    let machines = move |name: &PartitionName| (name.id == PartitionId(0)).then(|| own.machine());
     let options = Options { partitions: 2, ..turned::options() };
     (Turned::open_working(world.clone(), options, Box::new(machines), &slow.work), slow)
 }
@@ -129,9 +118,7 @@ fn two_slow_state_machines_take_turns() {
     let machine = || Slow { each: Duration::from_millis(20), work: work.clone(), ..Slow::default() };
     let both = [machine(), machine()];
     let own = both.clone();
-    let machines = move |name: &PartitionName| {
-        Some(Box::new(own[name.number as usize].clone()) as Box<dyn StateMachine>)
-    };
+    let machines = move |name: &PartitionName| Some(own[name.number as usize].machine());
     let options = Options { partitions: 2, ..turned::options() };
     let mut node = Turned::open_working(World::new(1), options, Box::new(machines), &work);
     let mut queue = node.handles.request_queue(200);

@@ -150,6 +150,12 @@ fn options() -> Options {
     options
 }
 
+/// Opens a node whose state is on disk.
+fn on_disk(seed: u64, options: Options) -> (Turned, Store) {
+    let store = Store::default();
+    (Turned::open_with(World::new(seed), options, store.factory()), store)
+}
+
 impl Turned {
     /// Appends records of 1,000 bytes one by one, and returns the last result.
     fn append(&mut self, count: u64) -> String {
@@ -191,8 +197,7 @@ impl Turned {
 
 #[test]
 fn a_state_on_disk_is_flushed_and_never_copied() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(1), options(), store.factory());
+    let (mut node, store) = on_disk(1, options());
     node.append(110);
     node.run_for(2 * SECOND);
     let flushed = store.shared().flushed.records;
@@ -235,8 +240,7 @@ fn a_state_machine_that_is_far_behind_stops_at_a_later_entry_for_its_snapshot() 
 
 #[test]
 fn a_trim_makes_a_state_on_disk_flush() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(1), turned::options(), store.factory());
+    let (mut node, store) = on_disk(1, turned::options());
     node.append(10);
     node.run(node.log().trim(Offset(10))).unwrap();
     node.run_for(3 * SECOND);
@@ -246,8 +250,7 @@ fn a_trim_makes_a_state_on_disk_flush() {
 /// A database was replaced at each start, because the snapshot ended at an entry without records.
 #[test]
 fn a_current_state_is_not_replaced_and_needs_no_snapshot() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(2), options(), store.factory());
+    let (mut node, store) = on_disk(2, options());
     node.append(3);
     let mut node = node.restart(options(), &store).settled();
     let covered = node.run(node.log().snapshot()).unwrap().index;
@@ -281,8 +284,7 @@ fn a_damaged_snapshot_is_replaced_while_the_log_has_its_entries() {
 
 #[test]
 fn a_lost_state_that_the_log_cannot_restore_ends_a_single_node() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(4), options(), store.factory());
+    let (mut node, _) = on_disk(4, options());
     node.append(50);
     node.trim(50);
     node.restart(options(), &Store::default()).is_refused("No other replica can help");
@@ -290,8 +292,7 @@ fn a_lost_state_that_the_log_cannot_restore_ends_a_single_node() {
 
 #[test]
 fn a_state_of_another_cluster_or_partition_is_refused() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(5), options(), store.factory());
+    let (mut node, store) = on_disk(5, options());
     node.append(3);
     node.run(node.log().snapshot()).unwrap();
     let mut other = Turned::open(World::new(6), options());
@@ -339,15 +340,14 @@ fn a_call_that_says_later_is_repeated_and_its_appends_wait() {
 
 #[test]
 fn a_state_machine_that_says_later_for_long_is_named_in_the_status() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(8), options(), store.factory());
+    let (mut node, store) = on_disk(8, options());
     let append = node.log().append("waits");
     for _ in 0..24 {
         store.shared().fails = Some(("apply", MachineError::RetryAfter(SECOND)));
         node.run_for(SECOND / 2);
     }
-    assert!(node.node().status().waits[0].waits_for.contains("another try"));
-    assert!(node.run(append).is_ok() && node.node().status().waits.is_empty());
+    assert!(node.node.status().waits[0].waits_for.contains("another try"));
+    assert!(node.run(append).is_ok() && node.node.status().waits.is_empty());
 }
 
 #[test]
@@ -362,15 +362,14 @@ fn a_state_machine_that_stops_its_partition_leaves_the_others_running() {
     );
     node.run(node.handles.replica(PartitionId(1)).append("elsewhere")).unwrap();
     node.run_for(5 * SECOND);
-    assert!(store.calls("apply") == 1 && node.node().status().waits[0].waits_for.contains("disk is gone"));
+    assert!(store.calls("apply") == 1 && node.node.status().waits[0].waits_for.contains("disk is gone"));
     assert_eq!(node.restart(options, &store).settled().append(1), "2");
 }
 
 /// They waited for 30 s.
 #[test]
 fn queries_and_barriers_do_not_wait_for_a_state_machine_that_has_stopped() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(9), options(), store.factory());
+    let (mut node, store) = on_disk(9, options());
     store.shared().fails = Some(("apply", MachineError::RetryAfter(SECOND)));
     let (log, began) = (node.log(), node.now());
     let _append = log.append("committed");
@@ -387,8 +386,7 @@ fn queries_and_barriers_do_not_wait_for_a_state_machine_that_has_stopped() {
 
 #[test]
 fn a_flush_that_has_failed_releases_no_entry() {
-    let store = Store::default();
-    let mut node = Turned::open_with(World::new(10), turned::options(), store.factory());
+    let (mut node, store) = on_disk(10, turned::options());
     node.append(3);
     store.shared().fails = Some(("flush", MachineError::StopPartition("EIO".into())));
     node.run(node.log().trim(Offset(3))).unwrap();
@@ -404,7 +402,7 @@ fn a_state_machine_stays_when_the_wal_is_opened_again() {
     let mut node = Turned::open_with(World::new(11), options, store.factory());
     node.append(5);
     let epoch = |node: &tidelog::internal::Node| node.shard().recovery().map(|report| report.epoch);
-    let before = epoch(node.node());
+    let before = epoch(&node.node);
     node.world.fail_next(NODE, DiskFault::WriteError);
     assert!(node.run(node.log().append("in the log or not")).is_err());
     node.until(|node| (epoch(node) != before && node.shard().is_settled()).then_some(()));

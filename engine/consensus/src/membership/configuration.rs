@@ -210,11 +210,6 @@ impl Configuration {
         self.learners.contains(&node) && !self.is_voter(node)
     }
 
-    /// The members on joined nodes, in ascending order.
-    pub fn joined_nodes(&self) -> &[JoinedNode] {
-        &self.joined_nodes
-    }
-
     /// Returns the data directory of a member on a joined node.
     pub fn joined_node(&self, node: NodeId) -> Option<JoinedNode> {
         self.joined_nodes.iter().find(|joined_node| joined_node.node == node).copied()
@@ -434,13 +429,7 @@ mod tests {
         for (n, m, k) in [(1, 2, 0), (3, 3, 2), (3, 4, 1), (2, 4, 1), (4, 3, 4), (3, 3, 0)] {
             let (outgoing, voters) = (nodes(0..n), nodes(k..k + m));
             let halves = [Configuration::new(outgoing.clone()), Configuration::new(voters.clone())];
-            let joint = Configuration {
-                voters,
-                outgoing,
-                learners: Vec::new(),
-                added: Vec::new(),
-                joined_nodes: Vec::new(),
-            };
+            let joint = Configuration { outgoing, ..Configuration::new(voters) };
             let sets = || 0..1u64 << n.max(k + m);
             let within = |set: u64| move |node: NodeId| set >> node.0 & 1 == 1;
             for one in sets().filter(|set| joint.is_won(within(*set))) {
@@ -506,11 +495,11 @@ mod tests {
         let replaced = demoted.changed_with(at(7), &two, &three, &other);
         assert!(demoted.may_precede(&replaced) && !replaced.names(Member::initial(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
-        assert_eq!(replaced.joined_nodes(), other);
+        assert_eq!(replaced.joined_nodes, other);
         // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.
         let voting = replaced.changed(at(9), &all, &[]).left();
-        assert_eq!((voting.joined_nodes(), voting.voters()), (&other[..], &all[..]));
-        assert_eq!(voting.changed(at(12), &two, &[]).left().joined_nodes(), []);
+        assert_eq!((&voting.joined_nodes[..], voting.voters()), (&other[..], &all[..]));
+        assert_eq!(voting.changed(at(12), &two, &[]).left().joined_nodes, []);
         // Neither another directory under the same replica number nor a replaced voter is a valid successor.
         let same_number = Configuration { joined_nodes: vec![joined_node(3, 78)], ..replaced.clone() };
         assert!(!replaced.may_precede(&same_number));
@@ -526,7 +515,7 @@ mod tests {
             let named: Vec<_> = ids.iter().map(|id| joined_node(*id, id + 1)).collect();
             let voters = nodes(1..=3);
             let of = Configuration::new(voters.clone()).changed_with(at(4), &voters, &nodes(ids), &named);
-            prop_assert_eq!(of.joined_nodes(), &named);
+            prop_assert_eq!(&of.joined_nodes, &named);
             let mut bytes = Vec::new();
             of.encode(&mut bytes);
             prop_assert_eq!(Configuration::decode(&mut NumberReader::new(&bytes)), Ok(of));

@@ -370,15 +370,18 @@ pub(super) mod tests {
     mod sessions;
 
     use super::*;
-    use crate::config::Config;
     use crate::effects::ReadOutcome;
-    use crate::membership::Configuration;
+    use crate::fixtures::{clock, config};
     use crate::replica::READS_MAX;
     use crate::state::generations::RUNS_BELOW_MAX;
     use crate::state::restored::RestoredState;
     use crate::state::sessions::SESSIONS_MAX;
     use core::time::Duration;
-    use tidelog_types::{BatchHead, EntryMeta, Monotonic, NodeId, PartitionId, Sequence, WallMs};
+    use tidelog_types::{BatchHead, EntryMeta, Sequence};
+
+    fn opening(key: u128) -> Proposal {
+        Proposal::OpenSession { key: SessionKey(key), terms: SessionTerms::NAMED }
+    }
 
     fn data(session: Option<SessionRef>, record_bytes: u32) -> Proposal {
         Proposal::Append {
@@ -388,25 +391,6 @@ pub(super) mod tests {
             expect: None,
             record_bytes,
             payload_crc: 0,
-        }
-    }
-
-    /// Returns the settings of a single voter.
-    pub(in crate::replica) fn config() -> Config {
-        Config {
-            node: NodeId(1),
-            partition: PartitionId(0),
-            configuration: Configuration::new(vec![NodeId(1)]),
-            election_timeout: Duration::from_millis(100),
-            stall_timeout: Duration::from_millis(200),
-            heartbeat: Duration::from_millis(10),
-            in_flight_messages_max: 1,
-            in_flight_bytes_max: 1,
-            uncommitted_entries_max: 3,
-            uncommitted_bytes_max: 1000,
-            session_expiry: Duration::from_secs(3600),
-            fences_kept: 1024,
-            seed: 0,
         }
     }
 
@@ -490,8 +474,7 @@ pub(super) mod tests {
     fn sessions_are_bounded_and_open_ones_are_found() {
         let (mut replica, noop, mut effects) = leader();
         let open = |replica: &mut Replica, key: u128| {
-            let proposal = Proposal::OpenSession { key: SessionKey(key), terms: SessionTerms::NAMED };
-            replica.propose(Clock::default(), proposal, &mut Effects::default())
+            replica.propose(Clock::default(), opening(key), &mut Effects::default())
         };
         for key in 0..SESSIONS_MAX as u64 {
             assert!(open(&mut replica, u128::from(key)).is_ok());
@@ -510,10 +493,8 @@ pub(super) mod tests {
         std::sync::Arc::make_mut(&mut replica.config).session_expiry = Duration::from_secs(60);
         let mut ticket = noop.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {
-            let clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-            let proposal =
-                Proposal::OpenSession { key: SessionKey(u128::from(key)), terms: SessionTerms::NAMED };
-            let answer = replica.propose(clock, proposal, &mut Effects::default());
+            let clock = clock(ms);
+            let answer = replica.propose(clock, opening(key.into()), &mut Effects::default());
             if matches!(answer, Ok(Admitted::New(_))) {
                 ticket += 1;
                 replica.durable(clock, Ticket(ticket), &mut effects);
@@ -541,10 +522,8 @@ pub(super) mod tests {
         let (mut replica, noop, mut effects) = leader();
         let mut lives = Vec::new();
         for key in 0..SESSIONS_MAX as u64 {
-            let proposal =
-                Proposal::OpenSession { key: SessionKey(u128::from(key)), terms: SessionTerms::NAMED };
             let Ok(Admitted::New(entry)) =
-                replica.propose(Clock::default(), proposal, &mut Effects::default())
+                replica.propose(Clock::default(), opening(key.into()), &mut Effects::default())
             else {
                 panic!("there is room")
             };
@@ -564,7 +543,7 @@ pub(super) mod tests {
     #[test]
     fn a_retry_whose_generation_is_forgotten_gets_no_position() {
         let (mut replica, _, mut effects) = leader();
-        let open = Proposal::OpenSession { key: SessionKey(7), terms: SessionTerms::NAMED };
+        let open = opening(7);
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
         let data = data(Some(request), 128);
         let mut propose = |replica: &mut Replica, it| replica.propose(Clock::default(), it, &mut effects);
@@ -592,8 +571,7 @@ pub(super) mod tests {
     #[test]
     fn an_expiry_is_told_from_the_log_and_not_from_the_clock() {
         let (mut replica, noop, mut effects) = leader();
-        let clock = |ms: u64| Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-        let open = Proposal::OpenSession { key: SessionKey(7), terms: SessionTerms::NAMED };
+        let open = opening(7);
         assert!(replica.propose(clock(10), open, &mut effects).is_ok());
         replica.durable(clock(10), Ticket(noop.0 + 1), &mut effects);
         effects = Effects::default();

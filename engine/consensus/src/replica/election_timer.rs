@@ -121,12 +121,9 @@ impl ElectionTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::at;
 
     const TIMEOUT: Duration = Duration::from_millis(100);
-
-    fn at(ms: u64) -> Monotonic {
-        Monotonic(ms * 1_000_000)
-    }
 
     #[test]
     fn only_a_few_waits_are_short_after_the_leaders_process_ended() {

@@ -368,12 +368,8 @@ pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{entry, log_start, session, with};
+    use crate::fixtures::{entry, log_start, position, session, with};
     use tidelog_types::{Offset, ReplicatedMs, Sequence, SessionId, SessionRef};
-
-    fn position(index: u64, generation: u64) -> Position {
-        Position::new(Index(index), Generation(generation))
-    }
 
     fn append(prev: Position, count: u64) -> Append {
         Append { generation: Generation(3), prev, count, high_water: Index(u64::MAX), round: 1, frees: false }

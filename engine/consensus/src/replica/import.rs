@@ -184,7 +184,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::admission::tests::config;
+    use crate::fixtures::config;
     use crate::{Config, Proposal, RestoredState};
     use tidelog_types::{BatchHead, LogSettings, Monotonic, RecordHeader, Suspended, WallMs};
 

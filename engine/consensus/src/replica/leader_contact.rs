@@ -226,14 +226,11 @@ impl LeaderContact {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::at;
 
     const TIMEOUT: Duration = Duration::from_millis(100);
     const LEADER: NodeId = NodeId(2);
     const G: Generation = Generation(3);
-
-    fn at(ms: u64) -> Monotonic {
-        Monotonic(ms * 1_000_000)
-    }
 
     fn following() -> LeaderContact {
         let mut contact = LeaderContact::new(at(0), Duration::ZERO);

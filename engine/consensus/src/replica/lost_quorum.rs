@@ -225,7 +225,6 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::{Config, Configuration, RestoredState};
-    use tidelog_types::PartitionId;
 
     /// A recovery kept two voters beside 64 learners. The node could not read that entry, and never started again.
     #[test]
@@ -233,19 +232,10 @@ mod tests {
         let nodes = |ids: core::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         let added = Position::new(Index(1), Generation(1));
         let config = Config {
-            node: NodeId(1),
-            partition: PartitionId(0),
             configuration: Configuration::new(nodes(1..=3)).changed(added, &nodes(1..=3), &nodes(4..=67)),
-            election_timeout: Duration::from_millis(100),
-            stall_timeout: Duration::from_millis(200),
-            heartbeat: Duration::from_millis(10),
-            in_flight_messages_max: 1,
-            in_flight_bytes_max: 1,
-            uncommitted_entries_max: 3,
-            uncommitted_bytes_max: 1000,
             session_expiry: Duration::ZERO,
             fences_kept: 1,
-            seed: 0,
+            ..crate::fixtures::config()
         };
         let (mut clock, effects) = (Clock::default(), &mut Effects::default());
         let mut replica = Replica::new(config, RestoredState::new(), clock);

@@ -270,8 +270,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::entry;
-    use crate::replica::admission::tests::config;
+    use crate::fixtures::{config, entry};
     use crate::state::restored::RestoredState;
     use tidelog_types::{Era, Offset};
 

@@ -170,36 +170,17 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::fixtures::{entry, session, with};
+    use crate::fixtures::{self, entry, session, two_entries, with};
     use crate::membership::Configuration;
     use crate::state::damage::DamagedRange;
     use crate::state::restored::{RestoreFault, RestoredState};
-    use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionRef};
-
-    fn two_entries() -> RestoredState {
-        let mut r = RestoredState::new();
-        r.hard_state(Generation(1), Some(NodeId(3)));
-        r.entry(&entry(1, 1, 0));
-        r.entry(&entry(2, 1, 1));
-        assert_eq!(r.check(), Ok(()));
-        r
-    }
+    use tidelog_types::{Generation, NodeId, Sequence, SessionId, SessionRef};
 
     fn config(node: u64) -> Config {
         Config {
             node: NodeId(node),
-            partition: PartitionId(0),
             configuration: Configuration::new(vec![NodeId(3)]),
-            election_timeout: Duration::from_millis(100),
-            stall_timeout: Duration::from_millis(200),
-            heartbeat: Duration::from_millis(10),
-            in_flight_messages_max: 1,
-            in_flight_bytes_max: 1,
-            uncommitted_entries_max: 3,
-            uncommitted_bytes_max: 1000,
-            session_expiry: Duration::from_secs(3600),
-            fences_kept: 1024,
-            seed: 0,
+            ..fixtures::config()
         }
     }
 
@@ -250,7 +231,7 @@ mod tests {
     #[test]
     fn removed_entries_have_a_base_although_the_commit_of_their_log_start_is_lost() {
         let mut r = two_entries();
-        r.entry(&with(crate::fixtures::log_start(3), entry(3, 1, 1)));
+        r.entry(&with(fixtures::log_start(3), entry(3, 1, 1)));
         r.low_water(Index(3));
         let replica = Replica::new(config(1), r, Clock::default());
         assert_eq!(replica.status().log_start, Index(1));

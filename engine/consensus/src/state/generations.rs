@@ -183,11 +183,8 @@ fn newest(runs: &[GenerationStart]) -> GenerationStart {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::position;
     use proptest::prelude::*;
-
-    fn position(index: u64, generation: u64) -> Position {
-        Position::new(Index(index), Generation(generation))
-    }
 
     fn log(generations: &[u64]) -> Generations {
         let mut log = Generations::default();

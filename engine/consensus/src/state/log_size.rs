@@ -490,9 +490,7 @@ mod tests {
         for i in 10_001..=100_000 {
             log_size.push(&entry(i, 100, 10_000 * (i - 9_999)));
             if i % 3000 == 0 {
-                let mut bytes = Vec::new();
-                log_size.encode(&mut bytes);
-                log_size = LogSize::decode(&mut NumberReader::new(&bytes)).unwrap();
+                log_size = restarted(&log_size);
             }
         }
         for exact in (2000..10_000_u64).step_by(100) {

@@ -1,59 +1,26 @@
 //! Tests of leaders that contradict committed entries, of exclusion, and of generations that no election explains.
 
-use core::time::Duration;
+use crate::fixtures::{TIMEOUT_MS, at, entries, position, replica};
 use tidelog_consensus::{
-    Append, AssertingMessage, Config, Configuration, DiskState, Effects, Entries, FreeMessage, Member,
-    Message, Replica, RestoredState, Role, TroubleEvent,
+    Append, AssertingMessage, DiskState, Effects, Entries, FreeMessage, Member, Message, Replica, Role,
+    TroubleEvent,
 };
-use tidelog_types::{
-    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
-    Position, RecordKind, ReplicatedMs, WallMs,
-};
+use tidelog_types::{Generation, Index, NodeId, Position, WallMs};
 
-const TIMEOUT_MS: u64 = 100;
-
-fn replica() -> Replica {
-    let config = Config {
-        node: NodeId(1),
-        partition: PartitionId(0),
-        configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
-        election_timeout: Duration::from_millis(TIMEOUT_MS),
-        heartbeat: Duration::from_millis(10),
-        stall_timeout: Duration::from_millis(200),
-        session_expiry: Duration::from_secs(3600),
-        fences_kept: 1024,
-        in_flight_messages_max: 4,
-        in_flight_bytes_max: 1 << 20,
-        uncommitted_entries_max: 16,
-        uncommitted_bytes_max: 1 << 20,
-        seed: 1,
-    };
-    Replica::new(config, RestoredState::new(), Clock::default())
+/// Delivers a message without entries.
+fn tell(replica: &mut Replica, ms: u64, from: u64, message: Message) -> Effects {
+    let mut effects = Effects::default();
+    replica.step(at(ms), Member::initial(NodeId(from)), message, Entries::default(), &mut effects);
+    effects
 }
 
-fn at(ms: u64) -> Clock {
-    Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) }
-}
-
-fn position(index: u64, generation: u64) -> Position {
-    Position::new(Index(index), Generation(generation))
-}
-
-fn entries(prev: Position, generation: u64, count: u64) -> Vec<EntryMeta> {
-    let entry = |n: u64| EntryMeta {
-        position: position(prev.index.0 + n, generation),
-        prev_generation: if n == 1 { prev.generation } else { Generation(generation) },
-        kind: RecordKind::Data,
-        session: None,
-        fence: None,
-        offset: Offset(prev.index.0 + n - 1),
-        batch: BatchHead::ONE,
-        control: Control::None,
-        timestamp: ReplicatedMs(5),
-        record_bytes: 64,
-        payload_crc: 0,
-    };
-    (1..=count).map(entry).collect()
+/// Delivers a message, and completes the writes that it causes.
+fn tell_and_sync(replica: &mut Replica, ms: u64, from: u64, message: FreeMessage) -> Effects {
+    let effects = tell(replica, ms, from, Message::Free(message));
+    if let Some(op) = effects.append.last() {
+        replica.durable(at(ms), op.ticket, &mut Effects::default());
+    }
+    effects
 }
 
 /// An append of node `from`.
@@ -132,8 +99,7 @@ fn one_message_does_not_use_up_the_generations() {
     ];
     let mut replica = replica();
     for message in messages.iter().cycle().take(600) {
-        let mut effects = Effects::default();
-        replica.step(at(5), Member::initial(NodeId(2)), message.clone(), Entries::default(), &mut effects);
+        let effects = tell(&mut replica, 5, 2, message.clone());
         assert!(matches!(effects.trouble[..], [TroubleEvent::Jump { .. }]));
         assert_eq!(replica.leader(), None, "what it says is not looked at");
     }
@@ -150,20 +116,9 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     let mut replica = replica();
     let far = 5 * (1u64 << 20) + 7;
     for round in 0..10 {
-        let mut effects = Effects::default();
         let heartbeat =
             FreeMessage::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
-        replica.step(
-            at(round * TIMEOUT_MS),
-            Member::initial(NodeId(2)),
-            Message::Free(heartbeat),
-            Entries::default(),
-            &mut effects,
-        );
-        if let Some(op) = effects.append.last() {
-            let issued = op.ticket;
-            replica.durable(at(round * TIMEOUT_MS), issued, &mut effects);
-        }
+        tell_and_sync(&mut replica, round * TIMEOUT_MS, 2, heartbeat);
     }
     assert_eq!((replica.generation(), replica.leader()), (Generation(far), Some(NodeId(2))));
     assert_eq!(replica.status().role, Role::Follower);
@@ -176,12 +131,7 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
     let mut replica = replica();
     let far = Generation(90 << 20);
     let mut says = |from: u64, message: FreeMessage| {
-        let mut effects = Effects::default();
-        let member = Member::initial(NodeId(from));
-        replica.step(at(5), member, Message::Free(message), Entries::default(), &mut effects);
-        if let Some(op) = effects.append.last() {
-            replica.durable(at(5), op.ticket, &mut Effects::default());
-        }
+        let effects = tell_and_sync(&mut replica, 5, from, message);
         let asked =
             effects.send_now.iter().filter(|sent| matches!(sent.message, FreeMessage::PreVote { .. }));
         (replica.generation(), replica.leader(), asked.count())
@@ -199,10 +149,7 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
 fn what_single_nodes_say_over_time_removes_no_replica() {
     let mut replica = replica();
     let mut says = |ms: u64, from: u64, message: FreeMessage| {
-        let (member, mut effects) = (Member::initial(NodeId(from)), Effects::default());
-        replica.step(at(ms), member, Message::Free(message), Entries::default(), &mut effects);
-        let op = effects.append.last().map(|op| op.ticket);
-        op.into_iter().for_each(|ticket| replica.durable(at(ms), ticket, &mut Effects::default()));
+        tell_and_sync(&mut replica, ms, from, message);
         (replica.status().removed, replica.dismissed_by().map(|node| node.0).collect::<Vec<_>>())
     };
     let removed = || FreeMessage::Removed { by: position(1 << 61, 1) };
@@ -223,16 +170,8 @@ fn what_single_nodes_say_over_time_removes_no_replica() {
 #[test]
 fn a_bar_is_believed_only_where_it_is_so() {
     let lost = |replica: &mut Replica, from: u64, generation: u64, confirmed: Position| {
-        let mut effects = Effects::default();
         let message = FreeMessage::Lost { generation: Generation(generation), confirmed };
-        replica.step(
-            at(2),
-            Member::initial(NodeId(from)),
-            Message::Free(message),
-            Entries::default(),
-            &mut effects,
-        );
-        effects.trouble
+        tell(replica, 2, from, Message::Free(message)).trouble
     };
     let mut replica = replica();
     append(&mut replica, 2, 3, Position::ZERO, 4, 2);

@@ -3,19 +3,19 @@
 //!
 //! Entries at or below the high-water mark do not change, and no single message raises the generation far.
 
+use crate::fixtures::{entries, replica};
 use core::time::Duration;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use tidelog_consensus::{
-    Append, AssertingMessage, Base, Change, Config, Configuration, DiskHealth, DiskState, Effects, Entries,
-    FreeMessage, Member, Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, RestoredState,
-    Role, RoundKind,
+    Append, AssertingMessage, Base, Change, Configuration, DiskHealth, DiskState, Effects, Entries,
+    FreeMessage, Member, Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Role, RoundKind,
 };
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
-    Position, RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef, Ticket, WallMs,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, Position, RecordKind,
+    ReplicatedMs, Sequence, SessionId, SessionRef, Ticket, WallMs,
 };
 
 fn number() -> impl Strategy<Value = u64> {
@@ -217,25 +217,6 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0u64..6).prop_map(Event::Ended),
         1 => disk().prop_map(Event::Disk),
     ]
-}
-
-fn replica() -> Replica {
-    let config = Config {
-        node: NodeId(1),
-        partition: PartitionId(0),
-        configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
-        election_timeout: Duration::from_millis(100),
-        stall_timeout: Duration::from_millis(200),
-        heartbeat: Duration::from_millis(10),
-        in_flight_messages_max: 4,
-        in_flight_bytes_max: 1 << 20,
-        uncommitted_entries_max: 16,
-        uncommitted_bytes_max: 1 << 20,
-        session_expiry: Duration::from_secs(3600),
-        fences_kept: 1024,
-        seed: 1,
-    };
-    Replica::new(config, RestoredState::new(), Clock::default())
 }
 
 fn play(events: Vec<Event>) -> Replica {
@@ -455,20 +436,8 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
     let mut replica = replica();
     let mut give = |index: u64, timestamp: u64| {
         let before = if index == 1 { 0 } else { 1 };
-        let entry = EntryMeta {
-            position: Position::new(Index(index), Generation(1)),
-            prev_generation: Generation(before),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            offset: Offset(index - 1),
-            batch: BatchHead::ONE,
-            control: Control::None,
-            timestamp: ReplicatedMs(timestamp),
-            record_bytes: 64,
-            payload_crc: 0,
-        };
         let prev = Position::new(Index(index - 1), Generation(before));
+        let entry = EntryMeta { timestamp: ReplicatedMs(timestamp), ..entries(prev, 1, 1)[0] };
         let append = Append {
             generation: Generation(1),
             prev,

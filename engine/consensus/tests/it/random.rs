@@ -5,8 +5,11 @@
 
 use crate::run::{Plan, Totals, run};
 
+const USUAL: Plan =
+    Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: false, anywhere: false };
+
 fn campaign(voters: u64, seeds: core::ops::Range<u64>, events: u64, damage: bool) {
-    campaign_of(Plan { voters, spares: 0, events, damage, short: false, anywhere: false }, seeds);
+    campaign_of(Plan { voters, events, damage, ..USUAL }, seeds);
 }
 
 /// Returns the number of seeds: `round` for each of `TIDELOG_TEST_ROUNDS`. The first tier runs a quarter of a round.
@@ -29,41 +32,11 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     for seed in seeds {
         run(plan, seed, &mut totals);
     }
-    let Totals {
-        commits,
-        elections,
-        crashes,
-        truncations,
-        reads,
-        retries,
-        snapshots,
-        raised,
-        starts,
-        operations,
-        rotted,
-        suspects,
-        decided,
-        hangs,
-        by_transfer,
-        transfers,
-        aborted,
-        busy,
-        late,
-        expired,
-        reused,
-        changes,
-        unchanged,
-        left,
-        joined,
-        joint,
-        begun,
-        recovered,
-        installed,
-        reads_elsewhere: _,
-    } = totals;
-    println!(
-        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} truncations, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {operations} operations of owners, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {by_transfer} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
-    );
+    println!("{voters} voters, {count} seeds: {totals:?}");
+    let Totals { commits, elections, crashes, truncations, reads, retries, operations, .. } = totals;
+    let Totals { snapshots, raised, starts, begun, recovered, installed, expired, reused, .. } = totals;
+    let Totals { rotted, suspects, decided, hangs, late, by_transfer, transfers, aborted, busy, .. } = totals;
+    let Totals { changes, left, joined, joint, .. } = totals;
     // A campaign in which nothing happened proves nothing.
     assert!(operations > count, "{operations}");
     if short {
@@ -134,41 +107,29 @@ fn five_replicas() {
 /// Five nodes, three of which have a replica at first: members come, go and come again.
 #[test]
 fn members_change() {
-    campaign_of(
-        Plan { voters: 3, spares: 2, events: 8_000, damage: false, short: false, anywhere: false },
-        0..150,
-    );
+    campaign_of(Plan { spares: 2, events: 8_000, ..USUAL }, 0..150);
 }
 
 #[test]
 fn members_change_with_damage() {
-    campaign_of(
-        Plan { voters: 3, spares: 3, events: 8_000, damage: true, short: false, anywhere: false },
-        1000..1200,
-    );
+    campaign_of(Plan { spares: 3, events: 8_000, damage: true, ..USUAL }, 1000..1200);
 }
 
 #[test]
 fn members_of_one_change() {
-    campaign_of(
-        Plan { voters: 1, spares: 3, events: 6_000, damage: false, short: false, anywhere: false },
-        2000..2060,
-    );
+    campaign_of(Plan { voters: 1, spares: 3, ..USUAL }, 2000..2060);
 }
 
 #[test]
 fn replicas_are_left_behind() {
-    campaign_of(
-        Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: true, anywhere: false },
-        0..200,
-    );
+    campaign_of(Plan { short: true, ..USUAL }, 0..200);
 }
 
 /// Seed 1711: a snapshot was marked after a higher pending low-water mark, and the log became unreadable. Seed 1912: a
 /// candidate installed a base before its vote requests were sent.
 #[test]
 fn seeds_of_short_logs_that_failed() {
-    let plan = Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: true, anywhere: false };
+    let plan = Plan { short: true, ..USUAL };
     for seed in [1711, 1912] {
         run(plan, seed, &mut Totals::default());
     }
@@ -176,41 +137,29 @@ fn seeds_of_short_logs_that_failed() {
 
 #[test]
 fn replicas_with_damage_are_left_behind() {
-    campaign_of(
-        Plan { voters: 3, spares: 0, events: 6_000, damage: true, short: true, anywhere: false },
-        1000..1200,
-    );
+    campaign_of(Plan { damage: true, short: true, ..USUAL }, 1000..1200);
 }
 
 #[test]
 fn two_replicas_with_damage_are_left_behind() {
-    campaign_of(
-        Plan { voters: 2, spares: 0, events: 6_000, damage: true, short: true, anywhere: false },
-        1000..1100,
-    );
+    campaign_of(Plan { voters: 2, damage: true, short: true, ..USUAL }, 1000..1100);
 }
 
 #[test]
 fn members_of_short_logs_change() {
-    campaign_of(
-        Plan { voters: 3, spares: 2, events: 8_000, damage: false, short: true, anywhere: false },
-        0..100,
-    );
+    campaign_of(Plan { spares: 2, events: 8_000, short: true, ..USUAL }, 0..100);
 }
 
 #[test]
 fn members_of_short_logs_change_with_damage() {
-    campaign_of(
-        Plan { voters: 3, spares: 3, events: 8_000, damage: true, short: true, anywhere: false },
-        1000..1100,
-    );
+    campaign_of(Plan { spares: 3, events: 8_000, damage: true, short: true, ..USUAL }, 1000..1100);
 }
 
 /// Replicas that do not lead are asked for linearizable reads as well.
 #[test]
 fn reads_on_every_replica() {
     for (voters, spares, damage) in [(3, 0, false), (5, 0, true), (3, 2, false)] {
-        let plan = Plan { voters, spares, events: 6_000, damage, short: false, anywhere: true };
+        let plan = Plan { voters, spares, damage, anywhere: true, ..USUAL };
         let mut totals = Totals::default();
         let count = seed_count(60);
         (0..count).for_each(|seed| run(plan, seed, &mut totals));
@@ -222,11 +171,7 @@ fn reads_on_every_replica() {
 fn one_replica() {
     let mut totals = Totals::default();
     for seed in 0..20 {
-        run(
-            Plan { voters: 1, spares: 0, events: 3_000, damage: false, short: false, anywhere: false },
-            seed,
-            &mut totals,
-        );
+        run(Plan { voters: 1, events: 3_000, ..USUAL }, seed, &mut totals);
     }
     assert!(totals.commits > 1000 && totals.crashes > 10);
 }
@@ -235,11 +180,7 @@ fn one_replica() {
 fn a_seed_replays_exactly() {
     let trace = || {
         let mut totals = Totals::default();
-        run(
-            Plan { voters: 3, spares: 0, events: 4_000, damage: true, short: false, anywhere: false },
-            77,
-            &mut totals,
-        );
+        run(Plan { events: 4_000, damage: true, ..USUAL }, 77, &mut totals);
         (totals.commits, totals.elections, totals.crashes, totals.truncations, totals.reads, totals.retries)
     };
     assert_eq!(trace(), trace());

@@ -9,7 +9,8 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_consensus::{ChangeRefused, DiskHealth, DiskState, Proposal, ReadOutcome, Refused, Role};
 use tidelog_types::{
-    At, Era, Fence, Index, Offset, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    At, Authority, Era, Fence, Index, Offset, Position, ResourceId, Sequence, SessionId, SessionKey,
+    SessionRef,
 };
 
 struct Script {
@@ -63,8 +64,13 @@ fn duration(word: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(number(ms)?))
 }
 
-fn same(what: &str, expected: &str, found: &str) -> Verdict {
-    if expected == found { Ok(()) } else { Err(format!("{what}: expected {expected}, found {found}")) }
+fn same(what: &str, expected: &str, found: impl ToString) -> Verdict {
+    let found = found.to_string();
+    ensure(expected == found, &format!("{what}: expected {expected}, found {found}"))
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Verdict {
+    if holds { Ok(()) } else { Err(otherwise.into()) }
 }
 
 fn refusal(refused: &Refused) -> String {
@@ -109,9 +115,7 @@ impl Script {
                         Some(Ok(false)) => "busy",
                         _ => "refused",
                     };
-                if answer != *expected {
-                    return Err(format!("the answer is: {answer}"));
-                }
+                same("answer", expected, answer)?;
             }
             ["go-on-alone", node, "from", prepared, "keeps", kept, refused @ ..] => {
                 match (self.world.recover_alone(number(node)?, number(prepared)?, &list(kept)?), refused) {
@@ -162,12 +166,8 @@ impl Script {
                 let packets = self.world.take(from, to, None);
                 self.world.wire.extend(packets.into_iter().rev());
             }
-            ["durable", node, "all"] => {
-                self.world.durable(number(node)?, usize::MAX);
-            }
-            ["durable", node, steps] => {
-                self.world.durable(number(node)?, number(steps)?);
-            }
+            ["durable", node, "all"] => _ = self.world.durable(number(node)?, usize::MAX),
+            ["durable", node, steps] => _ = self.world.durable(number(node)?, number(steps)?),
             ["crash", node] => self.world.crash(number(node)?, 0),
             ["start", node] => self.world.start(number(node)?),
             ["restart", node] => {
@@ -176,19 +176,14 @@ impl Script {
             }
             ["save", node] => self.world.save(number(node)?),
             ["rollback", node] => {
-                if !self.world.roll_back(number(node)?) {
-                    return Err("no disk was saved".into());
-                }
+                ensure(self.world.roll_back(number(node)?), "no disk was saved")?;
                 self.world.start(number(node)?);
             }
-            ["snapshot", node, covered] => {
-                if !self.world.snapshot(number(node)?, Index(number(covered)?)) {
-                    return Err("the sessions as of then are not known".into());
-                }
-            }
-            ["low-water", node, first] => {
-                self.world.raise_low_water(number(node)?, Index(number(first)?));
-            }
+            ["snapshot", node, covered] => ensure(
+                self.world.snapshot(number(node)?, Index(number(covered)?)),
+                "the sessions as of then are not known",
+            )?,
+            ["low-water", node, first] => self.world.raise_low_water(number(node)?, Index(number(first)?)),
             ["set", node, "age", d] => {
                 self.world.set_retention(number(node)?, number(d.trim_end_matches("ms"))?, 0)
             }
@@ -198,45 +193,28 @@ impl Script {
                 let trim = Proposal::Trim {
                     below: Offset(number(offset)?).into(),
                     hint: Index::ZERO,
-                    by: tidelog_types::Authority::Force,
+                    by: Authority::Force,
                 };
                 self.world.submit(number(node)?, "trim", "", trim);
             }
             ["seal", node] => {
-                _ = self.world.submit(
-                    number(node)?,
-                    "seal",
-                    "",
-                    Proposal::Seal { by: tidelog_types::Authority::Force },
-                )
+                _ = self.world.submit(number(node)?, "seal", "", Proposal::Seal { by: Authority::Force })
             }
             ["crash", node, "suspect"] => self.world.crash_suspect(number(node)?),
             ["rot", node, index] => {
-                if !self.world.rot(number(node)?, number(index)?) {
-                    return Err("there is nothing to rot".into());
-                }
+                ensure(self.world.rot(number(node)?, number(index)?), "there is nothing to rot")?
             }
             ["fetch", node, peer] => {
-                if !self.world.fetch(number(node)?, number(peer)?) {
-                    return Err("nothing is wanted".into());
-                }
+                ensure(self.world.fetch(number(node)?, number(peer)?), "nothing is wanted")?
             }
             ["fetch", node, peer, "from", index] => {
-                let from = tidelog_types::Index(number(index)?);
-                if !self.world.fetch_from(number(node)?, number(peer)?, from) {
-                    return Err("nothing is wanted there".into());
-                }
+                let from = Index(number(index)?);
+                ensure(self.world.fetch_from(number(node)?, number(peer)?, from), "nothing is wanted there")?;
             }
             ["fetch-base", node, peer] => {
-                if !self.world.fetch_base(number(node)?, number(peer)?) {
-                    return Err("no base is wanted".into());
-                }
+                ensure(self.world.fetch_base(number(node)?, number(peer)?), "no base is wanted")?
             }
-            ["rot-base", node] => {
-                if !self.world.rot_base(number(node)?) {
-                    return Err("there is no base".into());
-                }
-            }
+            ["rot-base", node] => ensure(self.world.rot_base(number(node)?), "there is no base")?,
             ["disk", node, health] => self.disk(node, health, 0)?,
             ["disk", node, health, oldest] => {
                 self.disk(node, health, u64::try_from(duration(oldest)?.as_millis()).unwrap_or(u64::MAX))?;
@@ -261,9 +239,7 @@ impl Script {
                 self.world.nodes.values_mut().for_each(|node| node.disk.forgets_marks = true);
             }
             ["fit", n] => self.world.fit_max = number(n)?,
-            ["propose", node, payload] => {
-                self.world.propose(number(node)?, payload, None, None);
-            }
+            ["propose", node, payload] => _ = self.world.propose(number(node)?, payload, None, None),
             ["propose", node, payload, "session", s, "sequence", q] => {
                 let session = SessionRef { session: SessionId(number(s)?), sequence: Sequence(number(q)?) };
                 self.world.propose(number(node)?, payload, Some(session), None);
@@ -288,7 +264,7 @@ impl Script {
             }
             ["expiry", d] => self.world.session_expiry = duration(d)?,
             ["open", node, payload, "key", key] => {
-                self.world.propose(number(node)?, payload, None, Some(SessionKey(number(key)?)));
+                _ = self.world.propose(number(node)?, payload, None, Some(SessionKey(number(key)?)))
             }
             ["transfer", node] => _ = self.world.transfer(number(node)?, None),
             ["transfer", node, "to", to] => _ = self.world.transfer(number(node)?, Some(number(to)?)),
@@ -350,7 +326,7 @@ impl Script {
             }
             ["change", found @ ..] => {
                 let changed = self.changed.as_ref().ok_or("nobody asked for other members")?;
-                same("change", &found.join(" "), &answer(changed))
+                same("change", &found.join(" "), answer(changed))
             }
             ["read", name, answer @ ..] => {
                 let found = match (self.refused_reads.get(*name), self.reads.get(*name)) {
@@ -385,16 +361,28 @@ impl Script {
         Ok(self.world.wire.iter().filter(|p| p.from == from && p.to == to).map(show).collect())
     }
 
+    /// Returns whether `word` holds for a node, if it is one of the words that `not` can precede.
+    fn flag(&self, id: u64, word: &str) -> Option<bool> {
+        let replica = self.world.replica(id);
+        Some(match word {
+            "quiet" => replica.is_quiet(),
+            "leased" => replica.lease().and_then(|lease| lease.read_index(self.world.now)).is_some(),
+            "fresh" => replica.fresh_since(self.world.clock(id)).is_some(),
+            "vouched" => replica.status().quiesced,
+            "barred" => replica.status().excluded,
+            _ => return None,
+        })
+    }
+
     fn expect_node(&self, id: u64, words: &[&str]) -> Verdict {
         let node = self.world.node(id);
-        let is_fresh = || node.replica().fresh_since(self.world.clock(id)).is_some();
         let listed = |log: &[Stored]| log.iter().map(Stored::show).collect::<Vec<_>>().join(" ");
         match words {
-            ["log", entries @ ..] => same("log", &entries.join(" "), &listed(node.disk.log())),
-            ["disk", entries @ ..] => same("disk", &entries.join(" "), &listed(&node.disk.durable)),
-            ["mark", n] => same("mark", n, &node.replica().marks().high_water.to_string()),
-            ["durable", n] => same("durable", n, &node.replica().marks().durable.to_string()),
-            ["generation", n] => same("generation", n, &node.replica().generation().to_string()),
+            ["log", entries @ ..] => same("log", &entries.join(" "), listed(node.disk.log())),
+            ["disk", entries @ ..] => same("disk", &entries.join(" "), listed(&node.disk.durable)),
+            ["mark", n] => same("mark", n, node.replica().marks().high_water),
+            ["durable", n] => same("durable", n, node.replica().marks().durable),
+            ["generation", n] => same("generation", n, node.replica().generation()),
             ["vote", n] => {
                 let vote = node.replica().status().vote.map_or("none".into(), |v| v.to_string());
                 same("vote", n, &vote)
@@ -404,75 +392,37 @@ impl Script {
                 same("leader", n, &leader)
             }
             ["configuration", members] => {
-                same("configuration", members, &name(node.replica().configuration()))
+                same("configuration", members, name(node.replica().configuration()))
             }
-            ["configured", n] => {
-                same("configuration's entry", n, &node.replica().log().configured_at().index.to_string())
-            }
-            ["absent"] => same("a replica", "false", &node.holds().to_string()),
-            ["added", n] => same("its number", n, &node.replica().member().added.index.to_string()),
-            ["damaged", n] => same("damaged", n, &node.replica().log().damaged_entries().to_string()),
-            ["suspect", n] => same("suspect", n, &node.replica().log().suspect_entries().to_string()),
-            ["applicable", n] => same("applicable", n, &node.replica().marks().applicable().to_string()),
-            ["malformed", n] => same("malformed", n, &node.replica().status().malformed_messages.to_string()),
-            ["low-water", n] => same("low-water", n, &node.replica().marks().low_water.to_string()),
+            ["configured", n] => same("configuration's entry", n, node.replica().log().configured_at().index),
+            ["absent"] => same("a replica", "false", node.holds()),
+            ["added", n] => same("its number", n, node.replica().member().added.index),
+            ["damaged", n] => same("damaged", n, node.replica().log().damaged_entries()),
+            ["suspect", n] => same("suspect", n, node.replica().log().suspect_entries()),
+            ["applicable", n] => same("applicable", n, node.replica().marks().applicable()),
+            ["malformed", n] => same("malformed", n, node.replica().status().malformed_messages),
+            ["low-water", n] => same("low-water", n, node.replica().marks().low_water),
             ["offsets", range] => same(
                 "offsets",
                 range,
-                &format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
+                format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
             ),
-            ["log-start", n] => same("log-start", n, &node.replica().status().log_start.to_string()),
-            ["snapshot", n] => same("snapshot", n, &node.replica().log().snapshot().index.to_string()),
-            ["short", peers @ ..] => {
-                let short = node.replica().followers().filter(|peer| peer.needs_snapshot);
-                let short: Vec<String> = short.map(|peer| peer.node.to_string()).collect();
-                let short = if short.is_empty() { "nobody".into() } else { short.join(" ") };
-                same("peers that need a snapshot", &peers.join(" "), &short)
+            ["log-start", n] => same("log-start", n, node.replica().status().log_start),
+            ["snapshot", n] => same("snapshot", n, node.replica().log().snapshot().index),
+            [which @ ("short" | "lost"), peers @ ..] => {
+                let all = node.replica().followers();
+                let found = all.filter(|peer| if *which == "lost" { peer.lost } else { peer.needs_snapshot });
+                let found = Vec::from_iter(found.map(|peer| peer.node.to_string())).join(" ");
+                same(which, &peers.join(" "), if found.is_empty() { "nobody" } else { &found })
             }
-            ["lost", peers @ ..] => {
-                let lost: Vec<String> = node
-                    .replica()
-                    .followers()
-                    .filter(|peer| peer.lost)
-                    .map(|peer| peer.node.to_string())
-                    .collect();
-                let lost = if lost.is_empty() { "nobody".into() } else { lost.join(" ") };
-                same("peers that lost what they confirmed", &peers.join(" "), &lost)
-            }
-            ["quiet"] => same("quiet", "true", &node.replica().is_quiet().to_string()),
-            ["not", "quiet"] => same("quiet", "false", &node.replica().is_quiet().to_string()),
-            ["leased"] => same(
-                "leased",
-                "true",
-                &node
-                    .replica()
-                    .lease()
-                    .and_then(|lease| lease.read_index(self.world.now))
-                    .is_some()
-                    .to_string(),
-            ),
-            ["not", "leased"] => same(
-                "leased",
-                "false",
-                &node
-                    .replica()
-                    .lease()
-                    .and_then(|lease| lease.read_index(self.world.now))
-                    .is_some()
-                    .to_string(),
-            ),
-            ["fresh"] => same("fresh", "true", &is_fresh().to_string()),
-            ["not", "fresh"] => same("fresh", "false", &is_fresh().to_string()),
-            ["vouched"] => same("vouched for", "true", &node.replica().status().quiesced.to_string()),
-            ["not", "vouched"] => same("vouched for", "false", &node.replica().status().quiesced.to_string()),
-            ["barred"] => same("barred", "true", &node.replica().status().excluded.to_string()),
-            ["not", "barred"] => same("barred", "false", &node.replica().status().excluded.to_string()),
+            ["not", word] => same(word, "false", self.flag(id, word).ok_or("not a line of the language")?),
+            [word] if let Some(found) = self.flag(id, word) => same(word, "true", found),
             ["stamp", index, ms] => {
                 let at = number::<usize>(index)? - 1;
                 let entry = node.disk.log().get(at).ok_or("no such entry")?;
                 let truth = 1_700_000_000_000 + self.world.now.0 / 1_000_000;
                 let off = i128::from(entry.meta.timestamp.0) - i128::from(truth);
-                same("stamp, against the true time", ms, &format!("{off}ms"))
+                same("stamp, against the true time", ms, format!("{off}ms"))
             }
             [role] => {
                 let found = match node.replica().status().role {

@@ -31,6 +31,17 @@ impl Cluster {
         Cluster { map, sites, entries: 0, moved: 0 }
     }
 
+    fn plan(&self) -> Vec<PlannedChange> {
+        plan(&self.map, &self.sites, &[])
+    }
+
+    /// Reports the members of partition 0.
+    fn report(&mut self, index: u64, voters: &[NodeId], learners: &[NodeId]) {
+        let at = Position::new(Index(index), Generation(1));
+        let members = Members { at, voters: voters.into(), learners: learners.into(), directories: vec![] };
+        self.map.apply(Command::Report(vec![(PartitionId(0), members)]));
+    }
+
     fn join(&mut self, node: u64) {
         self.sites.insert(NodeId(node), PlacementNode { is_up: true });
     }
@@ -40,23 +51,16 @@ impl Cluster {
         let before = self.moved;
         for round in 0.. {
             assert!(round < 10_000, "planning does not end");
-            let planned = plan(&self.map, &self.sites, &[]);
+            let planned = self.plan();
             if planned.is_empty() {
                 break;
             }
             self.map.apply(Command::Plan(planned));
-            let busy: Vec<usize> = self
-                .sites
-                .keys()
-                .map(|node| {
-                    let of = |(_, order): &(PartitionId, &Order)| {
-                        let (come, go) = order.moved();
-                        come.contains(node) || go.contains(node)
-                    };
-                    self.map.orders().filter(of).count()
-                })
-                .collect();
-            assert!(busy.iter().all(|busy| *busy <= MOVES_PER_NODE), "{busy:?}");
+            for node in self.sites.keys() {
+                let moves = self.map.orders().map(|(_, order)| order.moved());
+                let busy = moves.filter(|(come, go)| come.contains(node) || go.contains(node)).count();
+                assert!(busy <= MOVES_PER_NODE, "node {node} has {busy} moves");
+            }
             let orders: Vec<(PartitionId, Members)> =
                 self.map.orders().map(|(partition, order)| (partition, order.to.clone())).collect();
             assert!(!orders.is_empty(), "a plan is accepted");
@@ -167,15 +171,15 @@ fn replicas_go_to_different_zones_as_long_as_there_are_enough() {
 fn a_move_to_a_node_that_went_away_is_taken_back() {
     let mut cluster = Cluster::new(3, 2 * MOVES_PER_NODE as u64, 3);
     cluster.join(4);
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!(planned.len(), MOVES_PER_NODE);
     cluster.map.apply(Command::Plan(planned));
     cluster.sites.insert(NodeId(4), PlacementNode { is_up: false });
-    let back = plan(&cluster.map, &cluster.sites, &[]);
+    let back = cluster.plan();
     assert_eq!(back.len(), MOVES_PER_NODE);
     assert!(back.iter().all(|planned| planned.reason == Reason::Cancelled && planned.replaces.is_some()));
     cluster.map.apply(Command::Plan(back));
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "once is enough");
+    assert_eq!(cluster.plan(), [], "once is enough");
 }
 
 /// A node dies while a replica moves to it. The move's learner is removed with the move.
@@ -183,30 +187,24 @@ fn a_move_to_a_node_that_went_away_is_taken_back() {
 fn a_move_that_is_taken_back_leaves_no_learner() {
     let mut cluster = Cluster::new(3, 1, 3);
     cluster.join(4);
-    let report = |cluster: &mut Cluster, index, voters: &[u64], learners: &[u64]| {
-        let at = Position::new(Index(index), Generation(1));
-        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        let members = Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] };
-        cluster.map.apply(Command::Report(vec![(PartitionId(0), members)]));
-    };
     // Node 5 is an operator's learner.
-    report(&mut cluster, 1, &[1, 2], &[5]);
+    cluster.report(1, &[1, 2].map(NodeId), &[5].map(NodeId));
     cluster.sites.remove(&NodeId(3));
     cluster.join(5);
     cluster.map.apply(Command::Drain { node: NodeId(5), drained: false });
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!(planned[0].voters, [1, 2, 5].map(NodeId), "somebody that has the log already");
-    report(&mut cluster, 2, &[1, 2, 3], &[5]);
+    cluster.report(2, &[1, 2, 3].map(NodeId), &[5].map(NodeId));
     cluster.map.apply(Command::Drain { node: NodeId(3), drained: true });
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!(planned[0].voters, [1, 2, 5].map(NodeId));
     cluster.map.apply(Command::Drain { node: NodeId(5), drained: true });
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!((&planned[0].voters[..], &planned[0].learners[..]), (&[1, 2, 4].map(NodeId)[..], &[][..]));
     cluster.map.apply(Command::Plan(planned));
-    report(&mut cluster, 3, &[1, 2, 3], &[4, 5]);
+    cluster.report(3, &[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
     cluster.sites.insert(NodeId(4), PlacementNode { is_up: false });
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!((planned[0].reason, &planned[0].learners[..]), (Reason::Cancelled, &[][..]));
 }
 
@@ -216,12 +214,8 @@ fn a_learner_that_leaves_is_not_waited_for() {
     let mut cluster = Cluster::new(4, 1, 3);
     let mut voters = cluster.map.held(PartitionId(0)).unwrap().members.voters.clone();
     let lost = voters.pop().unwrap();
-    let at = Position::new(Index(9), Generation(1));
     cluster.entries = 9;
-    cluster.map.apply(Command::Report(vec![(
-        PartitionId(0),
-        Members { at, voters, learners: vec![lost], directories: vec![] },
-    )]));
+    cluster.report(9, &voters, &[lost]);
     cluster.sites.insert(lost, PlacementNode { is_up: false });
     assert_eq!(cluster.settle(), 0, "it may come back");
     cluster.map.apply(Command::Remove { node: lost, force: false });
@@ -235,9 +229,7 @@ fn a_node_that_leaves_holds_no_learner_either() {
     let mut cluster = Cluster::new(4, 1, 3);
     let voters = cluster.map.held(PartitionId(0)).unwrap().members.voters.clone();
     let fourth = (1..=4).map(NodeId).find(|node| !voters.contains(node)).unwrap();
-    let at = Position::new(Index(9), Generation(1));
-    let members = Members { at, voters: voters.clone(), learners: vec![fourth], directories: vec![] };
-    cluster.map.apply(Command::Report(vec![(PartitionId(0), members)]));
+    cluster.report(9, &voters, &[fourth]);
     cluster.entries = 9;
     assert_eq!(cluster.settle(), 0, "the operator's learner stays");
     cluster.map.apply(Command::Remove { node: fourth, force: false });
@@ -263,10 +255,10 @@ fn a_partition_that_went_on_alone_gets_its_replicas_again() {
     cluster.map.apply(Command::Report(vec![(PartitionId(2), alone)]));
     cluster.entries = 100;
     cluster.map.apply(Command::Freeze(true));
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "operators do it themselves");
+    assert_eq!(cluster.plan(), [], "operators do it themselves");
     cluster.map.apply(Command::Freeze(false));
     // Reports of earlier generations would be late ones.
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert_eq!(planned.len(), 1);
     assert_eq!(
         (planned[0].partition, planned[0].voters.len(), planned[0].reason),
@@ -279,16 +271,12 @@ fn a_partition_that_went_on_alone_gets_its_replicas_again() {
 fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
     let mut cluster = Cluster::new(4, 1, 3);
     let lost = *cluster.map.held(PartitionId(0)).unwrap().members.voters.last().unwrap();
-    let at = Position::new(Index(9), Generation(1));
     let voters = cluster.map.held(PartitionId(0)).unwrap().members.voters[..2].to_vec();
-    cluster.map.apply(Command::Report(vec![(
-        PartitionId(0),
-        Members { at, voters, learners: vec![lost], directories: vec![] },
-    )]));
+    cluster.report(9, &voters, &[lost]);
     cluster.sites.insert(lost, PlacementNode { is_up: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
+    assert_eq!(cluster.plan(), []);
     cluster.sites.insert(lost, PlacementNode { is_up: true });
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
 }
 
@@ -308,7 +296,7 @@ fn nothing_is_levelled_because_a_node_is_being_replaced() {
         cluster.map.apply(Command::Report(demoted.clone()));
         cluster.sites.insert(lost, PlacementNode { is_up });
         cluster.join(6);
-        let planned = plan(&cluster.map, &cluster.sites, &[]);
+        let planned = cluster.plan();
         let missing = planned.iter().filter(|planned| planned.reason == Reason::Missing).count();
         assert!(!planned.is_empty() && missing == if is_up { demoted.len() } else { 0 });
         for planned in planned {
@@ -321,15 +309,11 @@ fn nothing_is_levelled_because_a_node_is_being_replaced() {
 #[test]
 fn a_drained_node_gives_up_a_replica_too_many() {
     let mut cluster = Cluster::new(4, 1, 3);
-    let at = Position::new(Index(9), Generation(1));
-    let voters = (1..=4).map(NodeId).collect();
-    cluster.map.apply(Command::Report(vec![(
-        PartitionId(0),
-        Members { at, voters, learners: vec![], directories: vec![] },
-    )]));
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), [], "an operator has given it four");
+    let voters = [1, 2, 3, 4].map(NodeId);
+    cluster.report(9, &voters, &[]);
+    assert_eq!(cluster.plan(), [], "an operator has given it four");
     cluster.map.apply(Command::Drain { node: NodeId(2), drained: true });
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[])[0].voters, [1, 3, 4].map(NodeId));
+    assert_eq!(cluster.plan()[0].voters, [1, 3, 4].map(NodeId));
 }
 
 #[test]
@@ -337,7 +321,7 @@ fn nothing_is_planned_for_members_that_nobody_has_reported() {
     let mut cluster = Cluster::new(3, 8, 3);
     cluster.map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
     cluster.join(4);
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
+    assert_eq!(cluster.plan(), []);
 }
 
 proptest! {
@@ -416,7 +400,7 @@ proptest! {
             let open: Vec<NodeId> = cluster.sites.keys().copied().filter(|node| !cluster.map.is_drained(*node)).collect();
             let possible = can_outlive_a_zone(&zones, &open, replication);
             loop {
-                cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+                cluster.map.apply(Command::Plan(cluster.plan()));
                 let mut ends = Vec::new();
                 for (partition, order) in cluster.map.orders() {
                     let [before, after] = [&order.from, &order.to].map(|of| outlives_a_zone(&zones, &of.voters));
@@ -451,7 +435,7 @@ fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
     cluster.sites.insert(NodeId(5), PlacementNode { is_up: false });
     admit(&mut cluster, 3, 33);
     let has = |id, node| cluster.map.held(id).unwrap().members.has(NodeId(node));
-    let planned = plan(&cluster.map, &cluster.sites, &[]);
+    let planned = cluster.plan();
     assert!(
         planned.len() == MOVES_PER_NODE && planned.iter().all(|it| it.reason == Reason::Replaced(NodeId(3)))
     );
@@ -466,15 +450,15 @@ fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
 fn a_replacement_waits_for_its_node_and_follows_it_to_a_third_directory() {
     let mut cluster = Cluster::new(3, 1, 3);
     admit(&mut cluster, 3, 33);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+    cluster.map.apply(Command::Plan(cluster.plan()));
     assert!(matches!(cluster.map.apply(Command::Cancel(PartitionId(0))), crate::Outcome::Refused(_)));
     cluster.sites.insert(NodeId(3), PlacementNode { is_up: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
+    assert_eq!(cluster.plan(), []);
     admit(&mut cluster, 3, 34);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+    cluster.map.apply(Command::Plan(cluster.plan()));
     assert_eq!(cluster.map.order(PartitionId(0)).unwrap().to.directory(NodeId(3)), 34);
     cluster.map.apply(Command::Remove { node: NodeId(3), force: false });
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[])[0].reason, Reason::Cancelled);
+    assert_eq!(cluster.plan()[0].reason, Reason::Cancelled);
 }
 
 #[test]
@@ -541,7 +525,7 @@ fn a_missing_replica_waits_until_a_node_has_room() {
     cluster.join(4);
     report_disk(&mut cluster, 4, true);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
+    assert_eq!(cluster.plan(), []);
     let order = Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(4) };
     let told = cluster.map.apply(order);
     assert!(
@@ -558,10 +542,10 @@ fn a_move_to_a_disk_that_gets_full_waits() {
     let mut cluster = Cluster::new(3, 1, 3);
     cluster.join(4);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+    cluster.map.apply(Command::Plan(cluster.plan()));
     assert!(cluster.map.order(PartitionId(0)).is_some());
     report_disk(&mut cluster, 4, true);
-    assert_eq!(plan(&cluster.map, &cluster.sites, &[]), []);
+    assert_eq!(cluster.plan(), []);
 }
 
 /// Regression: the drain waited for moves to the full disk, though another node had room.
@@ -569,11 +553,11 @@ fn a_move_to_a_disk_that_gets_full_waits() {
 fn a_move_to_a_full_disk_gives_way_to_a_drain() {
     let mut cluster = Cluster::new(4, 16, 3);
     cluster.join(5);
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+    cluster.map.apply(Command::Plan(cluster.plan()));
     let drained = cluster.map.orders().next().unwrap().1.from.voters[0];
     report_disk(&mut cluster, 5, true);
     cluster.map.apply(Command::Drain { node: drained, drained: true });
-    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites, &[])));
+    cluster.map.apply(Command::Plan(cluster.plan()));
     let mut of_drained = cluster.map.orders().filter(|(_, order)| order.from.has(drained));
     assert!(of_drained.all(|(_, order)| !order.to.has(NodeId(5))));
 }

@@ -2,6 +2,7 @@ use super::*;
 use tidelog_types::{ShardId, WallMs};
 
 const PEER: PeerShard = PeerShard { node: NodeId(2), shard: ShardId(0), shards: 1 };
+const P: PartitionId = PartitionId(0);
 const INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -44,7 +45,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     assert_eq!(send(&mut liveness, 13), []);
     let first = LivenessChanges { over: false, quiesces: true, answers: true };
     assert_eq!(liveness.handle_incoming(clock(14), PEER, &heartbeat(3, 5, 1)), first);
-    let answered = liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
+    let answered = liveness.answered(PEER.node, P).expect("an answer");
     assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(14).now));
     let sent = send(&mut liveness, 14);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 0, 5));
@@ -53,10 +54,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
         LivenessChanges::default(),
         "an answer to no heartbeat of this shard"
     );
-    assert_eq!(
-        liveness.answered(PEER.node, PartitionId(0)).map(|answered| answered.answered),
-        Some(clock(14).now)
-    );
+    assert_eq!(liveness.answered(PEER.node, P).map(|answered| answered.answered), Some(clock(14).now));
 }
 
 #[test]
@@ -86,14 +84,11 @@ fn an_answer_counts_however_many_beats_left_since() {
     assert!(left.len() > 2 * TIMES_MAX, "{}", left.len());
     let (number, ms) = left[500];
     liveness.handle_incoming(clock(1200), PEER, &heartbeat(3, 0, number));
-    let answered = *liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
+    let answered = *liveness.answered(PEER.node, P).expect("an answer");
     assert_eq!(answered.number, number);
     assert!((ms - 4..=ms).contains(&(answered.sent.0 / 1_000_000)), "{answered:?}, sent at {ms}");
     liveness.handle_incoming(clock(1201), PEER, &heartbeat(3, 0, number + 1));
-    assert_eq!(
-        liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.number),
-        Some(number + 1)
-    );
+    assert_eq!(liveness.answered(PEER.node, P).map(|heartbeat| heartbeat.number), Some(number + 1));
 }
 
 /// Clocks may drift by one part in a hundred, so the peer's may gain as much as this one loses.
@@ -104,7 +99,7 @@ fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
     send(&mut liveness, 10);
     let lease_promise = Duration::from_millis(50);
     liveness.handle_incoming(clock(30), PEER, &ShardHeartbeat { lease_promise, ..heartbeat(3, 7, 1) });
-    let answered = *liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
+    let answered = *liveness.answered(PEER.node, P).expect("an answer");
     assert_eq!(answered.lease_promised_until, clock(10 + 49).now);
     // This shard's answer gives a lease promise from now on, for an election time-out.
     assert_eq!(liveness.lease_promised_until(PEER.node), None);
@@ -125,7 +120,7 @@ fn a_shard_without_lease_reads_pledges_nothing_and_counts_nothing() {
         &ShardHeartbeat { lease_promise: TIMEOUT, ..heartbeat(3, 7, 1) },
     );
     assert_eq!(
-        liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.lease_promised_until),
+        liveness.answered(PEER.node, P).map(|heartbeat| heartbeat.lease_promised_until),
         Some(clock(10).now)
     );
     assert_eq!(
@@ -140,9 +135,9 @@ fn reads_share_the_beat_that_follows_the_answer() {
     let mut liveness = pair();
     send(&mut liveness, 10);
     liveness.handle_incoming(clock(11), PEER, &heartbeat(3, 0, 1));
-    liveness.want(PartitionId(0));
+    liveness.want(P);
     assert_eq!(send(&mut liveness, 11)[0].number, 2, "nothing is under way");
-    liveness.want(PartitionId(0));
+    liveness.want(P);
     assert_eq!(
         (liveness.next_number(), send(&mut liveness, 12)),
         (3, vec![]),
@@ -152,7 +147,7 @@ fn reads_share_the_beat_that_follows_the_answer() {
     liveness.handle_incoming(clock(12), PEER, &heartbeat(3, 0, 2));
     assert_eq!((liveness.next_number(), send(&mut liveness, 12)[0].number), (3, 3));
     assert_eq!(send(&mut liveness, 12), [], "no read waits for another one");
-    liveness.want(PartitionId(0));
+    liveness.want(P);
     let due = clock(12).now.after(Duration::from_micros(1250));
     assert_eq!(liveness.deadline(), Some(due));
     assert_eq!(send(&mut liveness, 14)[0].number, 4, "the answer to heartbeat 3 may be lost");
@@ -167,10 +162,7 @@ fn another_log_of_the_peer_ends_everything_once() {
         liveness.handle_incoming(clock(12), PEER, &heartbeat(0, 0, 0)),
         LivenessChanges { over: true, ..LivenessChanges::default() }
     );
-    assert!(
-        liveness.answered(PEER.node, PartitionId(0)).is_none()
-            && !liveness.quiesces(PEER.node, PartitionId(0))
-    );
+    assert!(liveness.answered(PEER.node, P).is_none() && !liveness.quiesces(PEER.node, P));
     let again = LivenessChanges { quiesces: true, ..LivenessChanges::default() };
     assert_eq!(liveness.handle_incoming(clock(13), PEER, &heartbeat(4, 1, 0)), again);
     assert_eq!(
@@ -192,10 +184,7 @@ fn silence_is_noticed_once_and_a_pause_excuses_it_once() {
     assert_eq!(liveness.take_silent(clock(300).now), None);
     assert_eq!(liveness.take_unanswered(clock(99).now), None);
     assert_eq!(liveness.take_unanswered(clock(100).now), Some(PEER));
-    assert_eq!(
-        (liveness.take_unanswered(clock(300).now), liveness.answered(PEER.node, PartitionId(0))),
-        (None, None)
-    );
+    assert_eq!((liveness.take_unanswered(clock(300).now), liveness.answered(PEER.node, P)), (None, None));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use crate::request::{Admin, Batch, Reply, Request, RequestError, Response, Write};
 use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, LogSpec};
@@ -18,14 +17,8 @@ fn open(world: &World) -> Process {
 
 /// Returns `None` if the machine lost power, as do the functions below.
 fn ask(process: &mut Process, request: Request) -> Option<Response> {
-    let mut answer = process.inbox.request(request);
     process.wait = Wait::No;
-    loop {
-        match answer.poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(response) => return Some(response),
-            Poll::Pending => process.turn()?,
-        }
-    }
+    process.ask(request)
 }
 
 fn command(process: &mut Process, command: &Command) -> Option<()> {
@@ -81,8 +74,7 @@ fn with_crashes<T>(
             let prepared = prepare(&mut process);
             world.crash_at(1, world.disk_ops(1) + operation, moment);
             has_ended &= step(&mut process, &prepared).is_some();
-            world.crash(1);
-            drop(process);
+            process.crash(&world);
             check(&world, &mut open(&world), &prepared);
         }
         if has_ended {
@@ -103,8 +95,7 @@ fn a_created_log_takes_its_first_append_at_once_and_starts_with_its_name() {
     assert_eq!(append(&mut process, id), Some(Ok(Offset(0))));
     assert!(process.io.clock().now.since(began) < Duration::from_millis(20));
     (0..30).for_each(|_| _ = process.append(&vec![7; 1 << 20]).unwrap());
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
 
     let process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
     assert!(process.node.shard().recovery().unwrap().checkpoint.is_some());
@@ -148,8 +139,7 @@ fn the_log_of_the_bootstrap_does_not_begin_again_once_it_is_deleted() {
     let mut process = open(&world);
     process.append(b"one").unwrap();
     delete(&mut process, P).unwrap();
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     let mut io = world.node(1);
     let (_inbox, commands) = crate::mailbox::inbox::inbox(1, io.waker(), Default::default());
     let transport = Box::new(crate::model::transport::NoTransport);

@@ -43,15 +43,16 @@ fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
     owners
 }
 
-/// A node with a snapshot, and entries after it that the next snapshot releases.
-fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
-    let mut process = opened(world, keep());
-    append_all(&mut process, acked, 40).unwrap();
-    assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
-    append_all(&mut process, acked, 20).unwrap();
+/// A node with a snapshot, and entries after it that the next snapshot releases. The list has all records' indexes.
+fn with_a_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
+    let (world, mut acked) = (World::new(seed), Vec::new());
+    let mut process = opened(&world, keep());
+    append_all(&mut process, &mut acked, 40).unwrap();
+    assert!(process.ask_snapshot().is_ok());
+    append_all(&mut process, &mut acked, 20).unwrap();
     process.trim_all();
     process.machine.0.lock().unwrap().padding = 1200 << 10;
-    process
+    (world, process, acked)
 }
 
 /// Every operation of a snapshot, and of the WAL meanwhile, fails in every way. The previous snapshot stays valid, and
@@ -59,11 +60,10 @@ fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
 /// the next attempt succeeds.
 #[test]
 fn a_fault_at_every_operation_of_a_snapshot() {
-    let world = World::new(8);
-    let mut process = with_a_snapshot(&world, &mut Vec::new());
+    let (world, mut process, _) = with_a_snapshot(8);
     let from = world.disk_ops(1);
     world.keep_log(1 << 16);
-    assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+    assert!(process.ask_snapshot().is_ok());
     process.run_for(Duration::from_millis(50)).unwrap();
     let owners = owners(&world, from);
     let job = owners.iter().filter(|(_, class)| *class == IoClass::Engine).count();
@@ -73,14 +73,12 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     for (number, class) in owners {
         for fault in FAULTS {
             let what = format!("{fault:?} at {number}, {class:?}");
-            let world = World::new(8);
-            let mut acked = Vec::new();
-            let mut process = with_a_snapshot(&world, &mut acked);
+            let (world, mut process, mut acked) = with_a_snapshot(8);
             let (covered, low) = (process.covered(), process.low_water());
             let before = snapshots(&world);
             assert_eq!((before.len(), low), (1, covered + 1));
             world.fail_at(1, number, fault);
-            let answer = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+            let answer = process.ask_snapshot();
             let logs_own = class == IoClass::Wal;
             match answer {
                 Ok(_) => harmless += usize::from(!logs_own),
@@ -96,15 +94,12 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                     assert!(snapshots(&world).contains(&before[0]), "{what}: the old one stays");
                     if number % 3 == 0 {
                         // The next process starts from the old snapshot.
-                        world.crash(1);
-                        drop(process);
+                        process.crash(&world);
                         process = opened(&world, keep());
                         whole(&process, &acked);
                         assert_eq!((process.covered(), process.low_water()), (covered, low), "{what}");
                         assert_eq!(snapshots(&world), before, "{what}");
-                        assert!(
-                            process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok()
-                        );
+                        assert!(process.ask_snapshot().is_ok());
                     }
                 }
                 Err(other) => panic!("{what}: {other}"),
@@ -112,25 +107,21 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             // A WAL that found no space takes no entries for a moment.
             let is_full = logs_own && fault == DiskFault::NoSpace;
             process.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
-            failed += process.node.shard().disk.health.failures();
-            assert!(
-                logs_own || process.node.shard().disk.health.failures() == 0,
-                "{what}: the WAL has not failed"
-            );
+            failed += process.failures();
+            assert!(logs_own || process.failures() == 0, "{what}: the WAL has not failed");
             append_all(&mut process, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
-                assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok());
+                assert!(process.ask_snapshot().is_ok());
             }
             process.run_for(Duration::from_secs(6)).unwrap();
             assert!(process.covered() > covered, "{what}: the next attempt succeeds");
             process.trim_all();
             assert_eq!(process.low_water(), process.covered() + 1, "{what}");
-            world.crash(1);
-            drop(process);
+            process.crash(&world);
             let process = opened(&world, keep());
             whole(&process, &acked);
-            let marked = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
+            let marked = process.marked_file();
             assert_eq!(snapshots(&world), [marked], "{what}");
         }
     }
@@ -144,12 +135,10 @@ fn a_fault_at_every_operation_of_a_snapshot() {
 /// is room.
 #[test]
 fn a_disk_without_room_for_a_snapshot() {
-    let world = World::new(9);
-    let mut acked = Vec::new();
-    let mut process = with_a_snapshot(&world, &mut acked);
+    let (world, mut process, mut acked) = with_a_snapshot(9);
     let (covered, low, before) = (process.covered(), process.low_water(), snapshots(&world));
     world.set_capacity(1, Some(world.disk_used(1) + (64 << 10)));
-    let answer = process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap();
+    let answer = process.ask_snapshot();
     match answer {
         Err(RequestError::Unavailable { why, .. }) => {
             assert!(why.contains("no space") || why.contains("No space"), "{why}");
@@ -169,13 +158,12 @@ fn a_disk_without_room_for_a_snapshot() {
         }
         assert_eq!(snapshots(&world), before, "what did not fit is removed");
     }
-    assert_eq!(process.node.shard().disk.health.failures(), 0);
+    assert_eq!(process.failures(), 0);
     world.set_capacity(1, None);
     process.run_for(Duration::from_secs(6)).unwrap();
     process.trim_all();
     assert!(process.covered() > covered && process.low_water() == process.covered() + 1);
-    world.crash(1);
-    drop(process);
+    process.crash(&world);
     whole(&opened(&world, keep()), &acked);
 }
 
@@ -202,15 +190,11 @@ fn snapshot_beside_appends(process: &mut Process, acked: &mut Vec<u64>, counted:
                 | RequestError::Unavailable { .. }
                 | RequestError::NotLeader { hint: None, .. },
             ) => {
-                assert_eq!(
-                    process.node.shard().disk.health.failures(),
-                    counted,
-                    "only a WAL that fails refuses"
-                );
+                assert_eq!(process.failures(), counted, "only a WAL that fails refuses");
             }
             Err(RequestError::Busy { reason: BusyReason::DiskFull, .. }) => {
                 assert_eq!(
-                    (process.node.shard().disk.health.failures(), counted),
+                    (process.failures(), counted),
                     (0, 0),
                     "only a WAL that found no space refuses for that"
                 );
@@ -224,9 +208,7 @@ fn snapshot_beside_appends(process: &mut Process, acked: &mut Vec<u64>, counted:
 /// count. The previous snapshot stays valid, and the next one is taken.
 #[test]
 fn the_log_fails_while_a_snapshot_is_under_way() {
-    let world = World::new(10);
-    let mut acked = Vec::new();
-    let mut process = with_a_snapshot(&world, &mut acked);
+    let (world, mut process, mut acked) = with_a_snapshot(10);
     let from = world.disk_ops(1);
     world.keep_log(1 << 16);
     assert!(snapshot_beside_appends(&mut process, &mut acked, 0));
@@ -243,9 +225,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
     for number in beside {
         for fault in [DiskFault::WriteError, DiskFault::SyncError, DiskFault::NoSpace] {
             let what = format!("{fault:?} at {number}");
-            let world = World::new(10);
-            let mut acked = Vec::new();
-            let mut process = with_a_snapshot(&world, &mut acked);
+            let (world, mut process, mut acked) = with_a_snapshot(10);
             let (covered, low) = (process.covered(), process.low_water());
             world.fail_at(1, number, fault);
             let counted = usize::from(fault != DiskFault::NoSpace);
@@ -253,9 +233,9 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
             while !process.node.shard().is_settled() {
                 process.turn().unwrap();
             }
-            assert!(process.node.shard().disk.health.failures() <= 1, "{what}");
-            assert!(taken || process.node.shard().disk.health.failures() == counted, "{what}");
-            let name = files::name(process.node.shard().replica(P).unwrap().log().snapshot());
+            assert!(process.failures() <= 1, "{what}");
+            assert!(taken || process.failures() == counted, "{what}");
+            let name = process.marked_file();
             assert!(snapshots(&world).contains(&name), "{what}: what is marked is there");
             if !taken {
                 given_up += 1;
@@ -273,12 +253,11 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
                 // The WAL takes no entries for a moment.
                 process.run_for(Duration::from_secs(2)).unwrap();
             }
-            assert!(process.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap().is_ok(), "{what}");
+            assert!(process.ask_snapshot().is_ok(), "{what}");
             append_all(&mut process, &mut acked, 1).unwrap();
             process.trim_all();
             assert!(process.covered() > covered && process.low_water() == process.covered() + 1, "{what}");
-            world.crash(1);
-            drop(process);
+            process.crash(&world);
             let process = opened(&world, keep());
             let kept = process.machine.0.lock().unwrap();
             let mut entries = kept.entries.iter();
@@ -326,9 +305,8 @@ fn a_snapshot_is_due_by_time() {
     world.set_capacity(1, None);
     process.run_for(Duration::from_secs(6)).unwrap();
     assert_eq!(process.covered(), acked[11]);
-    assert_eq!(process.node.shard().disk.health.failures(), 0);
-    world.crash(1);
-    drop(process);
+    assert_eq!(process.failures(), 0);
+    process.crash(&world);
     let process = opened(&world, keep);
     whole(&process, &acked);
     assert_eq!(process.covered(), acked[11]);
@@ -351,7 +329,7 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
         let first = append(&process, b"fails");
         process.turn().unwrap();
         let second = append(&process, b"beside it");
-        while process.node.shard().disk.health.failures() == 0 {
+        while process.failures() == 0 {
             process.turn().unwrap();
         }
         world.hang_disk(1, Duration::from_secs(30));

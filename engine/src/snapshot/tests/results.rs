@@ -30,7 +30,7 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         while world.step_until(end).is_some() {}
         process.wait = Wait::No;
         process.turn().unwrap();
-        if process.node.shard().disk.health.failures() == 0 {
+        if process.failures() == 0 {
             continue; // there were fewer writes
         }
         let applied = process.machine.0.lock().unwrap().entries.len();

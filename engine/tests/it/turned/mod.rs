@@ -4,9 +4,10 @@ mod work;
 
 pub(crate) use work::Work;
 
+use crate::fixtures::poll;
 use std::future::Future;
 use std::pin::pin;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::engine::{Handles, commands};
@@ -75,10 +76,6 @@ impl Turned {
         self.handles.replica(PartitionId(0))
     }
 
-    pub(crate) fn node(&self) -> &Node {
-        &self.node
-    }
-
     /// Asks the node to stop, and runs turns until it has ended.
     pub(crate) fn stop(&mut self) {
         self.node.stop();
@@ -132,7 +129,7 @@ impl Turned {
     /// Runs turns until the future is ready.
     pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        self.until(|_| ready(future.as_mut().poll(&mut Context::from_waker(Waker::noop()))))
+        self.until(|_| ready(poll(&mut future)))
     }
 
     /// The node's clock.

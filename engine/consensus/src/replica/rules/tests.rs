@@ -1,11 +1,12 @@
+use crate::fixtures::clock;
 use crate::replica::admission::tests::leader;
 use crate::replica::overhead::{ALLOWANCE_MIN, RELEASED_FROM};
 use crate::{Admitted, Effects, Proposal, Receipt, Refused, Replica};
 use core::num::NonZeroU64;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    At, Authority, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings,
-    Monotonic, Offset, ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket, WallMs,
+    At, Authority, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings, Offset,
+    ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket,
 };
 
 /// A single voter that commits each entry at once.
@@ -49,10 +50,6 @@ impl Partition {
         let entry = self.replica.retain(self.clock, &mut effects);
         self.commit(&effects);
         entry.map(|entry| entry.control)
-    }
-
-    fn wait_until(&mut self, ms: u64) {
-        self.clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
     }
 }
 
@@ -166,7 +163,7 @@ fn a_trim_is_exact_and_loses_against_an_earlier_cursor() {
     assert!(matches!(log.propose(wrong_hint), Ok(Admitted::New(entry)) if entry.control == start(4, 15)));
     assert!(matches!(log.propose(trim(3)), Ok(Admitted::Known(_))));
     assert_eq!(log.refusal(cursor("b", Some(14), 0)), Refused::BelowStart { start: Offset(15) });
-    log.wait_until(100);
+    log.clock = clock(100);
     let own = log.ask(trim(30)).unwrap().position.index;
     assert_eq!((log.replica.status().log_start, log.replica.state().start()), (own, Offset(30)));
     assert_eq!(log.ask(plain(1)).unwrap().offset, Offset(30));
@@ -187,14 +184,14 @@ fn retention_follows_the_settings_and_stops_at_a_cursor() {
     let mut log = Partition::new(LogSettings::default());
     (0..3).for_each(|_| _ = log.ask(plain(10)).unwrap());
     log.ask(cursor("a", Some(15), 5000)).unwrap();
-    log.wait_until(1000);
+    log.clock = clock(1000);
     assert!(log.retain().is_none() && !log.replica.may_expire(), "the default removes nothing");
     let settings = LogSettings { retention_age_ms: NonZeroU64::new(10), ..LogSettings::default() };
     log.ask(Proposal::Settings { version: 1, settings }).unwrap();
     assert_eq!(log.retain(), None, "that version is not new");
     log.ask(Proposal::Settings { version: 2, settings }).unwrap();
     assert_eq!([log.retain(), log.retain()], [Some(start(4, 15)), None]);
-    log.wait_until(5000);
+    log.clock = clock(5000);
     assert_eq!([log.retain(), log.retain()], [Some(start(9, 30)), None]);
 }
 
@@ -315,7 +312,7 @@ fn an_unchanged_cursor_writes_no_entry_and_renewals_write_few() {
     let mut log = Partition::new(LogSettings::default());
     let before = log.replica.log.last().index.0;
     for ms in 0..1000 {
-        log.wait_until(ms);
+        log.clock = clock(ms);
         for proposal in [cursor("a", Some(0), 0), cursor("b", Some(0), 800), cursor("c", None, 0)] {
             log.ask(proposal).unwrap();
         }

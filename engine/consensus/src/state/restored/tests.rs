@@ -1,25 +1,16 @@
 use super::*;
-use crate::fixtures::{entry, log_start, with};
+use crate::fixtures::{entry, log_start, position, two_entries, with};
 use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
-
-fn two_entries() -> RestoredState {
-    let mut r = RestoredState::new();
-    r.hard_state(Generation(1), Some(NodeId(3)));
-    r.entry(&entry(1, 1, 0));
-    r.entry(&entry(2, 1, 1));
-    assert_eq!(r.check(), Ok(()));
-    r
-}
 
 #[test]
 fn the_log_is_replayed() {
     let mut r = two_entries();
     r.high_water(Index(1));
     r.hard_state(Generation(4), None);
-    r.truncate(Position::new(Index(1), Generation(1)));
+    r.truncate(position(1, 1));
     r.entry(&entry(2, 4, 1));
     assert_eq!(r.check(), Ok(()));
-    assert_eq!(r.last(), Position::new(Index(2), Generation(4)));
+    assert_eq!(r.last(), position(2, 4));
     assert_eq!((r.generation, r.vote, r.log.high_water()), (Generation(4), None, Index(1)));
     assert_eq!(r.log.newest_timestamp(), ReplicatedMs(20));
 }
@@ -41,7 +32,7 @@ fn a_log_start_that_was_cut_does_not_count() {
         let mut r = two_entries();
         r.entry(&with(log_start(2), entry(3, 1, 1)));
         if truncated {
-            r.truncate(Position::new(Index(2), Generation(1)));
+            r.truncate(position(2, 1));
             r.hard_state(Generation(2), None);
             r.entry(&entry(3, 2, 1));
         }
@@ -64,7 +55,7 @@ fn lost_entries_keep_their_places_until_they_are_cut_or_found() {
     r.entry(&entry(5, 1, 1));
     r.hard_state(Generation(2), None);
     r.suspect(range(6, 6, 2));
-    r.truncate(Position::new(Index(5), Generation(1)));
+    r.truncate(position(5, 1));
     assert!(r.log.damage().contains(Index(4)) && !r.log.damage().contains(Index(6)));
     r.moved(&entry(4, 1, 1), &[]);
     r.moved(&entry(5, 1, 1), &[]); // not damaged
@@ -114,12 +105,11 @@ fn each_contradiction_is_named() {
         faulty(&|r| r.hard_state(Generation(1), Some(NodeId(2)))),
         RestoreFault::HardState { .. }
     ));
-    let keep = |i, g| Position::new(Index(i), Generation(g));
-    assert!(matches!(faulty(&|r| r.truncate(keep(3, 1))), RestoreFault::Truncate { .. }));
-    assert!(matches!(faulty(&|r| r.truncate(keep(1, 2))), RestoreFault::Truncate { .. }));
+    assert!(matches!(faulty(&|r| r.truncate(position(3, 1))), RestoreFault::Truncate { .. }));
+    assert!(matches!(faulty(&|r| r.truncate(position(1, 2))), RestoreFault::Truncate { .. }));
     let below_mark = |r: &mut RestoredState| {
         r.high_water(Index(2));
-        r.truncate(keep(1, 1));
+        r.truncate(position(1, 1));
     };
     assert!(matches!(faulty(&below_mark), RestoreFault::Truncate { .. }));
 }
@@ -127,8 +117,8 @@ fn each_contradiction_is_named() {
 #[test]
 fn a_log_begins_behind_what_is_not_kept() {
     let mut r = two_entries();
-    r.snapshot_mark(Position::new(Index(2), Generation(1)));
-    assert_eq!((r.log.high_water(), r.snapshot()), (Index(2), Position::new(Index(2), Generation(1))));
+    r.snapshot_mark(position(2, 1));
+    assert_eq!((r.log.high_water(), r.snapshot()), (Index(2), position(2, 1)));
     r.low_water(Index(3));
     r.entry(&entry(3, 1, 1));
     r.low_water(Index(3));
@@ -142,12 +132,11 @@ fn a_low_water_mark_needs_a_snapshot_or_a_log_start() {
         f(&mut r);
         r.check().unwrap_err()
     };
-    let at = |i, g| Position::new(Index(i), Generation(g));
     assert!(matches!(faulty(&|r| r.low_water(Index(2))), RestoreFault::LowWater { .. }));
-    assert!(matches!(faulty(&|r| r.snapshot_mark(at(3, 1))), RestoreFault::Snapshot { .. }));
-    assert!(matches!(faulty(&|r| r.snapshot_mark(at(2, 2))), RestoreFault::Snapshot { .. }));
+    assert!(matches!(faulty(&|r| r.snapshot_mark(position(3, 1))), RestoreFault::Snapshot { .. }));
+    assert!(matches!(faulty(&|r| r.snapshot_mark(position(2, 2))), RestoreFault::Snapshot { .. }));
     let back = |r: &mut RestoredState| {
-        r.snapshot_mark(at(2, 1));
+        r.snapshot_mark(position(2, 1));
         r.low_water(Index(3));
         r.low_water(Index(2));
     };
@@ -170,6 +159,6 @@ fn the_mark_of_a_snapshot_may_follow_a_higher_low_water_mark() {
     r.entry(&with(log_start(3), entry(3, 1, 1)));
     r.high_water(Index(3));
     r.low_water(Index(3));
-    r.snapshot_mark(Position::new(Index(1), Generation(1)));
+    r.snapshot_mark(position(1, 1));
     assert_eq!(r.check(), Ok(()));
 }

@@ -73,7 +73,7 @@ struct FaultRates {
     step_us: u64,
 }
 
-#[derive(Default)]
+#[derive(Default, Debug)]
 pub struct Totals {
     pub commits: u64,
     pub elections: u64,

@@ -38,10 +38,6 @@ impl Partition {
         *self = Partition::start(RestoredState::load(&bytes).unwrap(), self.clock);
     }
 
-    fn set_time(&mut self, ms: u64) {
-        self.clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-    }
-
     fn ask(&mut self, proposal: Proposal) -> Result<Receipt, Refused> {
         let mut effects = Effects::default();
         let admitted = self.replica.propose(self.clock, proposal, &mut effects);
@@ -117,7 +113,7 @@ fn a_full_table_evicts_the_longest_idle_session_but_no_named_one() {
         log.restart();
     }
     assert_eq!(log.replica.log.sessions().len(), SESSIONS_MAX);
-    log.set_time(HOUR_MS - 1);
+    log.clock = clock(HOUR_MS - 1);
     assert_eq!(log.append(late, 1, 0), Ok(4), "sessions that can be evicted shorten nobody's life");
 }
 
@@ -136,7 +132,7 @@ fn an_evicted_key_of_unstated_origin_opens_nothing_until_its_expiry() {
         );
         log.restart();
     }
-    log.set_time(HOUR_MS);
+    log.clock = clock(HOUR_MS);
     assert!(log.open(0, unstated).is_ok());
 }
 
@@ -174,6 +170,6 @@ fn a_repeated_take_over_wins_no_second_token_after_its_session_is_gone() {
         log.restart();
     }
     assert!(log.replica.log.sessions().len() <= 16);
-    log.set_time(HOUR_MS + 1);
+    log.clock = clock(HOUR_MS + 1);
     assert_eq!(log.take_over(98), refused, "expired");
 }

@@ -1,0 +1,56 @@
+//! A replica and entries for the tests that need no world.
+
+use core::time::Duration;
+use tidelog_consensus::{Config, Configuration, Replica, RestoredState};
+use tidelog_types::{
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordKind, ReplicatedMs, WallMs,
+};
+
+pub(crate) const TIMEOUT_MS: u64 = 100;
+
+/// Node 1 of three voters, with an empty log.
+pub(crate) fn replica() -> Replica {
+    let config = Config {
+        node: NodeId(1),
+        partition: PartitionId(0),
+        configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
+        election_timeout: Duration::from_millis(TIMEOUT_MS),
+        heartbeat: Duration::from_millis(10),
+        stall_timeout: Duration::from_millis(200),
+        session_expiry: Duration::from_secs(3600),
+        fences_kept: 1024,
+        in_flight_messages_max: 4,
+        in_flight_bytes_max: 1 << 20,
+        uncommitted_entries_max: 16,
+        uncommitted_bytes_max: 1 << 20,
+        seed: 1,
+    };
+    Replica::new(config, RestoredState::new(), Clock::default())
+}
+
+pub(crate) fn at(ms: u64) -> Clock {
+    Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) }
+}
+
+pub(crate) fn position(index: u64, generation: u64) -> Position {
+    Position::new(Index(index), Generation(generation))
+}
+
+/// The `count` entries after `prev`, with one record each.
+pub(crate) fn entries(prev: Position, generation: u64, count: u64) -> Vec<EntryMeta> {
+    let entry = |n: u64| EntryMeta {
+        position: position(prev.index.0 + n, generation),
+        prev_generation: if n == 1 { prev.generation } else { Generation(generation) },
+        kind: RecordKind::Data,
+        session: None,
+        fence: None,
+        offset: Offset(prev.index.0 + n - 1),
+        batch: BatchHead::ONE,
+        control: Control::None,
+        timestamp: ReplicatedMs(5),
+        record_bytes: 64,
+        payload_crc: 0,
+    };
+    (1..=count).map(entry).collect()
+}
