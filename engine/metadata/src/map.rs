@@ -453,94 +453,73 @@ impl PartitionMap {
 
     /// Carries out the command of a client.
     pub(crate) fn apply_as(&mut self, by: PrincipalId, command: Command) -> Outcome {
+        self.try_apply(by, command).unwrap_or_else(|refused| refused)
+    }
+
+    fn try_apply(&mut self, by: PrincipalId, command: Command) -> Result<Outcome, Outcome> {
         let changed = match command {
             Command::Report(reports) => {
-                let mut changed = false;
-                for (partition, members) in reports {
-                    changed |= self.report(partition, members);
-                }
-                changed
+                change_each(reports, |(partition, members)| self.report(partition, members))
             }
             Command::Draw(random) => self.ids.draw(random),
             Command::CreateLog { .. } | Command::AlterLog { .. } | Command::GrowLog { .. }
                 if self.ids.needs_random_start(0) =>
             {
-                return Outcome::NotYet("the core's leader has yet to draw the ids of this era".into());
+                return Err(Outcome::NotYet("the core's leader has yet to draw the ids of this era".into()));
             }
-            Command::Plan(plans) => {
-                let mut changed = false;
-                for planned in plans {
-                    changed |= self.start_change(planned);
-                }
-                changed
-            }
+            Command::Plan(plans) => change_each(plans, |planned| self.start_change(planned)),
             Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
             Command::CreateLog { .. } if !self.is_bootstrapped() => {
-                return Outcome::NotYet("the cluster is still being bootstrapped".into());
+                return Err(Outcome::NotYet("the cluster is still being bootstrapped".into()));
             }
             Command::CreateLog { log, name, spec, sites } => {
                 let created = self.create_log(log, by, name, spec, &sites);
-                return self.outcome(created);
+                return Ok(self.outcome(created));
             }
             Command::AlterLog { log, expected, spec, sites } => {
                 let altered = self.alter_log(log, by, expected, spec, &sites, BTreeMap::new());
-                return self.outcome(altered);
+                return Ok(self.outcome(altered));
             }
             Command::GrowLog { log, expected, spec, sites, cursors } => {
                 let altered = self.alter_log(log, by, expected, spec, &sites, cursors);
-                return self.outcome(altered);
+                return Ok(self.outcome(altered));
             }
             Command::DeleteLog { log, force } => {
                 let deleted = self.delete_log(log, force);
-                return self.outcome(deleted);
+                return Ok(self.outcome(deleted));
             }
             Command::SealLog { log } => {
                 let sealed = self.seal_log(log);
-                return self.outcome(sealed);
+                return Ok(self.outcome(sealed));
             }
             Command::NameOrphans { log, name, first, orphans } => {
                 let named = self.name_orphans(log, name, first, &orphans);
-                return self.outcome(named);
+                return Ok(self.outcome(named));
             }
             Command::Attained(reports) => {
-                let mut changed = false;
-                for (partition, attained) in reports {
-                    changed |= self.report_attained(partition, attained);
-                }
-                changed
+                change_each(reports, |(partition, attained)| self.report_attained(partition, attained))
             }
             Command::Account { name, change } => match self.access.change(name, change, self.version + 1) {
                 Ok(()) => true,
-                Err(why) => return Outcome::Refused(why),
+                Err(why) => return Err(Outcome::Refused(why)),
             },
             Command::ReportMachines { node, reports } => {
-                let mut changed = false;
-                for (partition, report) in reports {
-                    changed |= self.note_machine(partition, node, report);
-                }
-                changed
+                change_each(reports, |(partition, report)| self.note_machine(partition, node, report))
             }
             Command::ForgetState(partition) => {
                 let Some(fed) = self.held(partition).map(|held| held.machines.fed) else {
-                    return Outcome::Refused(format!("the cluster has no partition {partition}"));
+                    return Err(Outcome::Refused(format!("the cluster has no partition {partition}")));
                 };
                 self.table.change(partition, |held| held.machines = Machines::default());
                 fed
             }
             Command::Left(node) => self.leave(node),
             Command::Joined(node) => self.joining.remove(&node),
-            Command::Admit { stated, replaces } => match self.admit(stated, replaces) {
-                Ok(()) => true,
-                Err(refused) => return refused,
-            },
-            Command::Confirm(orders) => {
-                let mut changed = false;
-                for (partition, number) in orders {
-                    let order = self.orders.get_mut(&partition).filter(|order| order.number == number);
-                    changed |= order.is_some_and(|order| !std::mem::replace(&mut order.confirmed, true));
-                }
-                changed
-            }
+            Command::Admit { stated, replaces } => self.admit(stated, replaces).map(|()| true)?,
+            Command::Confirm(orders) => change_each(orders, |(partition, number)| {
+                let order = self.orders.get_mut(&partition).filter(|order| order.number == number);
+                order.is_some_and(|order| !std::mem::replace(&mut order.confirmed, true))
+            }),
             Command::Record(all) => {
                 let mut changed = false;
                 for stated in all.into_iter().take(crate::command::ITEMS_MAX) {
@@ -556,25 +535,14 @@ impl PartitionMap {
                     (marks.drained, marks.leaves, marks.forced) =
                         (drained, marks.leaves && drained, marks.forced && drained);
                 };
-                match self.mark(node, drain) {
-                    Ok(changed) => changed,
-                    Err(refused) => return refused,
-                }
+                self.mark(node, drain)?
             }
             Command::Remove { node, force } => {
-                match self.mark(node, |marks| (marks.leaves, marks.forced) = (true, force)) {
-                    Ok(changed) => self.joining.remove(&node) || changed,
-                    Err(refused) => return refused,
-                }
+                let changed = self.mark(node, |marks| (marks.leaves, marks.forced) = (true, force))?;
+                self.joining.remove(&node) || changed
             }
-            Command::Cancel(partition) => match self.cancel(partition) {
-                Ok(changed) => changed,
-                Err(refused) => return refused,
-            },
-            Command::Move { partition, from, to } => match self.move_replica(partition, from, to) {
-                Ok(changed) => changed,
-                Err(refused) => return refused,
-            },
+            Command::Cancel(partition) => self.cancel(partition)?,
+            Command::Move { partition, from, to } => self.move_replica(partition, from, to)?,
             Command::Freeze(frozen) => std::mem::replace(&mut self.frozen, frozen) != frozen,
             Command::ReportDisk { node, full: true } => {
                 self.full.len() < MARKED_MAX && self.full.insert(node)
@@ -585,7 +553,7 @@ impl PartitionMap {
         if changed {
             self.version += 1;
         }
-        Outcome::Done { version: self.version }
+        Ok(Outcome::Done { version: self.version })
     }
 
     /// Applies a leader's report of its partition's members. Returns whether the map changed.
@@ -797,6 +765,11 @@ impl PartitionMap {
         self.gone.insert(node);
         true
     }
+}
+
+/// Calls `change` for every item. Returns whether any call has changed something.
+fn change_each<T>(items: Vec<T>, mut change: impl FnMut(T) -> bool) -> bool {
+    items.into_iter().fold(false, |changed, item| changed | change(item))
 }
 
 #[cfg(test)]
