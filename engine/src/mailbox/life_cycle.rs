@@ -121,11 +121,6 @@ impl LifeCycle {
         self.serving.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notifies the waiting tasks that a partition's leadership has changed.
-    pub(crate) fn leadership_changed(&self) {
-        self.wake_tasks();
-    }
-
     /// Wakes the tasks that wait for any change of the node.
     pub(crate) fn wake_tasks(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));

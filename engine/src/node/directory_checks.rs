@@ -253,32 +253,26 @@ fn repair_identity(
 
 fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     if identity.cluster_name != options.cluster_name {
-        return refuse(
-            options,
-            format!(
-                "it belongs to the cluster {:?}, but the configuration names the cluster {:?}: correct [cluster] name, or use another [node] data_dir",
-                identity.cluster_name, options.cluster_name
-            ),
+        let why = format!(
+            "it belongs to the cluster {:?}, but the configuration names the cluster {:?}: correct [cluster] name, or use another [node] data_dir",
+            identity.cluster_name, options.cluster_name
         );
+        return refuse(options, why);
     }
     if identity.node != options.node {
-        return refuse(
-            options,
-            format!(
-                "it belongs to node {}, but the configuration is that of node {}: correct [node] id, or use that node's own directory",
-                identity.node, options.node
-            ),
+        let why = format!(
+            "it belongs to node {}, but the configuration is that of node {}: correct [node] id, or use that node's own directory",
+            identity.node, options.node
         );
+        return refuse(options, why);
     }
     // The WAL may hold records of that level, and a node without peers has nobody else to refuse it.
     if identity.feature_level > options.feature_level {
-        return refuse(
-            options,
-            format!(
-                "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
-                options.feature_level, identity.feature_level
-            ),
+        let why = format!(
+            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
+            options.feature_level, identity.feature_level
         );
+        return refuse(options, why);
     }
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
@@ -296,12 +290,10 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
                     "The node was never part of a bootstrapped cluster, so the directory holds no records: correct the configuration, or remove the directory if the configuration is right"
                 }
             };
-            return refuse(
-                options,
-                format!(
-                    "it was created with {what} = {directory}, but the configuration says {configured}. {way_out}"
-                ),
+            let why = format!(
+                "it was created with {what} = {directory}, but the configuration says {configured}. {way_out}"
             );
+            return refuse(options, why);
         }
     }
     // A joined node finds the other nodes through its log.
@@ -309,12 +301,10 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
         let members: Vec<u64> = bootstrapped.members.iter().map(|m| m.node.get()).collect();
         let configured: Vec<u64> = options.nodes.iter().map(|(n, _)| n.get()).collect();
         if members != configured {
-            return refuse(
-                options,
-                format!(
-                    "its cluster was bootstrapped by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
-                ),
+            let why = format!(
+                "its cluster was bootstrapped by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
             );
+            return refuse(options, why);
         }
     }
     Ok(())

@@ -533,7 +533,7 @@ impl Shard {
             }
             if led_otherwise {
                 self.control.balancer.note_change(now);
-                self.inbox.life_cycle.leadership_changed();
+                self.inbox.life_cycle.wake_tasks();
             }
             open.send_heartbeats(&mut *self.network.transport, self.clock);
         }
