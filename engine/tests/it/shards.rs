@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{Engine, EngineError, PartitionId, PartitionName, StateMachine};
+use tidelog::{Engine, EngineError, PartitionId, PartitionName};
 
 const SHARDS: u32 = 4;
 const PARTITIONS: u64 = 10;
