@@ -1,6 +1,5 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
-use crate::handle::appended;
 use crate::{Client, ClientRequest, Error, Pending, Target};
 use core::time::Duration;
 use tidelog_metadata::{
@@ -24,10 +23,6 @@ pub struct ConsistentCore {
 }
 
 impl ConsistentCore {
-    pub(crate) fn new(client: Client) -> ConsistentCore {
-        ConsistentCore { client }
-    }
-
     /// Returns every partition, with the nodes that hold it and any move in progress.
     pub fn partitions(&self) -> Pending<Vec<PartitionView>> {
         self.partitions_at(Level::Linearizable, Target::Leader)
@@ -79,12 +74,9 @@ impl ConsistentCore {
 
     /// Returns whether partitions move to balance the load: see [`ConsistentCore::set_balancing`].
     pub fn is_balancing(&self) -> Pending<bool> {
-        let client = self.client.clone();
-        Pending::from_future(async move {
-            match ask_at(&client, &Query::Partitions(PartitionId(0)), Level::Linearizable).await? {
-                Answer::Partitions { frozen, .. } => Ok(!frozen),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::Partitions(PartitionId(0)), Level::Linearizable, |answer| match answer {
+            Answer::Partitions { frozen, .. } => Some(!frozen),
+            _ => None,
         })
     }
 
@@ -98,12 +90,9 @@ impl ConsistentCore {
 
     /// Returns the nodes whose disks are full, from one node's local state. They get no new replicas.
     pub fn full_nodes(&self) -> Pending<Vec<NodeId>> {
-        let client = self.client.clone();
-        Pending::from_future(async move {
-            match ask_at(&client, &Query::FullNodes, Level::Local).await? {
-                Answer::FullNodes(nodes) => Ok(nodes),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::FullNodes, Level::Local, |answer| match answer {
+            Answer::FullNodes(nodes) => Some(nodes),
+            _ => None,
         })
     }
 
@@ -125,12 +114,9 @@ impl ConsistentCore {
 
     /// Returns how many replicas a node holds, and how many of them must still be replaced.
     pub fn progress(&self, node: NodeId) -> Pending<NodeProgress> {
-        let client = self.client.clone();
-        Pending::from_future(async move {
-            match ask(&client, Query::Progress(node)).await? {
-                Answer::Progress(progress) => Ok(progress),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::Progress(node), Level::Linearizable, |answer| match answer {
+            Answer::Progress(progress) => Some(progress),
+            _ => None,
         })
     }
 
@@ -167,6 +153,19 @@ impl ConsistentCore {
         self.command(Command::Skip(entry))
     }
 
+    /// Sends one query. `part` returns the result, or `None` for an answer of the wrong kind.
+    pub(crate) fn query<T: 'static>(
+        &self,
+        query: Query,
+        level: Level,
+        part: fn(Answer) -> Option<T>,
+    ) -> Pending<T> {
+        let client = self.client.clone();
+        Pending::from_future(async move {
+            part(ask(&client, &query, level, Target::Leader).await?).ok_or_else(Error::mismatched)
+        })
+    }
+
     /// Fetches all pages of a list. `part` returns the items of an answer and the query for the next page, or `None`
     /// for an answer of the wrong kind.
     pub(crate) fn all<T: Send + 'static>(
@@ -187,8 +186,8 @@ impl ConsistentCore {
         Pending::from_future(async move {
             let (mut all, mut next) = (Vec::new(), Some(first));
             while let Some(query) = next {
-                let answer = ask_of(&client, &query, level, target.clone()).await?;
-                let (found, rest) = part(answer).ok_or_else(mismatched)?;
+                let answer = ask(&client, &query, level, target.clone()).await?;
+                let (found, rest) = part(answer).ok_or_else(Error::mismatched)?;
                 all.extend(found);
                 next = rest;
             }
@@ -202,7 +201,7 @@ impl ConsistentCore {
         Pending::from_future(async move {
             match core.outcome(command).await? {
                 Outcome::Done { version } => Ok(version),
-                _ => Err(mismatched()),
+                _ => Err(Error::mismatched()),
             }
         })
     }
@@ -235,25 +234,23 @@ impl ConsistentCore {
     pub(crate) fn once(&self, command: Command) -> Pending<Option<Outcome>> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            let done = appended(client.request(ClientRequest::command(&command)).await?)?;
-            done.result.map(|result| Outcome::decode(&result).ok_or_else(mismatched)).transpose()
+            let reply = client.request(ClientRequest::command(&command)).await?;
+            let Reply::Appended { result, .. } = reply else { return Err(Error::mismatched()) };
+            result.map(|result| Outcome::decode(&result).ok_or_else(Error::mismatched)).transpose()
         })
     }
 }
 
-pub(crate) async fn ask(client: &Client, query: Query) -> Result<Answer, Error> {
-    ask_at(client, &query, Level::Linearizable).await
-}
-
-pub(crate) async fn ask_at(client: &Client, query: &Query, level: Level) -> Result<Answer, Error> {
-    ask_of(client, query, level, Target::Leader).await
-}
-
-async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) -> Result<Answer, Error> {
+pub(crate) async fn ask(
+    client: &Client,
+    query: &Query,
+    level: Level,
+    target: Target,
+) -> Result<Answer, Error> {
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), level).at(target);
     match client.request(request).await? {
-        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(mismatched),
-        _ => Err(mismatched()),
+        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(Error::mismatched),
+        _ => Err(Error::mismatched()),
     }
 }
 
@@ -262,8 +259,8 @@ pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
     match client.request(request.wait_for_answer(ASKED_AGAIN_AFTER)).await? {
         Reply::Answer { answer } if answer.is_empty() => Ok(None),
-        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(mismatched).map(Some),
-        _ => Err(mismatched()),
+        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(Error::mismatched).map(Some),
+        _ => Err(Error::mismatched()),
     }
 }
 
@@ -276,8 +273,4 @@ pub(crate) fn unknown() -> Error {
     Error::Unknown {
         why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
     }
-}
-
-pub(crate) fn mismatched() -> Error {
-    Error::mismatched()
 }

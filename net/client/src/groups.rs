@@ -1,9 +1,8 @@
 //! [`Membership`]: a program's membership in a group, with the tasks that it holds.
 
-use crate::Pending;
-use crate::consistent_core::{ConsistentCore, ask, await_answer, mismatched};
+use crate::consistent_core::{ConsistentCore, await_answer};
 use crate::leases::{Lease, milliseconds};
-use crate::{Error, ResourceHeld};
+use crate::{Error, Level, Pending, ResourceHeld};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
@@ -83,19 +82,16 @@ impl ConsistentCore {
                     ended: false,
                     news: VecDeque::new(),
                 }),
-                Err(ResourceHeld { .. }) => Err(mismatched()),
+                Err(ResourceHeld { .. }) => Err(Error::mismatched()),
             }
         })
     }
 
     /// Returns a group with the holders of its tasks, or `None` if there is no such group.
     pub fn group(&self, name: impl Into<String>) -> Pending<Option<GroupView>> {
-        let (core, name) = (self.clone(), name.into());
-        Pending::from_future(async move {
-            match ask(&core.client, Query::Group { name, seen: 0 }).await? {
-                Answer::Group(group) => Ok(group),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::Group { name: name.into(), seen: 0 }, Level::Linearizable, |answer| match answer {
+            Answer::Group(group) => Some(group),
+            _ => None,
         })
     }
 }
@@ -143,7 +139,7 @@ impl Membership {
                 // The core has lost the group, and the lease with it.
                 Some(Ok(Some(Answer::Group(None)))) => self.ended = true,
                 None | Some(Ok(None)) => {}
-                Some(Ok(Some(_))) => return Err(mismatched()),
+                Some(Ok(Some(_))) => return Err(Error::mismatched()),
                 Some(Err(error)) if error.is_transient() || self.lease.left().is_zero() => {}
                 Some(Err(error)) => return Err(error),
             }
@@ -157,7 +153,7 @@ impl Membership {
     pub fn wait_next(&mut self) -> Result<TaskEvent, Error> {
         let mut next = core::pin::pin!(self.next_event());
         tidelog_io::wait_on_this_thread(None, |cx| next.as_mut().poll(cx))
-            .unwrap_or_else(|| Err(mismatched()))
+            .unwrap_or_else(|| Err(Error::mismatched()))
     }
 
     /// Turns a new state of the group into events.

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
 use tidelog_api::backend::{Clock, Via, send};
 use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end};
-use tidelog_protocol::{Appended, InvalidReason, NodeStatus, Reply, RequestError};
+use tidelog_protocol::{InvalidReason, NodeStatus, Reply, RequestError};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
 /// Returns the cluster that has nodes at these addresses, each as `host:port`. One is enough: the nodes name each
@@ -246,14 +246,6 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn consistent_core(&self) -> ConsistentCore {
-        ConsistentCore::new(self.clone())
-    }
-}
-
-/// The result of an append.
-pub(crate) fn appended(reply: Reply) -> Result<Appended, Error> {
-    match reply {
-        Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
-        _ => Err(Error::mismatched()),
+        ConsistentCore { client: self.clone() }
     }
 }

@@ -1,7 +1,7 @@
 //! The key space of the consistent core: small values that the programs of a cluster agree on.
 
-use crate::Pending;
-use crate::consistent_core::{ConsistentCore, ask, mismatched, unknown};
+use crate::consistent_core::{ConsistentCore, unknown};
+use crate::{Error, Level, Pending};
 use tidelog_metadata::{Answer, Command, KeyView, Outcome, Query};
 
 /// A conditional change failed, because the key does not have the expected version.
@@ -17,12 +17,9 @@ impl ConsistentCore {
     /// Returns a key with its value and version, or `None` if it does not exist. The answer reflects every change that
     /// was acknowledged before.
     pub fn get(&self, key: impl Into<Vec<u8>>) -> Pending<Option<KeyView>> {
-        let (client, query) = (self.client.clone(), Query::Get(key.into()));
-        Pending::from_future(async move {
-            match ask(&client, query).await? {
-                Answer::Keys { keys, .. } => Ok(keys.into_iter().next()),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::Get(key.into()), Level::Linearizable, |answer| match answer {
+            Answer::Keys { keys, .. } => Some(keys.into_iter().next()),
+            _ => None,
         })
     }
 
@@ -43,18 +40,15 @@ impl ConsistentCore {
     /// Returns the version of the last change of any key. The answer reflects every change that was acknowledged
     /// before.
     pub fn version(&self) -> Pending<u64> {
-        let client = self.client.clone();
-        Pending::from_future(async move {
-            match ask(&client, Query::Get(Vec::new())).await? {
-                Answer::Keys { version, .. } => Ok(version),
-                _ => Err(mismatched()),
-            }
+        self.query(Query::Get(Vec::new()), Level::Linearizable, |answer| match answer {
+            Answer::Keys { version, .. } => Some(version),
+            _ => None,
         })
     }
 
     /// Sets a key unconditionally. Returns its new version, which is higher than that of every earlier change.
     ///
-    /// The change is made at most once. After [`crate::Error::Unknown`] it may have been made, or may still be. Use
+    /// The change is made at most once. After [`Error::Unknown`] it may have been made, or may still be. Use
     /// [`ConsistentCore::put_if`] for keys that several programs change.
     pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pending<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
@@ -67,7 +61,7 @@ impl ConsistentCore {
 
     /// Sets a key if it has the `expected` version, where 0 means that it must not exist. Returns its new version.
     ///
-    /// It is sent only once. After [`crate::Error::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
+    /// It is sent only once. After [`Error::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
     ///
     /// # Examples
     /// ```no_run
@@ -116,7 +110,7 @@ impl ConsistentCore {
                 Some(Outcome::Done { version }) => Ok(Ok(version)),
                 Some(Outcome::Conflict { version }) => Ok(Err(Conflict { version })),
                 Some(Outcome::Refused(why)) => Err(crate::consistent_core::refused(why)),
-                Some(_) => Err(mismatched()),
+                Some(_) => Err(Error::mismatched()),
                 None => Err(unknown()),
             }
         })

@@ -3,8 +3,8 @@
 //! One thread renews all leases of a program. It renews a lease after a third of its time, and includes the other
 //! leases that are due soon in the same request.
 
-use crate::consistent_core::{ConsistentCore, ask_at, await_answer, mismatched};
-use crate::{ClientRequest, Error, Pending};
+use crate::consistent_core::{ConsistentCore, ask, await_answer};
+use crate::{ClientRequest, Error, Pending, Target};
 use core::future::{Future, poll_fn};
 use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -285,7 +285,7 @@ impl ConsistentCore {
         match self.outcome(command).await? {
             Outcome::Granted { lease, resource } => Ok(Ok((resource, lease))),
             Outcome::Held { holder } => Ok(Err(ResourceHeld { holder })),
-            _ => Err(mismatched()),
+            _ => Err(Error::mismatched()),
         }
     }
 
@@ -313,7 +313,7 @@ impl ConsistentCore {
             for tokens in tokens.chunks(ITEMS_MAX) {
                 match core.outcome(Command::Keep(tokens.to_vec())).await? {
                     Outcome::Lost(lost) => ended.extend(lost),
-                    _ => return Err(mismatched()),
+                    _ => return Err(Error::mismatched()),
                 }
             }
             Ok(ended)
@@ -344,10 +344,10 @@ impl ConsistentCore {
         let (client, query) = (self.client.clone(), Query::Resource(name.into()));
         Pending::from_future(async move {
             for level in [Level::Local, Level::Linearizable] {
-                match ask_at(&client, &query, level).await? {
+                match ask(&client, &query, level, Target::Leader).await? {
                     Answer::Resource { number: None, .. } => {}
                     Answer::Resource { number, .. } => return Ok(number),
-                    _ => return Err(mismatched()),
+                    _ => return Err(Error::mismatched()),
                 }
             }
             Ok(None)

@@ -1,6 +1,6 @@
 //! [`Watch`]: the changes of the key space, one after the other.
 
-use crate::consistent_core::{ConsistentCore, await_answer, mismatched};
+use crate::consistent_core::{ConsistentCore, await_answer};
 use crate::{Blocking, Error, Pending, Stream};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
@@ -103,7 +103,7 @@ impl Watch {
                 Some(Answer::Compacted { first }) => {
                     return Poll::Ready(Err(WatchError::Compacted { first }));
                 }
-                Some(_) => return Poll::Ready(Err(mismatched().into())),
+                Some(_) => return Poll::Ready(Err(Error::mismatched().into())),
                 None => {}
             }
         }
