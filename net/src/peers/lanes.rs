@@ -66,7 +66,7 @@ impl BulkMessage {
 }
 
 /// The queue of one channel.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Lanes {
     control: Vec<u8>,
     urgent: VecDeque<UrgentItem>,
@@ -90,20 +90,7 @@ pub(crate) struct Lanes {
 
 impl Lanes {
     pub(crate) fn new(bytes_max: usize, messages_max: usize) -> Lanes {
-        Lanes {
-            control: Vec::new(),
-            urgent: VecDeque::new(),
-            shard_heartbeats: VecDeque::new(),
-            bulk: VecDeque::new(),
-            gather: SendBuffer::new(),
-            meta: Vec::new(),
-            records: Vec::new(),
-            bulk_bytes: 0,
-            sending: 0,
-            sends: 0,
-            bytes_max,
-            messages_max,
-        }
+        Lanes { bytes_max, messages_max, ..Lanes::default() }
     }
 
     /// Returns the buffer for the channel's own control frames, which are sent before everything else.

@@ -30,7 +30,7 @@ const DOUBLINGS_MAX: u32 = 6;
 pub(crate) type PeerEndpoint = (NodeId, ShardId);
 
 /// A shard of another node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Peer {
     /// The addresses that are tried in turn, the likeliest first. Empty if the peer is known only because it connected
     /// to this node.
@@ -59,21 +59,9 @@ pub(crate) struct Peer {
 impl Peer {
     pub(crate) fn new(own: NodeId, node: NodeId, heartbeat: Duration, now: Monotonic, process: u64) -> Peer {
         let handicap = if own > node { 2 * heartbeat } else { Duration::ZERO };
-        Peer {
-            addresses: Vec::new(),
-            turn: 0,
-            // 0 means that the number is not known yet.
-            process: process.max(1),
-            channel: None,
-            greeting: None,
-            last: None,
-            checks: 0,
-            dials: BTreeMap::new(),
-            dial_at: now.after(handicap),
-            failures: 0,
-            handicap,
-            heartbeat,
-        }
+        // 0 means that the number is not known yet.
+        let process = process.max(1);
+        Peer { process, dial_at: now.after(handicap), handicap, heartbeat, ..Peer::default() }
     }
 
     /// Whether to connect now, if a connection is missing.
@@ -149,7 +137,7 @@ impl Peer {
 }
 
 /// A connection to a peer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Channel {
     /// The node that this node connected to, or `None` if the peer connected.
     pub(crate) expected: Option<NodeId>,
@@ -184,22 +172,8 @@ pub(crate) struct Channel {
 impl Channel {
     /// A connection over which nothing was said yet.
     pub(crate) fn new(attempt: u64, limits: &Limits) -> Channel {
-        Channel {
-            expected: None,
-            to_shard: ShardId(0),
-            attempt,
-            address: None,
-            search: None,
-            holds: 0,
-            hello: None,
-            process: 0,
-            greeted: false,
-            present: false,
-            outdated: false,
-            hello_at: Monotonic(0),
-            established: false,
-            lanes: Lanes::new(limits.peer_bytes_max, limits.peer_messages_max),
-        }
+        let lanes = Lanes::new(limits.peer_bytes_max, limits.peer_messages_max);
+        Channel { attempt, lanes, ..Channel::default() }
     }
 
     /// Queues this node's hello.
