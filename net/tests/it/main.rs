@@ -11,6 +11,8 @@ mod logs;
 mod loopback;
 mod newcomers;
 mod nodes;
+#[path = "../../../engine/protocol/tests/it/reader.rs"]
+mod reader;
 mod reads;
 mod real;
 mod real_node;

@@ -1,6 +1,7 @@
 //! The format of peers' frames: documented examples read by a decoder written from the document alone, round
 //! trips, and decoders on arbitrary bytes. `tidelog-protocol` tests the frames of clients.
 
+use crate::reader::{crc, documented, frame, u32_at, u64_at};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
@@ -11,37 +12,6 @@ use tidelog_consensus::{
 };
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
-
-/// CRC32C bit by bit.
-fn crc(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!0u32, |mut crc, byte| {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            crc = if crc & 1 == 1 { crc >> 1 ^ 0x82F6_3B78 } else { crc >> 1 };
-        }
-        crc
-    })
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
-}
-
-/// The bytes of the hex dumps under `heading` in the document.
-fn documented(heading: &str) -> Vec<u8> {
-    let doc = include_str!("../../../docs/formats/wire.md");
-    let section = doc.split(heading).nth(1).expect("the heading is there");
-    let dump = section.split("```").nth(1).expect("a dump follows it");
-    dump.lines()
-        .filter(|l| !l.is_empty())
-        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
-        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
-        .collect()
-}
 
 #[test]
 fn the_documented_vote() {
@@ -167,98 +137,47 @@ prop_compose! {
 }
 
 fn message() -> impl Strategy<Value = PeerBody> {
-    let generation = any::<u64>().prop_map(Generation);
-    (0..26, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
-        |(kind, generation, last, [a, b, c, round], granted)| {
-            PeerBody::Raft(match kind {
-                0 => Message::Free(FreeMessage::PreVote { generation, last }),
-                1 => Message::Free(FreeMessage::PreVoteReply { generation, granted }),
-                2 => Message::Free(FreeMessage::Append(Append {
-                    generation,
-                    prev: last,
-                    count: a,
-                    high_water: Index(b),
-                    round,
-                    frees: granted,
-                })),
-                3 => Message::Free(FreeMessage::Heartbeat { generation, high_water: Index(a), round }),
-                4 => Message::Asserting(AssertingMessage::Vote { generation, last, by_transfer: granted }),
-                5 => Message::Asserting(AssertingMessage::VoteReply { generation, granted, wall: WallMs(c) }),
-                6 => {
-                    Message::Asserting(AssertingMessage::AppendReply { generation, matched: Index(a), round })
-                }
-                7 => Message::Asserting(AssertingMessage::AppendRefused {
-                    generation,
-                    prev: Index(a),
-                    hint: last,
-                    round,
-                    damaged: granted,
-                }),
-                8 => {
-                    return PeerBody::Repair(RepairMessage::Fetch {
-                        generation,
-                        first: Index(a),
-                        last: Index(b),
-                    });
-                }
-                9 => {
-                    return PeerBody::Repair(RepairMessage::Fetched {
-                        generation,
-                        first: Index(a),
-                        count: b,
-                    });
-                }
-                12 => Message::Free(FreeMessage::Removed { by: Position::new(Index(a), generation) }),
-                11 => Message::Free(FreeMessage::TransferLeadership { generation, transfer: a }),
-                13 => Message::Free(FreeMessage::TransferRefused { generation, transfer: a }),
-                10 => {
-                    return PeerBody::Repair(RepairMessage::Missing {
-                        generation,
-                        first: Index(a),
-                        damaged: granted,
-                        promised: last.generation,
-                    });
-                }
-                21 => Message::Free(FreeMessage::ReadIndex { run_id: a, number: b }),
-                22 => Message::Free(FreeMessage::ReadIndexReply {
-                    generation,
-                    run_id: a,
-                    number: b,
-                    index: Index(c),
-                }),
-                14 => Message::Free(FreeMessage::Base { generation, round }),
-                15 => return PeerBody::Repair(RepairMessage::FetchBase { removed: Index(a) }),
-                16 => return PeerBody::Repair(RepairMessage::Base),
-                17 => {
-                    let committed = Position::new(Index(a ^ b), generation);
-                    let fetch = SnapshotMessage::Fetch { covered: last, at: a, above: Index(b), committed };
-                    return PeerBody::Snapshot(fetch);
-                }
-                18 => {
-                    let piece = SnapshotMessage::Piece { covered: last, at: a, file_bytes: b };
-                    return PeerBody::Snapshot(piece);
-                }
-                19 => return PeerBody::Snapshot(SnapshotMessage::Lacking),
-                24 => Message::Free(FreeMessage::Lost { generation, confirmed: last }),
-                20 => return PeerBody::Command,
-                23 => {
-                    use tidelog::internal::transport::StateCopy::{Incomplete, Plain, Stopped, Usable};
-                    let copy = [Plain, Stopped, Incomplete, Usable(Index(c))].get(b as usize % 5).copied();
-                    return PeerBody::Copy { asked: tidelog_types::Monotonic(a), copy };
-                }
-                _ => Message::Asserting(AssertingMessage::HeartbeatReply {
-                    generation,
-                    round,
-                    matched: Index(b),
-                    wall: WallMs(c),
-                    disk: DiskState {
-                        oldest_ms: a,
-                        health: if granted { DiskHealth::Stalled } else { DiskHealth::Behind },
-                    },
-                }),
-            })
-        },
-    )
+    (position(), any::<([u64; 5], bool, prop::sample::Index)>())
+        .prop_map(|(last, (numbers, flag, which))| which.get(&each_message(last, numbers, flag)).clone())
+}
+
+/// One message of each kind.
+fn each_message(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bool) -> Vec<PeerBody> {
+    use {AssertingMessage as A, FreeMessage as F, RepairMessage as R, SnapshotMessage as S};
+    let (generation, index, wall) = (Generation(generation), Index(c), WallMs(b));
+    let free = |it| PeerBody::Raft(Message::Free(it));
+    let asserting = |it| PeerBody::Raft(Message::Asserting(it));
+    let health = if flag { DiskHealth::Stalled } else { DiskHealth::Behind };
+    let (disk, committed) = (DiskState { oldest_ms: a, health }, Position::new(Index(b), generation));
+    let copies = [StateCopy::Plain, StateCopy::Stopped, StateCopy::Incomplete, StateCopy::Usable(index)];
+    vec![
+        free(F::PreVote { generation, last }),
+        free(F::PreVoteReply { generation, granted: flag }),
+        free(F::Append(Append { generation, prev: last, count: a, high_water: index, round, frees: flag })),
+        free(F::Heartbeat { generation, high_water: index, round }),
+        free(F::Removed { by: last }),
+        free(F::TransferLeadership { generation, transfer: a }),
+        free(F::TransferRefused { generation, transfer: a }),
+        free(F::ReadIndex { run_id: a, number: b }),
+        free(F::ReadIndexReply { generation, run_id: a, number: b, index }),
+        free(F::Base { generation, round }),
+        free(F::Lost { generation, confirmed: last }),
+        asserting(A::Vote { generation, last, by_transfer: flag }),
+        asserting(A::VoteReply { generation, granted: flag, wall }),
+        asserting(A::AppendReply { generation, matched: index, round }),
+        asserting(A::AppendRefused { generation, prev: index, hint: last, round, damaged: flag }),
+        asserting(A::HeartbeatReply { generation, round, matched: index, wall, disk }),
+        PeerBody::Repair(R::Fetch { generation, first: index, last: Index(b) }),
+        PeerBody::Repair(R::Fetched { generation, first: index, count: b }),
+        PeerBody::Repair(R::Missing { generation, first: index, damaged: flag, promised: last.generation }),
+        PeerBody::Repair(R::FetchBase { removed: index }),
+        PeerBody::Repair(R::Base),
+        PeerBody::Snapshot(S::Fetch { covered: last, at: a, above: index, committed }),
+        PeerBody::Snapshot(S::Piece { covered: last, at: a, file_bytes: b }),
+        PeerBody::Snapshot(S::Lacking),
+        PeerBody::Command,
+        PeerBody::Copy { asked: tidelog_types::Monotonic(a), copy: copies.get(b as usize % 5).copied() },
+    ]
 }
 
 /// Generates the replica names of a message, often those of initial replicas.
@@ -324,14 +243,6 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
             roster: Default::default(),
         }
     })
-}
-
-/// Header and metadata of the only frame in `bytes`.
-fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
-    let header = FrameHeader::decode(bytes).unwrap().unwrap();
-    assert_eq!(header.frame_bytes(), bytes.len());
-    header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
-    (header, &bytes[64..64 + header.meta_len as usize])
 }
 
 proptest! {

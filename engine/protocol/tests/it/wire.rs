@@ -1,8 +1,10 @@
 //! The format of clients' frames: the documented example read by a decoder written from the document alone,
 //! round trips, and decoders on arbitrary bytes.
 
+use crate::reader::{crc, documented, frame, u32_at, u64_at};
 use bytes::Bytes;
 use proptest::prelude::*;
+use proptest::sample::Index as Choice;
 use std::time::Duration;
 use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
@@ -18,37 +20,6 @@ use tidelog_types::{
     PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
     SessionTerms,
 };
-
-/// CRC32C bit by bit.
-fn crc(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!0u32, |mut crc, byte| {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            crc = if crc & 1 == 1 { crc >> 1 ^ 0x82F6_3B78 } else { crc >> 1 };
-        }
-        crc
-    })
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
-}
-
-/// The bytes of the hex dumps under `heading` in the document.
-fn documented(heading: &str) -> Vec<u8> {
-    let doc = include_str!("../../../../docs/formats/wire.md");
-    let section = doc.split(heading).nth(1).expect("the heading is there");
-    let dump = section.split("```").nth(1).expect("a dump follows it");
-    dump.lines()
-        .filter(|l| !l.is_empty())
-        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
-        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
-        .collect()
-}
 
 #[test]
 fn the_documented_append_request() {
@@ -151,10 +122,7 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
 #[test]
 fn operations_without_force_have_the_bytes_of_the_first_release() {
     let bytes = |operation| {
-        tidelog_protocol::frame::request_payload(&Request::Write(Write::Operate {
-            partition: PartitionId(0),
-            operation,
-        }))
+        wire::request_payload(&Request::Write(Write::Operate { partition: PartitionId(0), operation }))
     };
     let fence = Fence { resource: ResourceId::own(5), token: 6 };
     let (all, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
@@ -194,64 +162,51 @@ fn start() -> impl Strategy<Value = Start> {
     prop_oneof![Just(Start::First), at().prop_map(Start::At), time, Just(Start::End)]
 }
 
-fn refused() -> impl Strategy<Value = RequestError> {
-    use {InvalidReason as I, TransferReason as T, UnavailableReason as U};
-    let unavailable =
-        [U::Other, U::NotBootstrapped, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
-    let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
-    let transfer = [T::Other, T::NoVoter, T::Changing, T::Unsteady, T::Behind, T::Late, T::Overtaken];
-    let one = move |why: String, (u, i, t): (usize, usize, usize)| {
-        [
-            RequestError::Unavailable { reason: unavailable[u], why: why.clone() },
-            RequestError::Invalid { reason: invalid[i], why: why.clone() },
-            RequestError::NotTransferred { reason: transfer[t], why },
-        ]
-    };
-    ("\\PC{0,40}", (0..7usize, 0..4usize, 0..7usize), 0..3usize)
-        .prop_map(move |(why, of, which)| one(why, of)[which].clone())
-}
-
-fn error() -> impl Strategy<Value = RequestError> {
-    use RequestError as E;
-    prop_oneof![
-        (prop::option::of(1u64..), prop::option::of("[a-z0-9.:]{1,40}"))
-            .prop_map(|(hint, address)| E::NotLeader { hint: hint.map(NodeId), address }),
-        (any::<u32>(), prop_oneof![Just(BusyReason::Load), Just(BusyReason::DiskFull)])
-            .prop_map(|(us, reason)| E::Busy { retry_after: Duration::from_micros(us.into()), reason }),
-        any::<u64>().prop_map(|newest| E::TokenTooOld { newest }),
-        any::<u64>().prop_map(|limit| E::FencesFull { limit }),
-        (any::<[u64; 2]>(), cursor_name(), 0..10usize).prop_map(|([a, b], name, which)| {
-            [
-                E::Mismatch { end: Offset(a) },
-                E::BeyondEnd { asked: Offset(a), end: Offset(b) },
-                E::Diverged { from: Offset(a) },
-                E::Sealed { end: Offset(a) },
-                E::LogDeleted,
-                E::QuotaExceeded { bytes: a, limit: b },
-                E::FenceRequired,
-                E::Denied { why: name.to_string() },
-                E::HeldByCursor { name, offset: Offset(a) },
-                E::CursorsFull { limit: a },
-            ][which]
-                .clone()
-        }),
-        any::<u64>().prop_map(|i| E::Truncated { first: Offset(i) }),
-        Just(E::Unknown),
-        Just(E::SessionExpired),
-        any::<u64>().prop_map(|s| E::SequenceGap { expected: Sequence(s) }),
-        Just(E::SequenceTooOld),
-        any::<u64>().prop_map(|i| E::SequenceReused { offset: Offset(i) }),
-        any::<(bool, u64, u32)>().prop_map(|(connection, limit, ms)| E::SessionsFull {
-            scope: if connection { SessionScope::Connection } else { SessionScope::Partition },
-            limit,
-            retry_after: Duration::from_millis(u64::from(ms)),
-        }),
-        any::<(u64, u64)>().prop_map(|(bytes, limit)| E::TooLarge { bytes, limit }),
-        Just(E::Checksum),
-        any::<u64>().prop_map(|p| E::NoSuchPartition(PartitionId(p))),
-        any::<(u64, u64)>().prop_map(|(a, h)| E::Ahead { asked: Index(a), high_water: Index(h) }),
-        refused(),
-    ]
+prop_compose! {
+    fn error()(
+        (a, b, time, flag) in any::<(u64, u64, u32, bool)>(), (which, reason) in any::<(Choice, Choice)>(),
+        hint in prop::option::of(1u64..), address in prop::option::of("[a-z0-9.:]{1,40}"),
+        name in cursor_name(), why in "\\PC{0,40}",
+    ) -> RequestError {
+        use {InvalidReason as I, RequestError as E, TransferReason as T, UnavailableReason as U};
+        let unavailable =
+            [U::Other, U::NotBootstrapped, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
+        let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
+        let transfer = [T::Other, T::NoVoter, T::Changing, T::Unsteady, T::Behind, T::Late, T::Overtaken];
+        let busy = [BusyReason::Load, BusyReason::DiskFull];
+        let scope = if flag { SessionScope::Connection } else { SessionScope::Partition };
+        let errors = [
+            E::NotLeader { hint: hint.map(NodeId), address },
+            E::Busy { retry_after: Duration::from_micros(time.into()), reason: *reason.get(&busy) },
+            E::TokenTooOld { newest: a },
+            E::FencesFull { limit: a },
+            E::Mismatch { end: Offset(a) },
+            E::BeyondEnd { asked: Offset(a), end: Offset(b) },
+            E::Diverged { from: Offset(a) },
+            E::Sealed { end: Offset(a) },
+            E::LogDeleted,
+            E::QuotaExceeded { bytes: a, limit: b },
+            E::FenceRequired,
+            E::Denied { why: name.to_string() },
+            E::HeldByCursor { name, offset: Offset(a) },
+            E::CursorsFull { limit: a },
+            E::Truncated { first: Offset(a) },
+            E::Unknown,
+            E::SessionExpired,
+            E::SequenceGap { expected: Sequence(a) },
+            E::SequenceTooOld,
+            E::SequenceReused { offset: Offset(a) },
+            E::SessionsFull { scope, limit: a, retry_after: Duration::from_millis(time.into()) },
+            E::TooLarge { bytes: a, limit: b },
+            E::Checksum,
+            E::NoSuchPartition(PartitionId(a)),
+            E::Ahead { asked: Index(a), high_water: Index(b) },
+            E::unavailable(*reason.get(&unavailable), &why),
+            E::invalid(*reason.get(&invalid), &why),
+            E::NotTransferred { reason: *reason.get(&transfer), why },
+        ];
+        which.get(&errors).clone()
+    }
 }
 
 fn small_response() -> impl Strategy<Value = Response> {
@@ -309,110 +264,70 @@ fn wait_policy() -> impl Strategy<Value = WaitPolicy> {
     ]
 }
 
-fn request() -> impl Strategy<Value = Request> {
-    let partition = any::<u64>().prop_map(PartitionId);
-    let session = prop::option::of((1u64.., 1u64..));
-    let expected = prop::option::of(at());
-    let fence = prop::option::of(((1u128..).prop_filter_map("not 0", ResourceId::new), 1u64..));
-    let conditions = (expected, fence).prop_map(|(expected, fence)| Conditions {
-        expected,
-        fence: fence.map(|(resource, token)| Fence { resource, token }),
-    });
-    let payload = (any::<u8>(), 0..1u32 << 24, prop::collection::vec(any::<u8>(), 0..200))
-        .prop_map(|(format, count, payload)| Batch::from_parts(BatchHead { format, count }, payload.into()));
-    prop_oneof![
-        (partition.clone(), session, conditions, payload, any::<u32>()).prop_map(
-            |(partition, session, conditions, batch, payload_crc)| Request::Write(Write::Append {
-                partition,
-                session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
-                conditions: (conditions != Conditions::default()).then_some(conditions),
-                batch,
-                payload_crc,
-                by: tidelog_types::PrincipalId::NONE
-            })
-        ),
-        (partition.clone(), any::<u128>()).prop_map(|(partition, key)| Request::Write(Write::OpenSession {
-            partition,
-            key: SessionKey(key),
-            terms: SessionTerms::from_number(key as u64 % (3 << 16)).unwrap()
-        })),
-        (partition.clone(), operation())
-            .prop_map(|(partition, operation)| Request::Write(Write::Operate { partition, operation })),
-        ((partition.clone(), start()), prop::option::of(0..u64::MAX), any::<u32>(), level(), wait_policy())
-            .prop_map(|((partition, from), to, bytes_max, level, wait_policy)| Request::Read(
-                Read::Records { partition, from, to: to.map(Offset), bytes_max, level, wait_policy }
-            )),
-        (partition.clone(), level(), wait_policy(), prop::collection::vec(any::<u8>(), 0..60)).prop_map(
-            |(partition, level, wait_policy, query)| Request::Read(Read::Query {
-                partition,
-                level,
-                wait_policy,
-                query: query.into()
-            })
-        ),
-        (partition, 1u32..=256)
-            .prop_map(|(first, partitions_max)| Request::Read(Read::Status { first, partitions_max })),
-        any::<(u64, Vec<u8>)>().prop_map(|(p, bytes)| Request::Write(Write::Import {
-            partition: PartitionId(p),
-            entries: bytes.into()
-        })),
-        any::<(u64, u64, Option<(u64, u32)>)>().prop_map(|(p, end, state)| {
-            let part =
-                state.map_or(Export::Tokens, |(name, piece)| Export::State { name, piece: piece.into() });
-            Request::Read(Read::Export { partition: PartitionId(p), end: Offset(end), part })
-        }),
-        any::<u64>().prop_map(|p| Request::Admin(Admin::Snapshot { partition: PartitionId(p) })),
-        (
-            any::<[u64; 2]>(),
-            prop::collection::vec(any::<u64>(), 0..9),
-            prop::collection::vec(any::<u64>(), 0..9)
-        )
-            .prop_map(|([partition, expect], voters, learners)| Request::Admin(Admin::Reconfigure {
-                partition: PartitionId(partition),
-                expect: Index(expect),
-                force: expect % 2 == 0,
-                voters: voters.into_iter().map(NodeId).collect(),
-                learners: learners.into_iter().map(NodeId).collect(),
-            })),
-        (1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(|(node, address, replace)| {
-            Request::Admin(Admin::Admit {
-                node: NodeId(node),
-                address: std::net::SocketAddr::from(address).into(),
-                replace,
-            })
-        }),
-        any::<bool>().prop_map(|drained| Request::Admin(Admin::Drain { drained })),
-        Just(Request::Admin(Admin::AcceptTime)),
-        any::<u64>().prop_map(|p| Request::Admin(Admin::Forget { partition: PartitionId(p) })),
-        Just(Request::Admin(Admin::Raise)),
-        any::<Vec<u8>>().prop_map(|command| Request::Write(Write::Command { command: command.into() })),
-        any::<u64>().prop_map(|around| Request::Read(Read::Routes { around: PartitionId(around) })),
-        any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::Admin(Admin::PrepareRecovery {
-            chosen: NodeId(chosen),
-            partition: PartitionId(p),
-            generation: Generation(generation),
-        })),
-        (any::<[u64; 4]>(), prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)).prop_map(
-            |([p, index, generation, prepared], kept)| Request::Admin(Admin::Recover {
-                prepared: Generation(prepared),
-                kept,
-                partition: PartitionId(p),
-                end: Position::new(Index(index), Generation(generation)),
-            })
-        ),
-        (any::<u64>(), prop::option::of(1u64..)).prop_map(|(p, to)| Request::Admin(Admin::Transfer {
-            partition: PartitionId(p),
-            to: to.map(NodeId)
-        })),
-    ]
+prop_compose! {
+    fn write()(
+        (partition, key, format, payload_crc, which) in any::<(u64, u128, u8, u32, Choice)>(),
+        session in prop::option::of((1u64.., 1u64..)), fence in prop::option::of((1u128.., 1u64..)),
+        expected in prop::option::of(at()), operation in operation(),
+        count in 0..1u32 << 24, bytes in prop::collection::vec(any::<u8>(), 0..200),
+    ) -> Request {
+        let (partition, by) = (PartitionId(partition), tidelog_types::PrincipalId::NONE);
+        let session = session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) });
+        let fence = fence.and_then(|(id, token)| Some(Fence { resource: ResourceId::new(id)?, token }));
+        let conditions = Some(Conditions { expected, fence }).filter(|it| *it != Conditions::default());
+        let batch = Batch::from_parts(BatchHead { format, count }, bytes.clone().into());
+        let terms = SessionTerms::from_number(key as u64 % (3 << 16)).unwrap();
+        let writes = [
+            Write::Append { partition, session, conditions, batch, payload_crc, by },
+            Write::OpenSession { partition, key: SessionKey(key), terms },
+            Write::Operate { partition, operation },
+            Write::Import { partition, entries: bytes.clone().into() },
+            Write::Command { command: bytes.into() },
+        ];
+        Request::Write(which.get(&writes).clone())
+    }
 }
 
-/// Header and metadata of the only frame in `bytes`.
-fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
-    let header = FrameHeader::decode(bytes).unwrap().unwrap();
-    assert_eq!(header.frame_bytes(), bytes.len());
-    header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
-    (header, &bytes[64..64 + header.meta_len as usize])
+prop_compose! {
+    fn read()(
+        (partition, end, bytes_max, state, which) in any::<(u64, u64, u32, Option<(u64, u32)>, Choice)>(),
+        from in start(), to in prop::option::of(0..u64::MAX), level in level(), wait_policy in wait_policy(),
+        query in prop::collection::vec(any::<u8>(), 0..60), partitions_max in 1u32..=256,
+    ) -> Request {
+        let partition = PartitionId(partition);
+        let part = state.map_or(Export::Tokens, |(name, piece)| Export::State { name, piece: piece.into() });
+        let reads = [
+            Read::Records { partition, from, to: to.map(Offset), bytes_max, level, wait_policy },
+            Read::Query { partition, level, wait_policy, query: query.into() },
+            Read::Status { first: partition, partitions_max },
+            Read::Export { partition, end: Offset(end), part },
+            Read::Routes { around: partition },
+        ];
+        Request::Read(which.get(&reads).clone())
+    }
+}
+
+prop_compose! {
+    fn order()(
+        (partition, generation, flag, which) in any::<(u64, u64, bool, Choice)>(),
+        node in (1u64..).prop_map(NodeId), address in any::<(std::net::IpAddr, u16)>(), end in position(),
+        [voters, learners] in prop::array::uniform2(prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)),
+    ) -> Request {
+        let (partition, generation) = (PartitionId(partition), Generation(generation));
+        let orders = [
+            Admin::Snapshot { partition },
+            Admin::Recover { partition, end, prepared: generation, kept: voters.clone() },
+            Admin::Reconfigure { partition, expect: end.index, force: flag, voters, learners },
+            Admin::Admit { node, address: std::net::SocketAddr::from(address).into(), replace: flag },
+            Admin::Drain { drained: flag },
+            Admin::AcceptTime,
+            Admin::Forget { partition },
+            Admin::Raise,
+            Admin::PrepareRecovery { partition, generation, chosen: node },
+            Admin::Transfer { partition, to: flag.then_some(node) },
+        ];
+        Request::Admin(which.get(&orders).clone())
+    }
 }
 
 proptest! {
@@ -441,7 +356,7 @@ proptest! {
     }
 
     #[test]
-    fn requests_round_trip(number in any::<u64>(), request in request()) {
+    fn requests_round_trip(number in any::<u64>(), request in prop_oneof![1 => write(), 1 => read(), 2 => order()]) {
         let encoded = Bytes::from(wire::encode_request(number, &request));
         let header = FrameHeader::decode(&encoded).unwrap().unwrap();
         let (meta, payload) = encoded[wire::HEADER_BYTES..].split_at(header.meta_padded());
@@ -533,13 +448,10 @@ fn the_documented_answer_with_a_result() {
 #[test]
 fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
     let position = Position::new(Index(1), Generation(1));
+    let appended = |result| Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result });
     let encoded = |result: Option<Bytes>| {
         let mut out = Vec::new();
-        wire::encode_answer(
-            &mut out,
-            7,
-            &Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result }),
-        );
+        wire::encode_answer(&mut out, 7, &appended(result));
         out
     };
     let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
@@ -547,10 +459,7 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
         let answer = encoded(result.clone());
         assert_eq!(answer.len(), bytes);
         let decoded = wire::answers(&answer).next().unwrap().unwrap();
-        assert_eq!(
-            decoded.response,
-            Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result })
-        );
+        assert_eq!(decoded.response, appended(result));
     }
     // No node sends a longer result.
     let mut forged = encoded(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));

@@ -1,0 +1,42 @@
+//! Helpers that read frames and the examples of `docs/formats/wire.md`. The tests of `tidelog-net` share this file.
+
+use tidelog_protocol::frame::FrameHeader;
+
+/// CRC32C bit by bit.
+pub(crate) fn crc(bytes: &[u8]) -> u32 {
+    !bytes.iter().fold(!0u32, |mut crc, byte| {
+        crc ^= u32::from(*byte);
+        for _ in 0..8 {
+            crc = if crc & 1 == 1 { crc >> 1 ^ 0x82F6_3B78 } else { crc >> 1 };
+        }
+        crc
+    })
+}
+
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+}
+
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+}
+
+/// The bytes of the hex dumps under `heading` in the document.
+pub(crate) fn documented(heading: &str) -> Vec<u8> {
+    let doc = include_str!("../../../../docs/formats/wire.md");
+    let section = doc.split(heading).nth(1).expect("the heading is there");
+    let dump = section.split("```").nth(1).expect("a dump follows it");
+    dump.lines()
+        .filter(|l| !l.is_empty())
+        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
+        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
+        .collect()
+}
+
+/// Header and metadata of the only frame in `bytes`.
+pub(crate) fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
+    let header = FrameHeader::decode(bytes).unwrap().unwrap();
+    assert_eq!(header.frame_bytes(), bytes.len());
+    header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
+    (header, &bytes[64..64 + header.meta_len as usize])
+}
