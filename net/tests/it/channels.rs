@@ -2,6 +2,7 @@
 
 use crate::common::*;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::WalOpening;
@@ -14,8 +15,7 @@ use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
 #[test]
 fn both_dial_and_one_connection_a_pair_stays() {
     for seed in 0..20 {
-        let mut cluster = Cluster::of_three(seed);
-        assert!(cluster.run_until(2 * SECOND, Cluster::all_up), "seed {seed}");
+        let mut cluster = Cluster::connected(seed);
         cluster.run(3 * SECOND);
         assert!(cluster.all_up(), "seed {seed}: it stays up");
         for node in cluster.nodes.values() {
@@ -27,16 +27,13 @@ fn both_dial_and_one_connection_a_pair_stays() {
 
 #[test]
 fn messages_arrive_whole_and_in_their_lane_s_order() {
-    let mut cluster = Cluster::of_three(3);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(3);
     for round in 0..100 {
         assert!(cluster.send(1, 2, append(round, 64 * (1 + round as usize * 37))));
         assert!(cluster.send(1, 2, heartbeat(1000 + round)));
         assert!(cluster.send(2, 1, heartbeat(round)));
     }
-    assert!(
-        cluster.run_until(5 * SECOND, |c| c.nodes[&2].heard.len() == 200 && c.nodes[&1].heard.len() == 100)
-    );
+    cluster.until(5 * SECOND, |c| c.nodes[&2].heard.len() == 200 && c.nodes[&1].heard.len() == 100);
     let appends: Vec<_> =
         cluster.nodes[&2].heard.iter().filter(|(_, m)| !m.records.is_empty()).map(|(_, m)| m).collect();
     assert_eq!(appends.len(), 100);
@@ -50,16 +47,9 @@ fn messages_arrive_whole_and_in_their_lane_s_order() {
 
 #[test]
 fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
-    let mut cluster = Cluster::new(5);
-    for node in 1..=3 {
-        cluster.start(tidelog::internal::bootstrap::Hello { bootstrapped: None, ..hello(node) });
-    }
-    assert!(cluster.run_until(2 * SECOND, |c| c.nodes.values().all(|n| {
-        let mut from: Vec<u64> = n.hellos.iter().map(|h| h.node.0).collect();
-        from.sort_unstable();
-        from.dedup();
-        from.len() == 2
-    })));
+    let mut cluster = Cluster::new(5).with_nodes(unbootstrapped);
+    let greeters = |node: &Node| BTreeSet::from_iter(node.hellos.iter().map(|hello| hello.node));
+    cluster.until(2 * SECOND, |c| c.nodes.values().all(|node| greeters(node).len() == 2));
     cluster.run(3 * SECOND);
     assert!(cluster.nodes.values().all(|n| n.ups == 0));
     assert!(!cluster.send(1, 2, heartbeat(1)), "nothing flows");
@@ -70,12 +60,12 @@ fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
     let told = |c: &Cluster, n: u64| c.nodes[&n].hellos.iter().any(|h| h.bootstrapped.is_some());
     assert!(told(&cluster, 2) && told(&cluster, 3));
     cluster.bootstrap(2, &bootstrapped);
-    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]));
+    cluster.until(SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]);
     assert!(cluster.send(1, 2, heartbeat(1)) && cluster.send(2, 1, heartbeat(2)));
     assert!(!cluster.send(1, 3, heartbeat(1)));
     cluster.bootstrap(3, &bootstrapped);
-    assert!(cluster.run_until(SECOND, Cluster::all_up));
-    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [2] && c.nodes[&2].rounds() == [1]));
+    cluster.until(SECOND, Cluster::all_up);
+    cluster.until(SECOND, |c| c.nodes[&1].rounds() == [2] && c.nodes[&2].rounds() == [1]);
     assert!(cluster.nodes.values().all(|n| n.downs == 0), "the connections stayed");
 }
 
@@ -87,15 +77,13 @@ fn a_delayed_hello_accuses_nobody() {
         openings: (1..).zip(names).map(|(epoch, &name)| WalOpening { epoch, name, taken: 0 }).collect(),
         ..hello(2)
     };
-    let mut cluster = Cluster::new(1);
-    for own in [hello(1), opened(&[7, 8]), hello(3)] {
-        cluster.start(own);
-    }
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster =
+        Cluster::new(1).with_nodes(|node| if node == 2 { opened(&[7, 8]) } else { hello(node) });
+    cluster.until(2 * SECOND, Cluster::all_up);
     cluster.stranger(STRANGER, 2);
     for (n, names, is_fork) in [(1, &[7][..], false), (2, &[7, 9], true)] {
         cluster.stranger_mut(STRANGER).say(n, &said_to(0, Hello { process: 5, ..opened(names) }));
-        assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, n)));
+        cluster.until(SECOND, |c| c.ended(STRANGER, n));
         let refusal = refusal(&cluster, n).unwrap();
         assert_eq!(refusal.code, Some(wire::RefusalCode::Older), "a sender that still runs excludes itself");
         assert_eq!(refusal.reason.contains("member replace"), is_fork, "{}", refusal.reason);
@@ -109,10 +97,7 @@ fn a_delayed_hello_accuses_nobody() {
 #[test]
 fn openings_told_before_formation_are_remembered() {
     for seed in 0..10 {
-        let mut cluster = Cluster::new(seed);
-        for node in 1..=3 {
-            cluster.start(Hello { bootstrapped: None, ..hello(node) });
-        }
+        let mut cluster = Cluster::new(seed).with_nodes(unbootstrapped);
         cluster.run(SECOND);
         let opening = |name| vec![WalOpening { epoch: 1, name, taken: 0 }];
         for node in 1..=3 {
@@ -121,7 +106,7 @@ fn openings_told_before_formation_are_remembered() {
             cluster.bootstrap(node, &bootstrapped(&[1, 2, 3]));
             cluster.run(SECOND / 10);
         }
-        assert!(cluster.run_until(SECOND, Cluster::all_up));
+        cluster.until(SECOND, Cluster::all_up);
         for (own, node) in &cluster.nodes {
             for peer in (1..=3).filter(|peer| peer != own) {
                 let directory = ((NodeId(peer), ShardId(0)), hello(peer).incarnation);
@@ -143,32 +128,22 @@ fn a_node_with_a_wrong_identity_is_refused_and_the_others_do_not_mind() {
         |h| h.shard = 1,
     ];
     for (i, spoil) in wrong.into_iter().enumerate() {
-        let mut cluster = Cluster::new(i as u64);
-        for node in 1..=3 {
-            let mut hello = hello(node);
-            if node == 3 {
-                spoil(&mut hello);
-            }
-            cluster.start(hello);
-        }
+        let mut hellos = [1, 2, 3].map(hello);
+        spoil(&mut hellos[2]);
+        let mut cluster = Cluster::new(i as u64).with_nodes(|node| hellos[node as usize - 1].clone());
         assert!(
             cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]),
             "case {i}"
         );
         cluster.run(10 * SECOND);
-        assert_eq!(
-            (cluster.nodes[&3].ups, cluster.nodes[&1].ups, cluster.nodes[&2].ups),
-            (0, 1, 1),
-            "case {i}"
-        );
+        assert_eq!([1, 2, 3].map(|node| cluster.nodes[&node].ups), [1, 1, 0], "case {i}");
         assert!(cluster.nodes.values().all(|n| n.net.connections() <= 4), "case {i}: nothing piles up");
     }
 }
 
 #[test]
 fn two_nodes_under_one_id_are_told_apart() {
-    let mut cluster = Cluster::of_three(8);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(8);
     // A fourth process claims to be node 2, with another directory.
     let impostor = Hello { incarnation: Incarnation(55), ..hello(2) };
     let (_, heard) = Double::start(&cluster, 4, &[1, 2, 3], impostor).run(&mut cluster, 2000);
@@ -181,8 +156,7 @@ fn two_nodes_under_one_id_are_told_apart() {
 /// both counted.
 #[test]
 fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive() {
-    let mut cluster = Cluster::of_three(9);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(9);
     let mut second = Double::start(&cluster, 4, &[1, 2, 3], Hello { process: 4242, ..hello(2) });
     let ups = cluster.nodes[&1].ups;
     let (reasons, heard) = second.run(&mut cluster, 3000);
@@ -205,8 +179,7 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
 #[test]
 fn a_machine_that_lost_power_is_let_in_again_soon() {
     for seed in 0..10 {
-        let mut cluster = Cluster::of_three(seed);
-        assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+        let mut cluster = Cluster::connected(seed);
         cluster.world.crash(2);
         cluster.nodes.remove(&2);
         cluster.start(hello(2));
@@ -217,8 +190,7 @@ fn a_machine_that_lost_power_is_let_in_again_soon() {
 #[test]
 fn a_restarted_process_replaces_the_channel_of_the_old_one() {
     for seed in 0..10 {
-        let mut cluster = Cluster::of_three(seed);
-        assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+        let mut cluster = Cluster::connected(seed);
         cluster.kill(2);
         assert!(
             cluster.run_until(2 * SECOND, |c| c.nodes.values().all(|n| !n.up.contains(&2))),
@@ -235,32 +207,30 @@ fn a_restarted_process_replaces_the_channel_of_the_old_one() {
 #[test]
 fn only_a_host_that_refuses_connections_shows_that_a_process_has_ended() {
     for seed in 0..10 {
-        let mut cluster = Cluster::of_three(seed);
-        assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+        let mut cluster = Cluster::connected(seed);
         // A network partition: the host does not answer.
         cluster.world.partition(1, 3);
-        assert!(cluster.run_until(5 * SECOND, |c| !c.nodes[&1].up.contains(&3)));
+        cluster.until(5 * SECOND, |c| !c.nodes[&1].up.contains(&3));
         cluster.run(2 * SECOND);
         cluster.world.heal_all();
-        assert!(cluster.run_until(10 * SECOND, Cluster::all_up));
+        cluster.until(10 * SECOND, Cluster::all_up);
         assert!(cluster.nodes.values().all(|node| node.ended.is_empty()), "seed {seed}: nobody has ended");
         cluster.kill(3);
         let told = |c: &Cluster| [1, 2].iter().all(|node| c.nodes[node].ended == [3]);
         assert!(cluster.run_until(20 * MS, told), "seed {seed}: long before a time-out");
         // The next process is a new one, and its end is reported as well.
         cluster.start(hello(3));
-        assert!(cluster.run_until(10 * SECOND, Cluster::all_up));
+        cluster.until(10 * SECOND, Cluster::all_up);
         assert!(told(&cluster), "seed {seed}: each process ends once");
         cluster.kill(3);
-        assert!(cluster.run_until(SECOND, |c| c.nodes[&1].ended == [3, 3]));
+        cluster.until(SECOND, |c| c.nodes[&1].ended == [3, 3]);
     }
 }
 
 #[test]
 fn a_silent_peer_is_down_after_ten_intervals_and_up_again_after_healing() {
     for seed in 0..10 {
-        let mut cluster = Cluster::of_three(seed);
-        assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+        let mut cluster = Cluster::connected(seed);
         cluster.run(2 * SECOND);
         if seed % 2 == 0 {
             cluster.world.partition(1, 3);
@@ -282,8 +252,7 @@ fn a_silent_peer_is_down_after_ten_intervals_and_up_again_after_healing() {
 
 #[test]
 fn a_node_that_slept_does_not_blame_its_peers() {
-    let mut cluster = Cluster::of_three(4);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(4);
     cluster.run(2 * SECOND);
     let before: Vec<usize> = cluster.nodes.values().map(|n| n.downs).collect();
     for node in 1..=3 {
@@ -299,10 +268,8 @@ fn a_node_that_slept_does_not_blame_its_peers() {
 fn a_stalled_peer_costs_flat_memory_and_its_heartbeats_do_not_wait_for_bulk() {
     let mut cluster = Cluster::new(6);
     cluster.channel_timeout = Duration::from_secs(3600);
-    for node in 1..=3 {
-        cluster.start(hello(node));
-    }
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = cluster.with_nodes(hello);
+    cluster.until(2 * SECOND, Cluster::all_up);
     cluster.world.pause(2, Duration::from_secs(20));
     let (mut taken, mut bytes) = (0u64, 0);
     let budget = cluster.limits.peer_bytes_max;
@@ -319,7 +286,7 @@ fn a_stalled_peer_costs_flat_memory_and_its_heartbeats_do_not_wait_for_bulk() {
     assert!(cluster.node(1).net.room(NodeId(2), PartitionId(0)) < 256 << 10);
     assert!(cluster.node(1).net.room(NodeId(3), PartitionId(0)) == budget, "the other peer is not affected");
     assert!(cluster.send(1, 2, heartbeat(77_777)), "the urgent lane has its own room");
-    assert!(cluster.run_until(60 * SECOND, |c| c.nodes[&2].heard.len() as u64 == taken + 1));
+    cluster.until(60 * SECOND, |c| c.nodes[&2].heard.len() as u64 == taken + 1);
     let rounds = cluster.nodes[&2].rounds();
     let heard_at = rounds.iter().position(|r| *r == 77_777).unwrap();
     assert!(
@@ -333,14 +300,13 @@ fn a_stalled_peer_costs_flat_memory_and_its_heartbeats_do_not_wait_for_bulk() {
 
 #[test]
 fn the_largest_append_passes() {
-    let mut cluster = Cluster::of_three(9);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(9);
     let mut message = append(1, 0);
     message.records = (0..48).map(|i| Bytes::from(vec![i as u8; 64 << 10])).collect();
     let want = message.records.concat();
     assert_eq!(want.len(), tidelog_types::limits::APPEND_BYTES_MAX);
     assert!(cluster.send(1, 2, message));
-    assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&2].heard.len() == 1));
+    cluster.until(5 * SECOND, |c| c.nodes[&2].heard.len() == 1);
     let heard = &cluster.nodes[&2].heard[0].1;
     assert!(matches!(heard.message, PeerBody::Raft(Message::Free(FreeMessage::Append(_)))));
     assert_eq!(heard.records.len(), 1);
@@ -377,11 +343,9 @@ fn channels_come_back_whatever_the_network_did() {
 
 #[test]
 fn a_hello_that_went_astray_is_said_again() {
-    let mut cluster = Cluster::new(12);
+    let cluster = Cluster::new(12);
     cluster.world.frames(&[1, 2, 3], wire::frame_length);
-    for node in 1..=3 {
-        cluster.start(tidelog::internal::bootstrap::Hello { bootstrapped: None, ..hello(node) });
-    }
+    let mut cluster = cluster.with_nodes(unbootstrapped);
     cluster.run(2 * SECOND);
     let before: Vec<usize> = cluster.nodes.values().map(|n| n.net.connections()).collect();
     let bootstrapped = bootstrapped(&[1, 2, 3]);

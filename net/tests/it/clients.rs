@@ -1,26 +1,13 @@
 //! Clients against nodes: redirects, retries, what is unknown and what is refused, order, bounds (R4, R8).
 
+use crate::common::requests::*;
 use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error, Target};
-use tidelog_protocol::{
-    BusyReason, Host, InvalidReason, Level, Read, Reply, Request, RequestError, Routes, Start,
-};
-use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
-
-const CLIENT: u64 = 8;
-const P: PartitionId = PartitionId(0);
-
-fn payload(n: u64) -> Bytes {
-    Bytes::from(format!("record {n}"))
-}
-
-fn once(sequence: u64) -> ClientRequest {
-    let session = SessionRef { session: SessionId(4), sequence: Sequence(sequence) };
-    ClientRequest::append_once(P, session, payload(sequence))
-}
+use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, RequestError, Routes};
+use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey};
 
 fn cluster(seed: u64, leader: u64) -> Cluster {
     let mut cluster = Cluster::of_three(seed);
@@ -32,23 +19,20 @@ fn cluster(seed: u64, leader: u64) -> Cluster {
         cluster.node(node).mood = if node == leader { Mood::Leads } else { Mood::Follows(Some(leader)) };
     }
     cluster.plain_client(CLIENT);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    cluster.until(2 * SECOND, Cluster::all_up);
     cluster
 }
 
 fn all_done(cluster: &mut Cluster, count: usize, within: u64) {
-    assert!(
-        cluster.run_until(within, |c| c.done(CLIENT).len() >= count),
-        "{} of {count} done",
-        cluster.done(CLIENT).len()
-    );
+    let is_done = cluster.run_until(within, |c| c.done(CLIENT).len() >= count);
+    assert!(is_done, "{} of {count} done", cluster.done(CLIENT).len());
 }
 
 #[test]
 fn the_leader_is_found_by_redirect_and_remembered() {
     let mut cluster = cluster(1, 3);
     for n in 0..100 {
-        cluster.ask(CLIENT, n, ClientRequest::append(P, payload(n)));
+        cluster.ask(CLIENT, n, plain(n));
         all_done(&mut cluster, n as usize + 1, SECOND);
     }
     assert!(cluster.done(CLIENT).iter().all(|d| matches!(d.result, Ok(Reply::Appended { .. }))));
@@ -66,7 +50,7 @@ fn a_client_that_is_never_redirected_learns_of_new_nodes() {
     let hosts = vec![Host { node: NodeId(4), address: address.into(), ports: vec![] }];
     cluster.node(1).routes = Some(Routes { map_version: 9, hosts, first: P, ways: Vec::new() });
     for second in 0..12 {
-        cluster.ask(CLIENT, second, ClientRequest::append(P, payload(second)));
+        cluster.ask(CLIENT, second, plain(second));
         cluster.run(SECOND);
         let known = cluster.clients[&CLIENT].core.nodes().remove(&NodeId(4));
         assert!(second >= 9 || known.is_none(), "it does not ask with each request");
@@ -78,7 +62,7 @@ fn a_client_that_is_never_redirected_learns_of_new_nodes() {
 fn pipelined_requests_keep_their_order_and_share_sends() {
     let mut cluster = cluster(2, 1);
     for n in 0..5000 {
-        cluster.ask(CLIENT, n, ClientRequest::append(P, payload(n)));
+        cluster.ask(CLIENT, n, plain(n));
     }
     all_done(&mut cluster, 5000, 5 * SECOND);
     let log: Vec<Bytes> = cluster.nodes[&1].log.iter().map(|(_, p)| p.clone()).collect();
@@ -92,7 +76,7 @@ fn appends_keep_their_order_across_a_redirect() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 3);
         for n in 0..300 {
-            cluster.ask(CLIENT, n, ClientRequest::append(P, payload(n)));
+            cluster.ask(CLIENT, n, plain(n));
             cluster.run(20_000);
         }
         all_done(&mut cluster, 300, SECOND / 5);
@@ -110,7 +94,7 @@ fn no_leader_is_waited_for_and_its_election_noticed() {
             cluster.node(node).mood = Mood::Follows(None);
         }
         for n in 0..10 {
-            cluster.ask(CLIENT, n, ClientRequest::append(P, payload(n)));
+            cluster.ask(CLIENT, n, plain(n));
         }
         cluster.run(2 * SECOND);
         assert!(cluster.done(CLIENT).is_empty());
@@ -130,9 +114,7 @@ fn nodes_that_name_each_other_do_not_hide_the_leader() {
         let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         cluster.node(one).mood = Mood::Follows(Some(other));
         cluster.node(other).mood = Mood::Follows(Some(one));
-        cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
-        all_done(&mut cluster, 1, 2 * SECOND);
-        assert!(cluster.done(CLIENT)[0].result.is_ok());
+        call(&mut cluster, CLIENT, plain(1), 2 * SECOND).unwrap();
     }
 }
 
@@ -142,10 +124,8 @@ fn followers_that_name_each_other_do_not_make_a_storm() {
     for (node, other) in [(1, 2), (2, 3), (3, 1)] {
         cluster.node(node).mood = Mood::Follows(Some(other));
     }
-    let options = ClientRequest::append(P, payload(1)).within(Duration::from_secs(3));
-    cluster.ask(CLIENT, 1, options);
-    all_done(&mut cluster, 1, 4 * SECOND);
-    assert!(matches!(cluster.done(CLIENT)[0].result, Err(Error::Unavailable { .. })));
+    let result = call(&mut cluster, CLIENT, plain(1).within(Duration::from_secs(3)), 4 * SECOND);
+    assert!(matches!(result, Err(Error::Unavailable { .. })));
     let asked: u64 = cluster.nodes.values().map(|n| n.asked).sum();
     assert!(asked < 200, "{asked}");
 }
@@ -172,9 +152,7 @@ fn busy_is_retried_and_a_session_keeps_its_order_by_it() {
 fn busy_to_the_end_is_told_with_its_reason() {
     let mut cluster = cluster(4, 1);
     cluster.node(1).mood = Mood::BusyEvery(1);
-    cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)).within(Duration::from_secs(1)));
-    all_done(&mut cluster, 1, 2 * SECOND);
-    let Err(error) = &cluster.done(CLIENT)[0].result else { panic!("it was refused") };
+    let error = call(&mut cluster, CLIENT, plain(1).within(Duration::from_secs(1)), 2 * SECOND).unwrap_err();
     assert!(matches!(error, Error::Busy { reason: BusyReason::DiskFull, .. }), "{error:?}");
     assert!(error.to_string().contains("busy: the disk is full"), "{error}");
     assert!(cluster.nodes[&1].log.is_empty());
@@ -183,10 +161,8 @@ fn busy_to_the_end_is_told_with_its_reason() {
 #[test]
 fn a_gap_that_nothing_of_this_client_fills_is_said() {
     let mut cluster = cluster(4, 1);
-    cluster.ask(CLIENT, 1, once(5));
-    all_done(&mut cluster, 1, SECOND);
     let gap = Error::Refused(RequestError::SequenceGap { expected: Sequence(1) });
-    assert_eq!(cluster.done(CLIENT)[0].result, Err(gap));
+    assert_eq!(call(&mut cluster, CLIENT, once(5), SECOND), Err(gap));
 }
 
 #[test]
@@ -194,18 +170,16 @@ fn a_broken_connection_makes_plain_appends_unknown_and_sessions_are_retried() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 1);
         // The connection is there, the node takes requests and dies before it answers.
-        cluster.ask(CLIENT, 900, ClientRequest::append(P, payload(900)));
-        all_done(&mut cluster, 1, SECOND);
+        call(&mut cluster, CLIENT, plain(900), SECOND).unwrap();
         cluster.node(1).mood = Mood::Silent;
-        cluster.ask(CLIENT, 1000, ClientRequest::append(P, payload(1000)));
+        cluster.ask(CLIENT, 1000, plain(1000));
         for n in 1..=20 {
             cluster.ask(CLIENT, n, once(n));
         }
         cluster.run(200 * MS);
         assert_eq!(cluster.nodes[&1].unanswered.len(), 21);
         cluster.kill(1);
-        cluster.node(2).mood = Mood::Leads;
-        cluster.node(3).mood = Mood::Follows(Some(2));
+        cluster.elect(2, [3]);
         all_done(&mut cluster, 22, 4 * SECOND);
         for done in &cluster.done(CLIENT)[1..] {
             if done.tag == 1000 {
@@ -223,12 +197,11 @@ fn a_broken_connection_makes_plain_appends_unknown_and_sessions_are_retried() {
 fn a_leader_that_steps_down_says_unknown() {
     let mut cluster = cluster(5, 1);
     cluster.node(1).mood = Mood::Unknown;
-    cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
+    cluster.ask(CLIENT, 1, plain(1));
     cluster.ask(CLIENT, 2, once(1));
     all_done(&mut cluster, 1, SECOND);
     assert!(matches!(cluster.done(CLIENT)[0].result, Err(Error::Unknown { .. })));
-    cluster.node(1).mood = Mood::Follows(Some(2));
-    cluster.node(2).mood = Mood::Leads;
+    cluster.elect(2, [1]);
     all_done(&mut cluster, 2, 2 * SECOND);
     assert!(cluster.done(CLIENT)[1].result.is_ok(), "the session's retry tells");
     assert_eq!(cluster.nodes[&2].log.len(), 1);
@@ -243,8 +216,7 @@ fn an_append_with_an_unanswered_try_stays_unknown_whatever_a_later_try_is_told()
     cluster.ask(CLIENT, 1, once(3));
     cluster.run(200 * MS);
     assert!(cluster.done(CLIENT).is_empty(), "it asks again");
-    cluster.node(1).mood = Mood::Follows(Some(2));
-    cluster.node(2).mood = Mood::Leads;
+    cluster.elect(2, [1]);
     all_done(&mut cluster, 1, 2 * SECOND);
     let Err(Error::Unknown { why }) = &cluster.done(CLIENT)[0].result else {
         panic!("{:?}", cluster.done(CLIENT));
@@ -297,7 +269,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
     let mut cluster = cluster(6, 1);
     cluster.node(1).mood = Mood::Silent;
     let short = Duration::from_millis(700);
-    cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)).within(short));
+    cluster.ask(CLIENT, 1, plain(1).within(short));
     cluster.ask(CLIENT, 2, once(1).within(short));
     all_done(&mut cluster, 2, SECOND);
     for done in cluster.done(CLIENT) {
@@ -313,7 +285,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
         cluster.kill(node);
     }
     cluster.run(SECOND);
-    cluster.ask(CLIENT, 3, ClientRequest::append(P, payload(3)).within(short));
+    cluster.ask(CLIENT, 3, plain(3).within(short));
     cluster.ask(CLIENT, 4, once(2).within(short));
     cluster.ask(CLIENT, 5, ClientRequest::read(P, Offset(0).., Level::Linearizable).within(short));
     all_done(&mut cluster, 5, 2 * SECOND);
@@ -326,15 +298,13 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
 #[test]
 fn a_node_that_falls_silent_is_left_before_the_request_s_time_is_up() {
     let mut cluster = cluster(7, 1);
-    cluster.ask(CLIENT, 0, once(1));
-    all_done(&mut cluster, 1, SECOND);
+    call(&mut cluster, CLIENT, once(1), SECOND).unwrap();
     cluster.world.pause(1, Duration::from_secs(60));
-    cluster.node(2).mood = Mood::Leads;
-    cluster.node(3).mood = Mood::Follows(Some(2));
+    cluster.elect(2, [3]);
     cluster.ask(CLIENT, 1, once(1).within(Duration::from_secs(10)));
-    cluster.ask(CLIENT, 2, ClientRequest::append(P, payload(1)).within(Duration::from_secs(10)));
+    cluster.ask(CLIENT, 2, plain(1).within(Duration::from_secs(10)));
     all_done(&mut cluster, 3, 5 * SECOND);
-    let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
+    let of = |tag| of(&cluster, tag).unwrap();
     assert!(of(1).is_ok());
     assert!(matches!(of(2), Err(Error::Unknown { .. })));
 }
@@ -343,7 +313,7 @@ fn a_node_that_falls_silent_is_left_before_the_request_s_time_is_up() {
 fn a_slow_quorum_is_not_a_dead_node() {
     let mut cluster = cluster(8, 1);
     cluster.node(1).mood = Mood::Silent;
-    cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)).within(Duration::from_secs(30)));
+    cluster.ask(CLIENT, 1, plain(1).within(Duration::from_secs(30)));
     cluster.run(20 * SECOND);
     assert!(cluster.done(CLIENT).is_empty(), "the node says that it is there");
     cluster.node(1).answer_all();
@@ -364,7 +334,7 @@ fn named_nodes_answer_for_themselves() {
     cluster.ask(CLIENT, 4, nobody());
     cluster.ask(CLIENT, 5, ClientRequest::status(Target::Leader));
     all_done(&mut cluster, 5, 3 * SECOND);
-    let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
+    let of = |tag| of(&cluster, tag).unwrap();
     let Ok(Reply::Records(records)) = of(1) else { panic!("{:?}", of(1)) };
     assert_eq!(
         (records.offsets.end, records.records.len(), records.records[0].len()),
@@ -382,8 +352,7 @@ fn named_nodes_answer_for_themselves() {
     assert!(matches!(of(5), Err(Error::Refused(RequestError::Invalid { .. }))));
     assert_eq!(cluster.nodes[&3].asked, 2);
     cluster.ask(CLIENT, 6, nobody());
-    let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).map(|d| d.result.clone());
-    assert_eq!(of(6), of(4));
+    assert_eq!(requests::of(&cluster, 6), requests::of(&cluster, 4));
 }
 
 /// The search for a node goes on past addresses that refuse, however soon those may be tried again.
@@ -395,9 +364,7 @@ fn a_named_node_is_found_behind_dead_ones() {
     let options = ClientOptions::new((1..=3).map(|n| cluster.world.address(n, PORT)).collect());
     cluster.client(CLIENT + 1, options.cluster("test"));
     let read = ClientRequest::read(P, Offset(0).., Level::Local).at(Target::Node(NodeId(3)));
-    cluster.ask(CLIENT + 1, 1, read.within(Duration::from_millis(1500)));
-    assert!(cluster.run_until(2 * SECOND, |c| !c.done(CLIENT + 1).is_empty()));
-    assert!(cluster.done(CLIENT + 1)[0].result.is_ok(), "{:?}", cluster.done(CLIENT + 1));
+    call(&mut cluster, CLIENT + 1, read.within(Duration::from_millis(1500)), 2 * SECOND).unwrap();
 }
 
 #[test]
@@ -408,7 +375,7 @@ fn sessions_are_opened_and_too_large_payloads_never_sent() {
     cluster.ask(CLIENT, 2, ClientRequest::append(P, Bytes::from(vec![0u8; limit + 1])));
     cluster.ask(CLIENT, 3, ClientRequest::append(P, Bytes::from(vec![9u8; limit])));
     all_done(&mut cluster, 3, 2 * SECOND);
-    let of = |tag| cluster.done(CLIENT).iter().find(|d| d.tag == tag).unwrap().result.clone();
+    let of = |tag| of(&cluster, tag).unwrap();
     assert!(matches!(of(1), Ok(Reply::SessionOpened { session: SessionId(9), .. })));
     let too_large = RequestError::TooLarge { bytes: limit as u64 + 1, limit: limit as u64 };
     assert_eq!(of(2), Err(Error::Refused(too_large)));
@@ -419,11 +386,9 @@ fn sessions_are_opened_and_too_large_payloads_never_sent() {
 #[test]
 fn another_cluster_s_node_is_refused() {
     let mut cluster = cluster(11, 1);
-    let address = cluster.address(1);
-    cluster.client(20, ClientOptions::new(vec![address]).cluster("other"));
-    cluster.ask(20, 1, ClientRequest::append(P, payload(1)).within(Duration::from_secs(1)));
-    assert!(cluster.run_until(2 * SECOND, |c| c.done(20).len() == 1));
-    let Err(Error::Unavailable { why }) = &cluster.done(20)[0].result else { panic!() };
+    cluster.client(20, ClientOptions::new(vec![cluster.address(1)]).cluster("other"));
+    let result = call(&mut cluster, 20, plain(1).within(Duration::from_secs(1)), 2 * SECOND);
+    let Err(Error::Unavailable { why }) = result else { panic!() };
     assert!(why.contains("this is cluster \"test\", not \"other\""), "{why}");
     assert_eq!(cluster.nodes[&1].asked, 0);
 }
@@ -446,9 +411,7 @@ fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
             let seeds = order.map(|node| cluster.address(node)).to_vec();
             cluster.client(20, ClientOptions::new(seeds).cluster(named));
             for n in 0..2 {
-                cluster.ask(20, n, ClientRequest::append(P, payload(n)));
-                assert!(cluster.run_until(SECOND, |c| c.done(20).len() as u64 > n));
-                match &cluster.done(20)[n as usize].result {
+                match call(&mut cluster, 20, plain(n), SECOND) {
                     Ok(_) => assert!(is_served),
                     Err(Error::Refused(error)) if !is_served => {
                         let (why, wrong) = (error.to_string(), cluster.address(1).to_string());
@@ -468,15 +431,14 @@ fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
 #[test]
 fn lanes_have_connections_of_their_own_and_the_client_its_bounds() {
     let mut cluster = cluster(12, 1);
-    let address = cluster.address(1);
-    let options = ClientOptions::new(vec![address]).connections_per_node(100).in_flight_max(100);
+    let options = ClientOptions::new(vec![cluster.address(1)]).connections_per_node(100).in_flight_max(100);
     cluster.client(20, options);
     for lane in 0..100 {
-        cluster.ask(20, lane, ClientRequest::append(P, payload(lane)).on_lane(lane as u32));
+        cluster.ask(20, lane, plain(lane).on_lane(lane as u32));
     }
     let asker = cluster.clients.get_mut(&20).unwrap();
-    assert!(!asker.submit(ClientRequest::append(P, payload(1)), 1), "full");
-    assert!(cluster.run_until(2 * SECOND, |c| c.done(20).len() == 100));
+    assert!(!asker.submit(plain(1), 1), "full");
+    cluster.until(2 * SECOND, |c| c.done(20).len() == 100);
     assert!(cluster.done(20).iter().all(|d| d.result.is_ok()));
     assert_eq!(cluster.nodes[&1].net.connections(), 2 + 100);
 }
@@ -490,35 +452,22 @@ fn every_request_ends_exactly_once_whatever_breaks() {
             for _ in 0..10 {
                 next += 1;
                 let request = match next % 3 {
-                    0 => ClientRequest::new(Request::Read(Read::Records {
-                        partition: P,
-                        from: Start::First,
-                        to: None,
-                        bytes_max: 3000,
-                        level: Level::Linearizable,
-                        wait_policy: Default::default(),
-                    })),
-                    _ => ClientRequest::append(P, payload(next)),
+                    0 => ClientRequest::read(P, .., Level::Linearizable).at_most(3000),
+                    _ => plain(next),
                 };
                 cluster.ask(CLIENT, next, request.within(Duration::from_secs(2)));
             }
             cluster.run(10 * MS);
             match (round + seed) % 40 {
                 7 => cluster.world.break_connections(CLIENT, 1),
-                17 => {
-                    let leader = 1 + round % 3;
-                    for node in 1..=3 {
-                        cluster.node(node).mood =
-                            if node == leader { Mood::Leads } else { Mood::Follows(Some(leader)) };
-                    }
-                }
+                17 => cluster.elect(1 + round % 3, 1..=3),
                 27 => cluster.world.partition(CLIENT, 1 + round % 3),
                 37 => cluster.world.heal_all(),
                 _ => {}
             }
         }
         cluster.world.heal_all();
-        assert!(cluster.run_until(5 * SECOND, |c| c.clients[&CLIENT].core.in_flight() == 0));
+        cluster.until(5 * SECOND, |c| c.clients[&CLIENT].core.in_flight() == 0);
         let mut tags: Vec<u64> = cluster.done(CLIENT).iter().map(|d| d.tag).collect();
         tags.sort_unstable();
         assert!(tags.into_iter().eq(1..=next), "seed {seed}");
@@ -546,15 +495,14 @@ fn every_request_ends_exactly_once_whatever_breaks() {
 fn a_client_sends_nothing_to_another_cluster_that_is_formed_at_its_addresses() {
     for is_other in [true, false] {
         let mut cluster = cluster(31, 1);
-        cluster.ask(CLIENT, 0, ClientRequest::append(P, payload(0)));
-        all_done(&mut cluster, 1, SECOND);
+        call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
         (1..=3).for_each(|node| cluster.kill(node));
         let mut unbootstrapped = hello(1);
         let mut bootstrapped = unbootstrapped.bootstrapped.take().unwrap();
         bootstrapped.cluster.0 += u64::from(is_other);
         cluster.start(unbootstrapped);
         cluster.run(SECOND);
-        cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
+        cluster.ask(CLIENT, 1, plain(1));
         cluster.run(SECOND);
         cluster.bootstrap(1, &bootstrapped);
         cluster.node(1).mood = Mood::Leads;

@@ -33,15 +33,8 @@ fn live_and_die(cluster: &Cluster) {
     assert_eq!(wal.read(..Offset(2)).wait().unwrap()[0].payload, "b");
 
     cluster.alter_log("wal", LogChange::new().require_fence(true)).wait().unwrap();
-    assert!(
-        log.describe()
-            .wait()
-            .unwrap()
-            .all()
-            .unwrap()
-            .iter()
-            .all(|partition| partition.settings.require_fence)
-    );
+    let described = log.describe().wait().unwrap().all().unwrap();
+    assert!(described.iter().all(|partition| partition.settings.require_fence));
     let grow = |partitions| cluster.alter_log("wal", LogChange::new().partitions(partitions)).wait();
     assert_eq!(grow(3).unwrap().seal_with(tidelog::Authority::Force).wait().unwrap().all().unwrap().len(), 3);
     assert!(grow(4).unwrap_err().to_string().contains("is sealed"));

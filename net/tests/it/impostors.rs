@@ -9,6 +9,7 @@ use tidelog::config::Config;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::transport::Transport;
+use tidelog_net::internal::Limits;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, RefusalCode};
 use tidelog_protocol::{Read, Request};
 use tidelog_types::limits::PAGE_BYTES;
@@ -16,34 +17,28 @@ use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
 
 #[test]
 fn messages_before_the_channel_is_up_reach_nobody() {
-    let mut cluster = cluster_with(1, tidelog_net::internal::Limits::default());
+    let mut cluster = cluster_with(1, Limits::default());
     // A stranger sends a valid hello, as a node that is not bootstrapped.
     let unbootstrapped = Hello { bootstrapped: None, process: 5, ..hello(3) };
     cluster.kill(3);
-    assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
+    cluster.until(2 * SECOND, |c| c.nodes[&1].up == [2]);
     cluster.stranger_mut(STRANGER).say(1, &said_to(0, unbootstrapped));
     cluster.run(100 * MS);
     let slot = wire::encode_message(PartitionId(0), &heartbeat(1).message);
-    let mut frame = forged(FrameKind::Messages, 64, 0);
-    frame.extend_from_slice(&slot);
-    let crc = crc32c::crc32c(&slot);
-    frame[16..20].copy_from_slice(&crc.to_le_bytes());
-    let crc = crc32c::crc32c(&frame[4..64]);
-    frame[..4].copy_from_slice(&crc.to_le_bytes());
-    cluster.stranger_mut(STRANGER).say(1, &frame);
-    assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, 1)));
+    cluster.stranger_mut(STRANGER).say(1, &message_frame(slot));
+    cluster.until(SECOND, |c| c.ended(STRANGER, 1));
     assert!(cluster.nodes[&1].heard.is_empty() && cluster.nodes[&1].up == [2]);
 }
 
 /// Regression: replaying the handshake of a peer's earlier process after this node had restarted established a channel.
 #[test]
 fn a_handshake_of_an_earlier_life_makes_no_channel() {
-    let mut cluster = cluster_with(2, tidelog_net::internal::Limits::default());
+    let mut cluster = cluster_with(2, Limits::default());
     cluster.kill(3);
-    assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
+    cluster.until(2 * SECOND, |c| c.nodes[&1].up == [2]);
     let said = |to_process: u64| said_to(to_process, Hello { process: 5, ..hello(3) });
     let refused = |cluster: &mut Cluster, n: u64| {
-        assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, n)));
+        cluster.until(SECOND, |c| c.ended(STRANGER, n));
         let said = &cluster.strangers[&STRANGER].conns[&n].1;
         assert!(said.windows(12).any(|bytes| bytes == b"earlier proc"), "connection {n}: {said:?}");
     };
@@ -60,15 +55,15 @@ fn a_handshake_of_an_earlier_life_makes_no_channel() {
     assert_eq!(cluster.nodes[&1].up, [2]);
     // The peer itself is let in.
     cluster.start(hello(3));
-    assert!(cluster.run_until(6 * SECOND, Cluster::all_up));
+    cluster.until(6 * SECOND, Cluster::all_up);
 }
 
 /// The shard found that a message of a member cannot come from a correct node.
 #[test]
 fn a_member_that_sends_an_impossible_message_is_told_so_and_loses_its_channel() {
-    let mut cluster = cluster_with(1, tidelog_net::internal::Limits::default());
+    let mut cluster = cluster_with(1, Limits::default());
     cluster.kill(3);
-    assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
+    cluster.until(2 * SECOND, |c| c.nodes[&1].up == [2]);
     for _ in 0..2 {
         // The second hello names the process of node 1 that answered the first one.
         let to_process = told(&cluster, 1).first().map_or(0, |said| said.hello.process);
@@ -81,18 +76,30 @@ fn a_member_that_sends_an_impossible_message_is_told_so_and_loses_its_channel() 
     node.net.report_violation(&mut node.io, NodeId(3), PartitionId(0), "an append that confirms itself");
     node.net.flush(&mut node.io);
     cluster.world.wake(1);
-    assert!(cluster.run_until(SECOND, |c| c.ended(STRANGER, 1)));
+    cluster.until(SECOND, |c| c.ended(STRANGER, 1));
     let told = refusal(&cluster, 1).expect("it is told why");
     assert_eq!(told.code, Some(RefusalCode::Impossible));
     assert!(told.reason.contains("no correct node sends: an append that confirms itself"), "{}", told.reason);
     assert_eq!(cluster.nodes[&1].up, [2], "the shard is told that the channel is down");
 }
 
+/// Asserts that the bytes contain no secret, in any usual encoding.
+#[track_caller]
+fn assert_hides(heard: &[u8], secrets: impl IntoIterator<Item = u64>) {
+    let text = String::from_utf8_lossy(heard).to_lowercase();
+    for secret in secrets {
+        assert!(!heard.windows(8).any(|b| b == secret.to_le_bytes() || b == secret.to_be_bytes()), "{text}");
+        let derived = postcard::to_allocvec(&secret).unwrap();
+        assert!(!heard.windows(derived.len()).any(|bytes| bytes == derived), "{text}");
+        assert!(!text.contains(&format!("{secret:x}")) && !text.contains(&secret.to_string()), "{text}");
+    }
+}
+
 /// Neither a refusal nor the hello to a client reveals the cluster's id or a directory's name. The tag in that hello is
 /// not accepted as the id.
 #[test]
 fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
-    let mut cluster = cluster_with(5, tidelog_net::internal::Limits::default());
+    let mut cluster = cluster_with(5, Limits::default());
     let other = |incarnation: Incarnation, cluster: u64| {
         let mut hello = Hello { process: 5, incarnation, ..hello(3) };
         hello.bootstrapped.as_mut().unwrap().cluster = ClusterId(cluster);
@@ -109,13 +116,7 @@ fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
         let (_, heard, _) = &cluster.strangers[&STRANGER].conns[&n];
         assert!(!heard.is_empty());
         let text = String::from_utf8_lossy(heard).to_lowercase();
-        for secret in [CLUSTER.0, directory(1).0, directory(2).0, directory(3).0] {
-            assert!(!heard.windows(8).any(|bytes| bytes == secret.to_le_bytes()), "connection {n}");
-            let derived = postcard::to_allocvec(&secret).unwrap();
-            assert!(!heard.windows(derived.len()).any(|bytes| bytes == derived));
-            assert!(!text.contains(&format!("{secret:x}")), "connection {n}: {text}");
-            assert!(!text.contains(&secret.to_string()), "connection {n}: {text}");
-        }
+        assert_hides(heard, [CLUSTER.0, directory(1).0, directory(2).0, directory(3).0]);
         let refused = refusal(&cluster, n).and_then(|refusal| refusal.code);
         assert_eq!(refused, (n != 3).then_some(RefusalCode::Identity), "connection {n}: {text}");
     }
@@ -147,13 +148,6 @@ fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() 
     let text = String::from_utf8_lossy(&heard);
     assert!(text.contains(&format!("{:08x}", cluster.tag())), "{text}");
     let openings = identity.openings.iter().map(|opening| opening.name);
-    for secret in openings.chain([cluster.0, identity.incarnation.0]) {
-        assert!(!heard.windows(8).any(|b| b == secret.to_le_bytes() || b == secret.to_be_bytes()));
-        let derived = postcard::to_allocvec(&secret).unwrap();
-        assert!(!heard.windows(derived.len()).any(|bytes| bytes == derived));
-        for said in [secret.to_string(), format!("{secret:x}"), format!("{secret:X}")] {
-            assert!(!text.contains(&said), "{said} in {text}");
-        }
-    }
+    assert_hides(&heard, openings.chain([cluster.0, identity.incarnation.0]));
     node.close().unwrap();
 }

@@ -7,23 +7,17 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{AddressUpdate, PeerMessage, ReplicaPair, Transport};
 use tidelog_metadata::{Command, Core, DirectoryStatement, Statement};
-use tidelog_net::internal::NetOptions;
 use tidelog_net::internal::wire::{FrameKind, PeerHello, Refusal, RefusalCode};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
 
 /// The data directory of node 4.
 const DIRECTORY: Incarnation = directory(4);
 
-fn waiting() -> Hello {
-    Hello { joined: true, bootstrapped: None, ..hello(4) }
-}
-
 /// Three initial members, and node 4, which waits to be admitted.
 fn cluster_with_waiting_node() -> Cluster {
     let mut cluster = Cluster::of_three(1);
-    let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
-    cluster.start_with(waiting(), NetOptions::new(NodeId(4), nodes, HEARTBEAT));
-    assert!(cluster.run_until(2 * SECOND, |c| (1..=3).all(|n| c.nodes[&n].up.len() == 2)));
+    cluster.start(Hello { joined: true, ..unbootstrapped(4) });
+    cluster.until(2 * SECOND, |c| (1..=3).all(|n| c.nodes[&n].up.len() == 2));
     for node in 1..=4 {
         let statement = statement(&cluster, node, 1);
         state(&mut cluster, node, statement);
@@ -46,8 +40,7 @@ fn state(cluster: &mut Cluster, id: u64, statement: Statement) {
 
 #[test]
 fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
-    let mut cluster = Cluster::of_three(1);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let mut cluster = Cluster::connected(1);
     let adopted = |cluster: &mut Cluster| {
         cluster.run(2 * SECOND);
         let learned = std::mem::take(&mut cluster.node(1).learned);
@@ -108,7 +101,7 @@ fn found(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option
     let first = cluster.node(1);
     first.sought.clear();
     first.net.seek(&mut first.io, NodeId(node), address.into());
-    assert!(cluster.run_until(2 * SECOND, |c| !c.nodes[&1].sought.is_empty()));
+    cluster.until(2 * SECOND, |c| !c.nodes[&1].sought.is_empty());
     let (about, found) = cluster.node(1).sought.remove(0);
     assert_eq!(about, node);
     found.map_err(|not_found| not_found.why)
@@ -131,23 +124,23 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
     assert!(cluster.nodes[&4].up.is_empty(), "nobody has admitted it");
 
     admit(&mut cluster, &[DIRECTORY]);
-    assert!(cluster.run_until(5 * SECOND, |c| !c.nodes[&4].hellos.is_empty()));
+    cluster.until(5 * SECOND, |c| !c.nodes[&4].hellos.is_empty());
     cluster.bootstrap(4, &bootstrapped(&[1, 2, 3]));
-    assert!(cluster.run_until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
+    cluster.until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3));
 
     // The joined node may send as a replica that an entry has added, but not as an initial replica of the core.
     let added = Position::new(Index(1), Generation(1));
     let ends = ReplicaPair { from: added, ..ReplicaPair::default() };
     cluster.send(4, 1, PeerMessage { ends, ..heartbeat(7) });
-    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [7]));
+    cluster.until(SECOND, |c| c.nodes[&1].rounds() == [7]);
     let downs = cluster.nodes[&1].downs;
     cluster.send(4, 1, PeerMessage { partition: tidelog_types::PartitionId::CORE, ..heartbeat(8) });
-    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].downs > downs));
+    cluster.until(SECOND, |c| c.nodes[&1].downs > downs);
     assert_eq!(cluster.nodes[&1].rounds(), [7]);
-    assert!(cluster.run_until(10 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
+    cluster.until(10 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3));
 
     admit(&mut cluster, &[DIRECTORY, Incarnation(204)]);
-    assert!(cluster.run_until(SECOND, |c| c.nodes[&4].up.is_empty()));
+    cluster.until(SECOND, |c| c.nodes[&4].up.is_empty());
     cluster.run(5 * SECOND);
     assert!(cluster.nodes[&4].up.is_empty() && (1..=3).all(|n| cluster.nodes[&n].up.len() == 2));
 }
@@ -156,9 +149,7 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
 #[test]
 fn a_node_that_was_started_without_join_is_not_waited_for() {
     let mut cluster = Cluster::of_three(1);
-    let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
-    let unbootstrapped = Hello { bootstrapped: None, ..hello(4) };
-    cluster.start_with(unbootstrapped, NetOptions::new(NodeId(4), nodes, HEARTBEAT));
+    cluster.start(unbootstrapped(4));
     let at_4 = cluster.address(4);
     let why = found(&mut cluster, 4, at_4).unwrap_err();
     assert!(why.contains("node 4 was started without --join") && why.contains("serve --join"), "{why}");
@@ -170,12 +161,8 @@ fn strangers_are_no_newcomers() {
     let mut cluster = cluster_with_waiting_node();
     admit(&mut cluster, &[Incarnation(304), Incarnation(305)]);
     let joined = Hello { joined: true, process: 5, ..hello(4) };
-    let other_cluster = Hello {
-        bootstrapped: joined.bootstrapped.clone().map(|bootstrapped| {
-            tidelog::internal::bootstrap::BootstrapRecord { cluster: ClusterId(78), ..bootstrapped }
-        }),
-        ..joined.clone()
-    };
+    let mut other_cluster = joined.clone();
+    other_cluster.bootstrapped.as_mut().unwrap().cluster = ClusterId(78);
     let replaced = Hello { incarnation: Incarnation(304), ..joined.clone() };
     let asks = hello(4).introduction();
     let cases = [
@@ -213,7 +200,7 @@ fn searches_are_bounded() {
     for node in 10..40 {
         first.net.seek(&mut first.io, NodeId(node), address.into());
     }
-    assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&1].sought.len() == 30));
+    cluster.until(5 * SECOND, |c| c.nodes[&1].sought.len() == 30);
     let said = |part: &str| {
         let sought = cluster.nodes[&1].sought.iter();
         sought.filter(|(_, found)| found.as_ref().is_err_and(|e| e.why.contains(part))).count()
@@ -270,14 +257,12 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
         let mut bytes = Vec::new();
         tidelog_net::internal::wire::put_refusal(&mut bytes, RefusalCode::Older, 0, "older");
         cluster.stranger_mut(id).say(n, &bytes);
-        assert!(cluster.run_until(SECOND, |c| c.ended(id, n)));
+        cluster.until(SECOND, |c| c.ended(id, n));
     };
     let (address, other) = (cluster.address(1), cluster.address(3));
     let first = cluster.stranger_mut(1).listen(address);
     cluster.start(hello(2));
-    assert!(
-        cluster.run_until(SECOND, |c| c.strangers[&1].conns.get(&first).is_some_and(|c| !c.1.is_empty()))
-    );
+    cluster.until(SECOND, |c| c.strangers[&1].conns.get(&first).is_some_and(|c| !c.1.is_empty()));
     cluster.node(2).own.openings =
         vec![tidelog::internal::openings::WalOpening { epoch: 1, name: 7, taken: 0 }];
     cluster.bootstrap(2, &bootstrapped(&[1, 2, 3]));
@@ -287,7 +272,7 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
     // The same refusal of the current hello does count.
     cluster.strangers.insert(3, Stranger::on(&cluster.world, 3));
     let n = cluster.stranger_mut(3).listen(other);
-    assert!(cluster.run_until(10 * SECOND, |c| c.strangers[&3].conns.contains_key(&n)));
+    cluster.until(10 * SECOND, |c| c.strangers[&3].conns.contains_key(&n));
     refuse(&mut cluster, 3, n);
     assert_eq!(cluster.nodes[&2].verdicts, [tidelog::internal::transport::ExpulsionReason::Older]);
 }

@@ -1,6 +1,6 @@
 //! Reads at every level on every replica, over real connections.
 
-use crate::nodes::{Nodes, P};
+use crate::nodes::{Nodes, P, replica_at};
 use crate::waiting::wait_for;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn a_bound_on_the_staleness_is_kept() {
         let payload = format!("record {round}");
         let at = log.append(payload.clone()).wait().unwrap();
         for id in 1..=3 {
-            let replica = client.partition_by_id(P).at(Target::Node(NodeId(id)));
+            let replica = replica_at(&client, id);
             let read = replica.read_page(at.offsets.start.., level).wait().unwrap();
             assert!(read.records[0].index == at.index && read.records[0].payload == payload, "node {id}");
             if level == Level::Linearizable {
@@ -60,20 +60,10 @@ fn a_follower_asks_the_next_leader_when_one_is_gone() {
         ClientRequest::read(P, at.offsets.start.., Level::Linearizable).at(Target::Node(NodeId(follower)));
     let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
     assert!(matches!(late, Error::Unavailable { .. }), "{late:?}");
-    let local = client
-        .partition_by_id(P)
-        .at(Target::Node(NodeId(follower)))
-        .read_page(at.offsets.start.., Level::Local)
-        .wait()
-        .unwrap();
+    let local = replica_at(&client, follower).read_page(at.offsets.start.., Level::Local).wait().unwrap();
     assert_eq!(local.records[0].payload, "before");
     let stale = Level::Stale(Duration::from_secs(3600));
-    let old = client
-        .partition_by_id(P)
-        .at(Target::Node(NodeId(follower)))
-        .read_page(at.offsets.start.., stale)
-        .wait()
-        .unwrap();
+    let old = replica_at(&client, follower).read_page(at.offsets.start.., stale).wait().unwrap();
     assert!(old.staleness.is_some_and(|staleness| staleness >= Duration::from_millis(400)), "{old:?}");
     nodes.close();
 }
@@ -88,11 +78,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
         let token = client.partition_by_id(P).token(at.position).unwrap();
         assert_eq!(nodes.partition(1).token(at.position), Some(token));
         for id in 1..=3 {
-            let read = client
-                .partition_by_id(P)
-                .at(Target::Node(NodeId(id)))
-                .read_page(at.offsets.start.., Level::Session(token))
-                .wait();
+            let read = replica_at(&client, id).read_page(at.offsets.start.., Level::Session(token)).wait();
             assert_eq!(read.unwrap().records[0].index, at.index);
         }
         let wrong = [

@@ -25,7 +25,7 @@ struct Server {
     address: SocketAddr,
     stop: Arc<AtomicBool>,
     waker: Waker,
-    thread: Option<std::thread::JoinHandle<u64>>,
+    thread: std::thread::JoinHandle<u64>,
 }
 
 impl Server {
@@ -71,13 +71,13 @@ impl Server {
             index
         });
         let (address, waker) = started.recv().expect("the server starts");
-        Server { address, stop, waker, thread: Some(thread) }
+        Server { address, stop, waker, thread }
     }
 
-    fn stop(mut self) -> u64 {
+    fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Release);
         self.waker.wake();
-        self.thread.take().unwrap().join().unwrap()
+        self.thread.join().unwrap()
     }
 }
 
@@ -192,10 +192,7 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
     let address = server.address;
     let options = ClientOptions::new(vec![address]).timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
-    client
-        .request(tidelog_client::wire::ClientRequest::append(P, "x").within(Duration::from_secs(60)))
-        .wait()
-        .unwrap();
+    client.request(ClientRequest::append(P, "x").within(Duration::from_secs(60))).wait().unwrap();
     server.stop();
     let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. } | Error::Unknown { .. }), "{error}");

@@ -1,57 +1,27 @@
 //! Clients against nodes that hang. Such a node costs only its share of a request's time, and causes no duplicate
 //! append.
 
+use crate::common::requests::*;
 use crate::common::*;
-use bytes::Bytes;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_protocol::{Level, Reply};
-use tidelog_types::{Index, Offset, PartitionId, Sequence, SessionId, SessionRef};
-
-const CLIENT: u64 = 8;
-const P: PartitionId = PartitionId(0);
-
-fn payload(n: u64) -> Bytes {
-    Bytes::from(format!("record {n}"))
-}
-
-fn plain(n: u64) -> ClientRequest {
-    ClientRequest::append(P, payload(n))
-}
-
-fn once(sequence: u64) -> ClientRequest {
-    let session = SessionRef { session: SessionId(4), sequence: Sequence(sequence) };
-    ClientRequest::append_once(P, session, payload(sequence))
-}
-
-fn leads(cluster: &mut Cluster, leader: u64) {
-    for node in 1..=3 {
-        cluster.node(node).mood = if node == leader { Mood::Leads } else { Mood::Follows(Some(leader)) };
-    }
-}
+use tidelog_types::{Index, Offset};
 
 /// A client that knows all three nodes, in this order.
 fn cluster(seed: u64, leader: u64, order: [u64; 3]) -> Cluster {
     let mut cluster = Cluster::of_three(seed);
-    leads(&mut cluster, leader);
+    cluster.elect(leader, 1..=3);
     let addresses = order.map(|node| cluster.address(node)).to_vec();
     cluster.client(CLIENT, ClientOptions::new(addresses));
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    cluster.until(2 * SECOND, Cluster::all_up);
     cluster
 }
 
-fn of(cluster: &Cluster, tag: u64) -> Option<Result<Reply, Error>> {
-    cluster.done(CLIENT).iter().find(|d| d.tag == tag).map(|d| d.result.clone())
-}
-
 /// Returns the outcome of each request, without records.
-fn ends(cluster: &Cluster) -> Vec<(u64, String)> {
-    let end = |result: &Result<Reply, Error>| match result {
-        Ok(_) => "ok".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    cluster.done(CLIENT).iter().map(|d| (d.tag, end(&d.result))).collect()
+fn ends(cluster: &Cluster) -> Vec<(u64, Result<(), &Error>)> {
+    cluster.done(CLIENT).iter().map(|d| (d.tag, d.result.as_ref().map(drop))).collect()
 }
 
 fn hang(cluster: &mut Cluster, node: u64, black_hole: bool) {
@@ -84,9 +54,7 @@ fn two_addresses_that_hang_leave_a_share_for_the_third() {
         let mut cluster = cluster(seed, 3, [1, 2, 3]);
         hang(&mut cluster, 1, true);
         hang(&mut cluster, 2, false);
-        cluster.ask(CLIENT, 1, plain(1).within(Duration::from_millis(500)));
-        assert!(cluster.run_until(500 * MS, |c| !c.done(CLIENT).is_empty()));
-        assert!(of(&cluster, 1).unwrap().is_ok(), "{:?}", ends(&cluster));
+        call(&mut cluster, CLIENT, plain(1).within(Duration::from_millis(500)), 500 * MS).unwrap();
     }
 }
 
@@ -95,8 +63,7 @@ fn two_addresses_that_hang_leave_a_share_for_the_third() {
 fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = cluster(seed, 1, [1, 2, 3]);
-        cluster.ask(CLIENT, 0, once(1));
-        assert!(cluster.run_until(SECOND, |c| of(c, 0).is_some_and(|r| r.is_ok())));
+        call(&mut cluster, CLIENT, once(1), SECOND).unwrap();
         hang(&mut cluster, 1, black_hole);
         cluster.ask(CLIENT, 1, plain(100));
         cluster.ask(CLIENT, 2, once(2));
@@ -105,8 +72,7 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
         // The new leader has replicated the old leader's log.
         let copied = cluster.nodes[&1].log.clone();
         cluster.node(2).log = copied;
-        cluster.node(2).mood = Mood::Leads;
-        cluster.node(3).mood = Mood::Follows(Some(2));
+        cluster.elect(2, [3]);
         cluster.run(500 * MS);
         cluster.ask(CLIENT, 4, plain(101));
         let all = |c: &Cluster| (2..=4).all(|tag| of(c, tag).is_some_and(|r| r.is_ok()));
@@ -126,16 +92,14 @@ fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads(
     let orders = [[1, 2, 3], [1, 3, 2]];
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = cluster(seed, 1, orders[seed as usize % 2]);
-        cluster.ask(CLIENT, 0, plain(0));
-        assert!(cluster.run_until(SECOND, |c| of(c, 0).is_some_and(|r| r.is_ok())));
+        call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
         hang(&mut cluster, 1, black_hole);
         for n in 1..=50 {
             cluster.ask(CLIENT, n, plain(n).within(Duration::from_secs(15)));
         }
         cluster.run(1000 * MS);
         assert_eq!(cluster.done(CLIENT).len(), 1, "nobody else leads yet: they wait");
-        cluster.node(2).mood = Mood::Leads;
-        cluster.node(3).mood = Mood::Follows(Some(2));
+        cluster.elect(2, [3]);
         assert!(cluster.run_until(500 * MS, |c| c.done(CLIENT).len() == 51), "{:?}", ends(&cluster));
         for n in 1..=50 {
             let Some(Err(error @ Error::Unknown { .. })) = of(&cluster, n) else {
@@ -146,12 +110,7 @@ fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads(
         }
         assert_eq!(cluster.nodes[&2].log, [], "nothing was sent again");
         assert_eq!(cluster.clients[&CLIENT].core.in_flight(), 0);
-        cluster.ask(CLIENT, 51, plain(51));
-        assert!(
-            cluster.run_until(100 * MS, |c| of(c, 51).is_some_and(|r| r.is_ok())),
-            "{:?}",
-            ends(&cluster)
-        );
+        call(&mut cluster, CLIENT, plain(51), 100 * MS).unwrap();
     }
 }
 
@@ -161,8 +120,7 @@ fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads(
 fn a_leader_that_was_only_slow_is_believed() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 1, [1, 2, 3]);
-        cluster.ask(CLIENT, 0, once(1));
-        assert!(cluster.run_until(SECOND, |c| of(c, 0).is_some()));
+        call(&mut cluster, CLIENT, once(1), SECOND).unwrap();
         cluster.world.pause(1, Duration::from_millis(1500));
         for n in 2..=20 {
             cluster.ask(CLIENT, n, once(n));
@@ -185,12 +143,11 @@ fn a_leader_that_was_only_slow_is_believed() {
 fn an_idle_connection_is_not_a_silent_node() {
     for pause in [260, 400, 700, 2000] {
         let mut cluster = cluster(3, 1, [1, 2, 3]);
-        cluster.ask(CLIENT, 0, plain(0));
-        assert!(cluster.run_until(SECOND, |c| of(c, 0).is_some()));
+        call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
         cluster.run(20 * SECOND);
         cluster.world.pause(1, Duration::from_millis(pause));
         cluster.ask(CLIENT, 1, plain(1));
-        assert!(cluster.run_until(3 * SECOND, |c| of(c, 1).is_some()));
+        cluster.until(3 * SECOND, |c| of(c, 1).is_some());
         assert!(of(&cluster, 1).unwrap().is_ok(), "{pause} ms: {:?}", ends(&cluster));
     }
 }
@@ -202,9 +159,8 @@ fn a_named_node_is_found_though_the_first_address_hangs() {
         let mut cluster = cluster(seed, 2, [1, 2, 3]);
         hang(&mut cluster, 1, seed % 2 == 0);
         let target = tidelog_net::client::Target::Node(tidelog_types::NodeId(3));
-        cluster.ask(CLIENT, 1, ClientRequest::status(target).within(Duration::from_millis(500)));
-        assert!(cluster.run_until(500 * MS, |c| of(c, 1).is_some()));
-        assert!(of(&cluster, 1).unwrap().is_ok(), "{:?}", of(&cluster, 1));
+        let status = ClientRequest::status(target).within(Duration::from_millis(500));
+        call(&mut cluster, CLIENT, status, 500 * MS).unwrap();
     }
 }
 
@@ -212,21 +168,14 @@ fn a_named_node_is_found_though_the_first_address_hangs() {
 #[test]
 fn connects_that_never_end_are_bounded_and_leave_room_for_others() {
     let mut cluster = cluster(5, 2, [1, 2, 3]);
-    cluster.world.partition(CLIENT, 1);
-    cluster.world.partition(CLIENT, 2);
-    cluster.world.partition(CLIENT, 3);
+    (1..=3).for_each(|node| cluster.world.partition(CLIENT, node));
     for n in 0..100 {
         cluster.ask(CLIENT, n, plain(n).within(Duration::from_secs(2)));
         cluster.run(3 * SECOND);
     }
     assert!(cluster.done(CLIENT).iter().all(|d| d.result.is_err()));
     cluster.world.heal_all();
-    cluster.ask(CLIENT, 200, plain(200));
-    assert!(
-        cluster.run_until(5 * SECOND, |c| of(c, 200).is_some_and(|r| r.is_ok())),
-        "{:?}",
-        of(&cluster, 200)
-    );
+    call(&mut cluster, CLIENT, plain(200), 5 * SECOND).unwrap();
 }
 
 /// The error message says what each node did.
@@ -237,11 +186,8 @@ fn a_request_that_failed_says_what_each_node_did() {
         cluster.node(node).mood = Mood::Follows(None);
     }
     hang(&mut cluster, 1, false);
-    cluster.ask(CLIENT, 1, plain(1).within(Duration::from_secs(1)));
-    assert!(cluster.run_until(2 * SECOND, |c| of(c, 1).is_some()));
-    let Some(Err(error @ Error::Unavailable { .. })) = of(&cluster, 1) else {
-        panic!("{:?}", of(&cluster, 1))
-    };
+    let error = call(&mut cluster, CLIENT, plain(1).within(Duration::from_secs(1)), 2 * SECOND).unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let text = error.to_string();
     for node in 1..=3 {
         assert!(text.contains(&cluster.address(node).to_string()), "{text}");

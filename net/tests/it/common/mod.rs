@@ -1,5 +1,6 @@
 //! A simulated cluster: nodes with the real transport and a stub shard, and clients with the real core.
 
+pub(crate) mod requests;
 pub(crate) mod strangers;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
-    Admin, BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
+    BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
 use tidelog::internal::transport::{ClientRef, NotFound, PeerBody, PeerMessage, Transport, TransportEvent};
 use tidelog_consensus::{Append, FreeMessage, Message};
@@ -55,7 +56,6 @@ pub(crate) struct Node {
     pub(crate) mood: Mood,
     pub(crate) up: Vec<u64>,
     pub(crate) ups: usize,
-    pub(crate) shard_heartbeats: Vec<(u64, tidelog::internal::transport::ShardHeartbeat)>,
     pub(crate) downs: usize,
     pub(crate) hellos: Vec<Hello>,
     pub(crate) sought: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
@@ -81,7 +81,6 @@ pub(crate) struct Node {
     pub(crate) learned: Vec<tidelog::internal::transport::AddressUpdate>,
     /// Refusals that would exclude the node's data directory.
     pub(crate) verdicts: Vec<tidelog::internal::transport::ExpulsionReason>,
-    address: SocketAddr,
 }
 
 /// A further process that claims to be a node. It has turns only within [`Self::run`].
@@ -237,6 +236,10 @@ pub(crate) fn hello(node: u64) -> Hello {
     }
 }
 
+pub(crate) fn unbootstrapped(node: u64) -> Hello {
+    Hello { bootstrapped: None, ..hello(node) }
+}
+
 pub(crate) fn heartbeat(round: u64) -> PeerMessage {
     let message = FreeMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round };
     PeerMessage {
@@ -256,12 +259,8 @@ pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
         round,
         frees: false,
     };
-    PeerMessage {
-        partition: PartitionId(1),
-        ends: Default::default(),
-        message: PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
-        records: [Bytes::from(vec![round as u8; bytes])].into(),
-    }
+    let message = PeerBody::Raft(Message::Free(FreeMessage::Append(append)));
+    PeerMessage { message, records: [Bytes::from(vec![round as u8; bytes])].into(), ..heartbeat(round) }
 }
 
 impl Cluster {
@@ -279,11 +278,27 @@ impl Cluster {
 
     /// Starts three bootstrapped nodes.
     pub(crate) fn of_three(seed: u64) -> Cluster {
-        let mut cluster = Cluster::new(seed);
-        for node in 1..=3 {
-            cluster.start(hello(node));
-        }
+        Cluster::new(seed).with_nodes(hello)
+    }
+
+    /// Starts three bootstrapped nodes, and waits for their channels.
+    #[track_caller]
+    pub(crate) fn connected(seed: u64) -> Cluster {
+        let mut cluster = Cluster::of_three(seed);
+        assert!(cluster.run_until(2 * SECOND, Cluster::all_up), "seed {seed}");
         cluster
+    }
+
+    /// Starts the nodes 1 to 3.
+    pub(crate) fn with_nodes(mut self, hello: impl Fn(u64) -> Hello) -> Cluster {
+        (1..=3).for_each(|node| self.start(hello(node)));
+        self
+    }
+
+    /// Makes a node answer as the leader, and its followers name it.
+    pub(crate) fn elect(&mut self, leader: u64, followers: impl IntoIterator<Item = u64>) {
+        followers.into_iter().for_each(|node| self.node(node).mood = Mood::Follows(Some(leader)));
+        self.node(leader).mood = Mood::Leads;
     }
 
     pub(crate) fn address(&self, node: u64) -> SocketAddr {
@@ -292,7 +307,7 @@ impl Cluster {
 
     pub(crate) fn start(&mut self, hello: Hello) {
         let id = hello.node.0;
-        let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), self.address(n))).collect();
+        let nodes: Vec<_> = (1..=id.max(3)).map(|n| (NodeId(n), self.address(n))).collect();
         let mut options = NetOptions::new(NodeId(id), nodes, HEARTBEAT);
         options.limits = self.limits.clone();
         options.channel_timeout = self.channel_timeout;
@@ -306,7 +321,7 @@ impl Cluster {
         let (own, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
         let mut io = self.world.node(id);
         let mut net = NetTransport::new(options);
-        let address = net.start(&mut io, hello).expect("the address is free").expect("it listens");
+        net.start(&mut io, hello).expect("the address is free").expect("it listens");
         net.flush(&mut io);
         self.world.sleep_until(id, net.deadline());
         let node = Node {
@@ -316,7 +331,6 @@ impl Cluster {
             mood: Mood::Follows(None),
             up: vec![],
             ups: 0,
-            shard_heartbeats: Vec::new(),
             downs: 0,
             hellos: vec![],
             sought: vec![],
@@ -333,7 +347,6 @@ impl Cluster {
             ended: vec![],
             learned: vec![],
             verdicts: vec![],
-            address,
         };
         self.nodes.insert(id, node);
     }
@@ -357,11 +370,16 @@ impl Cluster {
     /// Adds a stranger with `connections` established connections to the first node.
     pub(crate) fn stranger(&mut self, id: u64, connections: u64) {
         self.strangers.insert(id, Stranger::on(&self.world, id));
-        let address = self.address(1);
+        self.dial(id, connections);
+    }
+
+    /// Gives a stranger further established connections to the first node.
+    pub(crate) fn dial(&mut self, id: u64, connections: u64) {
+        let (address, all) = (self.address(1), self.strangers[&id].dialled + connections);
         for _ in 0..connections {
             self.stranger_mut(id).dial(address);
         }
-        assert!(self.run_until(SECOND, |c| c.strangers[&id].conns.len() as u64 == connections));
+        assert!(self.run_until(SECOND, |c| c.strangers[&id].conns.len() as u64 == all));
     }
 
     pub(crate) fn stranger_mut(&mut self, id: u64) -> &mut Stranger {
@@ -433,6 +451,12 @@ impl Cluster {
         true
     }
 
+    /// Runs until `met`, which must take at most `limit_ns`.
+    #[track_caller]
+    pub(crate) fn until(&mut self, limit_ns: u64, met: impl FnMut(&Cluster) -> bool) {
+        assert!(self.run_until(limit_ns, met), "not within {} ms", limit_ns / MS);
+    }
+
     pub(crate) fn run(&mut self, ns: u64) {
         self.run_until(ns, |_| false);
     }
@@ -478,9 +502,6 @@ impl Node {
                         );
                     }
                 }
-                TransportEvent::ShardHeartbeat { from, heartbeat } => {
-                    self.shard_heartbeats.push((from.node.0, heartbeat))
-                }
                 TransportEvent::Peer { from, message } => {
                     assert!(self.up.contains(&from.node.0), "messages only over a channel that is up");
                     self.heard.push((from.node.0, message));
@@ -496,7 +517,7 @@ impl Node {
                     self.verdicts.extend(verdict);
                     self.refusals.push(reason);
                 }
-                TransportEvent::Cancelled { .. } => {}
+                TransportEvent::Cancelled { .. } | TransportEvent::ShardHeartbeat { .. } => {}
                 TransportEvent::ClientGone { connection } => {
                     self.unanswered.retain(|c| c.connection != connection);
                     self.gone += 1;
@@ -528,15 +549,9 @@ impl Node {
             return self.unanswered.push(client);
         }
         let response = match request {
-            Request::Admin(Admin::Snapshot { .. })
-            | Request::Read(Read::Export { .. })
-            | Request::Write(Write::Import { .. })
-            | Request::Admin(
-                Admin::Transfer { .. } | Admin::Forget { .. } | Admin::AcceptTime | Admin::Drain { .. },
-            ) => Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log")),
             Request::Read(Read::Status { .. }) => Ok(Reply::Status(Box::new(filled!(NodeStatus {
                 node: NodeId(self.io.node()),
-                address: self.address.to_string()
+                address: self.io.world().address(self.io.node(), PORT).to_string()
             })))),
             Request::Read(Read::Records { level: Level::Linearizable, .. })
                 if matches!(self.mood, Mood::Follows(_)) =>

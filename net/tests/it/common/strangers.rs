@@ -1,21 +1,17 @@
 //! A cluster that a stranger connects to, and the frames that it sends.
 
+use super::requests::{CLIENT, P, call};
 use super::*;
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello, Refusal};
 
 pub(crate) const STRANGER: u64 = 9;
-pub(crate) const CLIENT: u64 = 8;
 
 /// Three nodes, the first leads, a client that has been answered, and a stranger with connections.
-pub(crate) fn cluster_with(stranger_connections: u64, limits: tidelog_net::internal::Limits) -> Cluster {
-    let mut cluster = Cluster::new(1);
-    cluster.limits = limits;
-    for node in 1..=3 {
-        cluster.start(hello(node));
-    }
+pub(crate) fn cluster_with(stranger_connections: u64, limits: Limits) -> Cluster {
+    let mut cluster = Cluster { limits, ..Cluster::new(1) }.with_nodes(hello);
     cluster.node(1).mood = Mood::Leads;
     cluster.plain_client(CLIENT);
-    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    cluster.until(2 * SECOND, Cluster::all_up);
     works(&mut cluster);
     cluster.stranger(STRANGER, stranger_connections);
     cluster
@@ -23,10 +19,7 @@ pub(crate) fn cluster_with(stranger_connections: u64, limits: tidelog_net::inter
 
 /// Checks that the client is served and all channels are up.
 pub(crate) fn works(cluster: &mut Cluster) {
-    let before = cluster.done(CLIENT).len();
-    cluster.ask(CLIENT, 1, ClientRequest::append(PartitionId(0), Bytes::from_static(b"fine")));
-    assert!(cluster.run_until(SECOND, |c| c.done(CLIENT).len() == before + 1));
-    assert!(cluster.done(CLIENT).last().unwrap().result.is_ok());
+    call(cluster, CLIENT, ClientRequest::append(P, "fine"), SECOND).unwrap();
     assert!(cluster.all_up() && cluster.nodes.values().all(|n| n.downs == n.ups - 2));
 }
 
@@ -43,6 +36,13 @@ pub(crate) fn encoded(hello: &PeerHello) -> Vec<u8> {
     let mut bytes = Vec::new();
     hello.put(&mut bytes);
     bytes
+}
+
+/// A valid frame with one slot for a message.
+pub(crate) fn message_frame(slot: [u8; 64]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    tidelog_protocol::frame::put_frame(&mut frame, FrameKind::Messages, [0; 5], &slot);
+    frame
 }
 
 /// A header with any lengths and a right checksum.

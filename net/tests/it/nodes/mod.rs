@@ -1,4 +1,4 @@
-//! Some nodes with one partition, in this process and over loopback.
+//! Some nodes in this process and over loopback.
 
 use crate::loopback::free_address;
 use crate::waiting::LONG;
@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, LocalReplica};
-use tidelog_client::{Client, ClientOptions};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_client::{Client, ClientOptions, Partition, Target};
+use tidelog_types::{Address, NodeId, PartitionId};
 
 pub(crate) const P: PartitionId = PartitionId(0);
 
@@ -15,33 +15,41 @@ pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     initial_members: Vec<InitialMember>,
     nodes: BTreeMap<u64, Engine>,
-    /// The certificates of the nodes in their order, or none.
-    tls: Vec<tidelog_tls::Files>,
+    /// Changes the configuration of each node that starts. Without a change, the cluster has one partition.
+    adjust: Box<dyn Fn(&mut Config) + Send>,
 }
 
-/// Returns `count` initial members at free addresses.
-fn initial_members(count: u64) -> Vec<InitialMember> {
-    (1..=count).map(|id| InitialMember::new(NodeId(id), vec![free_address()])).collect()
+/// Returns initial members, each with so many free addresses.
+fn initial_members(addresses: &[usize]) -> Vec<InitialMember> {
+    let free = |count| Vec::from_iter((0..count).map(|_| free_address()));
+    (1..).zip(addresses).map(|(id, count)| InitialMember::new(NodeId(id), free(*count))).collect()
+}
+
+/// The partition at one node.
+pub(crate) fn replica_at(client: &Client, id: u64) -> Partition {
+    client.partition_by_id(P).at(Target::Node(NodeId(id)))
 }
 
 impl Nodes {
     /// Starts `count` nodes, and waits until all of them know a leader.
-    pub(crate) fn start(count: u64) -> Nodes {
-        Nodes::start_with(count, Vec::new())
+    pub(crate) fn start(count: usize) -> Nodes {
+        Nodes::start_with(&vec![1; count], |_| {})
     }
 
-    pub(crate) fn start_with(count: u64, tls: Vec<tidelog_tls::Files>) -> Nodes {
-        let initial_members = initial_members(count);
-        let mut nodes =
-            Nodes { dir: tempfile::tempdir().unwrap(), initial_members, nodes: BTreeMap::new(), tls };
-        (1..=count).for_each(|id| nodes.open(id));
-        for id in 1..=count {
-            nodes.wait(id);
-        }
+    /// Starts one node for each number of addresses.
+    pub(crate) fn start_with(addresses: &[usize], adjust: impl Fn(&mut Config) + Send + 'static) -> Nodes {
+        let (dir, initial_members) = (tempfile::tempdir().unwrap(), initial_members(addresses));
+        let mut nodes = Nodes { dir, initial_members, nodes: BTreeMap::new(), adjust: Box::new(adjust) };
+        (1..=addresses.len() as u64).for_each(|id| nodes.open(id));
+        nodes.nodes.keys().for_each(|id| nodes.wait(*id));
         nodes
     }
 
-    fn open(&mut self, id: u64) {
+    pub(crate) fn addresses(&self, id: u64) -> &[Address] {
+        &self.initial_members[id as usize - 1].addresses
+    }
+
+    pub(crate) fn open(&mut self, id: u64) {
         let mut config = Config::single(self.dir.path().join(format!("n{id}")));
         config.apply_profile("tiny").unwrap();
         // A slow sync of a busy host does not change the leader.
@@ -50,11 +58,7 @@ impl Nodes {
         config.cluster.name = "reads".into();
         config.cluster.nodes = self.initial_members.clone();
         (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
-        if let Some(files) = self.tls.get(id as usize - 1).cloned() {
-            let security = &mut config.security;
-            [security.ca, security.certificate, security.key] =
-                [files.ca, files.certificate, files.key].map(Some);
-        }
+        (self.adjust)(&mut config);
         self.nodes.insert(id, tidelog_net::open(config).unwrap());
     }
 
@@ -70,7 +74,7 @@ impl Nodes {
     /// Restarts a node at another address and with only wrong addresses for the others, so that no channel comes up.
     /// Returns a client that asks this node first.
     pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
-        let elsewhere = initial_members(self.initial_members.len() as u64);
+        let elsewhere = initial_members(&vec![1; self.initial_members.len()]);
         let first = elsewhere[id as usize - 1].addresses[0].clone();
         std::fs::remove_file(self.dir.path().join(format!("n{id}/addresses"))).unwrap();
         let real = std::mem::replace(&mut self.initial_members, elsewhere);

@@ -110,7 +110,7 @@ fn messages_of_any_size_arrive_whole_through_tls() {
         cluster.run(SECOND);
         let appends: Vec<_> = (0..15).map(|round| common::append(round, 64 << round)).collect();
         assert!(appends.iter().all(|message| cluster.send(1, 2, message.clone())));
-        assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&2].heard.len() == 15));
+        cluster.until(5 * SECOND, |c| c.nodes[&2].heard.len() == 15);
         for ((_, heard), sent) in cluster.nodes[&2].heard.iter().zip(&appends) {
             assert!(
                 heard.records == sent.records && common::is_aligned_if_large(&heard.records[0]),
@@ -127,9 +127,6 @@ fn a_node_with_a_wrong_certificate_gets_no_channel_and_leaves_nothing_behind() {
         let mut cluster = transports(1, [pki.tls(1), pki.tls(2), wrong]);
         cluster.run(10 * SECOND);
         assert_eq!([1, 2, 3].map(|node| cluster.nodes[&node].up.clone()), [vec![2], vec![1], vec![]]);
-        assert!(
-            cluster.run_until(60 * SECOND, |c| [1, 2, 3].map(|node| c.nodes[&node].net.connections())
-                == [1, 1, 0])
-        );
+        cluster.until(60 * SECOND, |c| [1, 2, 3].map(|node| c.nodes[&node].net.connections()) == [1, 1, 0]);
     }
 }

@@ -192,7 +192,12 @@ fn a_node_reports_only_itself_and_its_own_replicas() {
 #[test]
 fn an_embedded_node_forwards_under_its_own_certificate() {
     let pki = Pki::new();
-    let nodes = crate::nodes::Nodes::start_with(2, [1, 2].map(|id| pki.issue(&node(id), ALWAYS)).into());
+    let files = [1, 2].map(|id| pki.issue(&node(id), ALWAYS));
+    let nodes = crate::nodes::Nodes::start_with(&[1, 1], move |config| {
+        let Files { ca, certificate, key } = files[config.node.id.0 as usize - 1].clone();
+        let security = &mut config.security;
+        [security.ca, security.certificate, security.key] = [ca, certificate, key].map(Some);
+    });
     for id in [1, 2] {
         let cluster = nodes.engine(id).cluster().within(crate::waiting::LONG);
         cluster.create_log(&format!("of-{id}"), tidelog::LogOptions::until_trimmed()).wait().unwrap();

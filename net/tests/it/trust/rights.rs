@@ -5,8 +5,7 @@ use crate::common::{PORT, SECOND};
 use Right::*;
 use tidelog_metadata::{LogSpec, Query};
 use tidelog_net::Target;
-use tidelog_protocol::{Admin, Export, Level, Operation, Read, Request, Write};
-use tidelog_types::LogId;
+use tidelog_protocol::{Export, Level, Operation, Read, Request, Write};
 use tidelog_types::*;
 
 const BY_PREFIX: [Right; 7] =
@@ -29,10 +28,7 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
             vec![
                 R::append(P, "x"),
                 R::open_session(P, SessionKey(1)),
-                operate(
-                    P,
-                    Operation::CloseSession { key: SessionKey(3), session: tidelog_types::SessionId(1) },
-                ),
+                operate(P, Operation::CloseSession { key: SessionKey(3), session: SessionId(1) }),
             ],
         ),
         (
@@ -52,7 +48,7 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 operate(
                     P,
                     Operation::SetCursor {
-                        name: tidelog_types::CursorName::pack(&cursor),
+                        name: CursorName::pack(&cursor),
                         at,
                         expiry: None.into(),
                         by: Default::default(),
@@ -123,27 +119,12 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 R::new(Request::Read(Read::Export { partition: P, end: Offset(0), part: Export::Tokens })),
                 R::new(Request::Write(Write::Import { partition: P, entries: vec![0; 64].into() })),
                 R::snapshot(P, Target::Leader),
-                R::new(Request::Admin(Admin::Reconfigure {
-                    partition: P,
-                    expect: Index(0),
-                    voters: vec![NodeId(66)],
-                    learners: vec![],
-                    force: true,
-                })),
+                R::change_members(P, Index(0), [NodeId(66)], []).forced(),
                 R::admit(NodeId(66), "stranger:1".parse::<Address>().unwrap(), false),
                 R::transfer_leadership(P, None),
                 R::forget(P, one),
-                R::new(Request::Admin(Admin::PrepareRecovery {
-                    partition: P,
-                    generation: Generation(9),
-                    chosen: one,
-                })),
-                R::new(Request::Admin(Admin::Recover {
-                    partition: P,
-                    end: Position::ZERO,
-                    prepared: Generation(9),
-                    kept: vec![],
-                })),
+                R::prepare_recovery(P, one, Generation(9), one).at(Target::Leader),
+                R::recover(P, one, Position::ZERO, Generation(9), vec![]).at(Target::Leader),
                 R::raise(one),
                 R::drain(one, true),
                 R::accept_time(one),
