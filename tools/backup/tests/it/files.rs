@@ -1,6 +1,8 @@
 //! The files of backups: which are written, and which are trusted.
 
-use crate::rig::{Destination, SECOND, append, cluster, content, create, no_machines, only, open};
+use crate::rig::{
+    Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
+};
 use tidelog_backup::{Error, Selection, verify};
 use tidelog_client::{LogOptions, Offset, RequestError};
 
@@ -56,7 +58,7 @@ fn a_backup_never_replaces_the_manifest_of_another() {
     let slow = destination.begin(&mut old, call, 0);
     destination.back_up(&mut old);
     append(&mut old, &log, 1, 10);
-    assert!(old.run(slow).unwrap_err().to_string().contains("has ended meanwhile"));
+    fails_with(old.run(slow), "has ended meanwhile");
 }
 
 #[test]
@@ -70,11 +72,9 @@ fn any_flipped_bit_or_missing_file_is_found_and_stops_a_restore_before_it_change
     let before = new.run(new.client().cluster().list_logs());
     for (path, whole) in destination.files() {
         let flipped = |at: usize| {
-            whole
-                .iter()
-                .enumerate()
-                .map(|(destination, byte)| byte ^ u8::from(destination == at) << (at % 8))
-                .collect()
+            let mut bytes = whole.to_vec();
+            bytes[at] ^= 1 << (at % 8);
+            bytes.into()
         };
         let missing = (!path.ends_with(".json")).then_some(None);
         for content in (0..whole.len()).map(flipped).chain([whole.slice(1..)]).map(Some).chain(missing) {
@@ -103,16 +103,10 @@ fn a_new_backup_fills_the_gap_of_a_missing_file() {
         destination.files().into_iter().find(|(path, _)| path.contains("records-3-6")).unwrap();
     destination.set(&path, None);
     assert_eq!(destination.back_up(&mut old).new_bytes, lost.len() as u64);
-    assert!(
-        old.run(verify(&destination.store, None, &destination))
-            .unwrap()
-            .iter()
-            .all(|it| it.faults.is_empty())
-    );
+    let mut verified = || old.run(verify(&destination.store, None, &destination)).unwrap();
+    assert!(verified().iter().all(|it| it.faults.is_empty()));
     destination.set("backups/00000002.json", None);
-    assert!(
-        old.run(verify(&destination.store, None, &destination)).unwrap()[1].faults[0].ends_with("is missing")
-    );
+    assert!(verified()[1].faults[0].ends_with("is missing"));
 }
 
 /// A log that is cut by a restore stands for one that a recovery has cut. It is given the files of its original.

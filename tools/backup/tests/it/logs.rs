@@ -1,6 +1,8 @@
 //! The content of restored logs, and restores that meet faults or other data.
 
-use crate::rig::{Destination, SECOND, append, cluster, content, create, no_machines, only, open};
+use crate::rig::{
+    Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
+};
 use tidelog_backup::Selection;
 use tidelog_client::{
     AppendOptions, At, Era, Fence, Level, LogChange, LogOptions, Offset, PartitionId, RequestError,
@@ -150,9 +152,9 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
         new.run(hasty.seal()).map(drop),
     ];
     assert!(refusals.iter().all(|it| format!("{it:?}").contains("being restored")), "{refusals:?}");
-    assert!(new.run(Destination::new().backing_up(&new)).unwrap_err().to_string().contains("being restored"));
+    fails_with(new.run(Destination::new().backing_up(&new)), "being restored");
     let other = destination.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
-    assert!(other.unwrap_err().to_string().contains("another restore"));
+    fails_with(other, "another restore");
     new.run(new.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
     new.run_for(5 * SECOND);
 
@@ -177,9 +179,7 @@ fn a_restore_replaces_no_data() {
     old.run(old.client().consistent_core().put("key", "saved")).unwrap();
     destination.back_up(&mut old);
     for selection in [Selection::default(), only("default", "default")] {
-        assert!(
-            destination.restore(&mut old, selection).unwrap_err().to_string().contains("has the log default")
-        );
+        fails_with(destination.restore(&mut old, selection), "has the log default");
     }
     append(&mut old, &log, 1, 10);
     let logs = old.client().cluster();
@@ -189,20 +189,14 @@ fn a_restore_replaces_no_data() {
     assert!(old.run(logs.command_log(Command::alter_log(info.id, None, spec))).is_err());
 
     new.run(core.put("key", "other")).unwrap();
-    assert!(
-        destination
-            .restore(&mut new, Selection::default())
-            .unwrap_err()
-            .to_string()
-            .contains("has the key key")
-    );
+    fails_with(destination.restore(&mut new, Selection::default()), "has the key key");
     new.run(core.delete("key")).unwrap();
     destination.restore(&mut new, Selection::default()).unwrap();
     let restored = open(&mut new, "default");
     append(&mut new, &restored, 1, 10);
     new.run(core.delete("key")).unwrap();
     assert!(destination.restore(&mut new, Selection::default()).unwrap().was_restored);
-    assert!(new.run(destination.backing_up(&new)).unwrap_err().to_string().contains("another cluster"));
+    fails_with(new.run(destination.backing_up(&new)), "another cluster");
     assert_eq!((content(&mut new, &restored).len(), new.run(core.get("key"))), (9, Ok(None)));
 }
 

@@ -61,6 +61,12 @@ pub(crate) fn content(cluster: &mut TestCluster, log: &Partition) -> Vec<(u64, R
     facts.collect()
 }
 
+#[track_caller]
+pub(crate) fn fails_with<T: std::fmt::Debug>(result: Result<T, Error>, words: &str) {
+    let text = result.unwrap_err().to_string();
+    assert!(text.contains(words), "{text}");
+}
+
 pub(crate) fn only(log: &str, name: &str) -> Selection {
     Selection { log: Some((log.into(), name.into())), ..Selection::default() }
 }

@@ -1,6 +1,8 @@
 //! State machines in backups.
 
-use crate::rig::{Destination, SECOND, append, cluster, content, create, no_machines, only, open};
+use crate::rig::{
+    Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -170,9 +172,7 @@ fn a_cut_takes_a_snapshot_from_before_its_time_or_is_refused() {
     append(&mut old, &log, 1, 10);
     destination.back_up(&mut old);
     let cut = |at: usize| Selection { until: Some(records[at].1), ..only("sums", "cut") };
-    assert!(
-        destination.restore(&mut old, cut(0)).unwrap_err().to_string().contains("no snapshot from before")
-    );
+    fails_with(destination.restore(&mut old, cut(0)), "no snapshot from before");
     destination.restore(&mut old, cut(records.len() - 1)).unwrap();
     let restored = open(&mut old, "cut");
     assert_eq!(hash(&mut old, &restored, node), then);
@@ -186,7 +186,7 @@ fn a_state_machine_does_not_begin_in_the_middle_of_a_log() {
     old.run(log.trim(Offset(3))).unwrap();
     destination.back_up(&mut old);
     let refused = destination.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
-    assert!(refused.unwrap_err().to_string().contains("neither its snapshot nor its first records"));
+    fails_with(refused, "neither its snapshot nor its first records");
 }
 
 #[test]
@@ -217,8 +217,7 @@ fn a_backup_through_a_plain_leader_has_the_state_or_fails() {
     old.run(log.trim(Offset(7))).unwrap();
     old.run_for(SECOND);
     old.kill(holder);
-    let refused = old.run(destination.backing_up(&old)).unwrap_err().to_string();
-    assert!(refused.contains("runs no state machine"), "{refused}");
+    fails_with(old.run(destination.backing_up(&old)), "runs no state machine");
 
     old.start(holder);
     destination.back_up(&mut old);
